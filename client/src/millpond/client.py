@@ -180,7 +180,7 @@ class Client(Delivering):
                     raise InvalidConfig(key=name, reason="needs a consumer with group=")
             options = {name: value for name, value in options.items() if name not in GROUP_OPTIONS}
             consumer = Consumer(self.connection, *topics, **options)
-        consumer._hand.on_batch = partial(received, self.connection.telemetry, group or "")  # noqa: SLF001 - made here
+        consumer._record_reader.on_batch = partial(received, self.connection.telemetry, group or "")  # noqa: SLF001 - made here
         return consumer
 
     @shows_options_of(Worker)

@@ -179,7 +179,7 @@ class Consumer(Openable, Generic[K, V]):
         self._collected: ArrowRecords | None = None
         """What a call of `read_all` had read when it failed."""
         self._has_group = False
-        self._hand: RecordReader[K, V] = RecordReader(
+        self._record_reader: RecordReader[K, V] = RecordReader(
             self._fetcher, reading, self._on_records_skipped, self._on_divergence
         )
         self._fetching: FetchStreams | None = None
@@ -195,7 +195,7 @@ class Consumer(Openable, Generic[K, V]):
         self._timer_at = math.inf
         """When the timer is due. Not every handle of uvloop has `when`."""
         self._until = 0
-        """The index in `_hand.records` up to which iteration need not let other tasks run."""
+        """The index in `_record_reader.records` up to which iteration need not let other tasks run."""
         self._since_yield = 0
         self.records_skipped = 0
         """The number of records that retention deleted before they were read."""
@@ -254,7 +254,7 @@ class Consumer(Openable, Generic[K, V]):
         stops: dict[TopicPartition, int] = {}
         if self._stop == "end":
             self._own_end = OwnEnd(self._connection, self._fetcher, self._offset_questions)
-            self._hand.passes_over = self._own_end.passes_over
+            self._record_reader.passes_over = self._own_end.passes_over
             if isinstance(start, int):
                 self._own_end.resumes()
             questions, answers = await self._own_end.find(deadline)
@@ -355,7 +355,7 @@ class Consumer(Openable, Generic[K, V]):
 
     async def __anext__(self) -> Record[K, V]:
         # The hottest path of the client: nothing is awaited while records are ready.
-        hand = self._hand
+        hand = self._record_reader
         at = hand.at
         if at >= self._until:
             if not await self._more():
@@ -400,7 +400,7 @@ class Consumer(Openable, Generic[K, V]):
         if max_records < 1 or isinstance(max_records, float):  # Kafka's `poll` takes seconds first
             raise ValueError(f"max_records={max_records} is not a count of at least 1; seconds are timeout=")
         deadline = self._connection.deadline(timeout)
-        hand = self._hand
+        hand = self._record_reader
         polled: list[Record[K, V]] = []
         while len(polled) < max_records:
             if hand.at >= len(hand.records):
@@ -424,7 +424,7 @@ class Consumer(Openable, Generic[K, V]):
     @property
     def finished(self) -> bool:
         """Whether, with `stop`, all records up to there were returned."""
-        is_read = self._stop is not None and self._hand.finished and not self._cut_short
+        is_read = self._stop is not None and self._record_reader.finished and not self._cut_short
         return is_read and (self._own_end is None or self._own_end.is_final)
 
     async def commit(
@@ -446,7 +446,7 @@ class Consumer(Openable, Generic[K, V]):
     def position(self, topic: str, partition: int) -> int:
         """Return the offset of the next record. Raises UnknownPartition if there is no such partition."""
         cursor = self._cursor_of(topic, partition)
-        reached = self._hand.position(cursor)
+        reached = self._record_reader.position(cursor)
         return reached if self._own_end is None else self._own_end.position(cursor.key, reached)
 
     def _position_epoch(self, key: TopicPartition) -> int | None:
@@ -498,7 +498,7 @@ class Consumer(Openable, Generic[K, V]):
         if self._fetcher.cursors.get(cursor.key) is not cursor:
             raise UnknownTopic(topic=topic)  # it was deleted meanwhile
         self._fetcher.seek(cursor.key, offset, floating=to == "beginning", leader_epoch=leader_epoch)
-        self._hand.moved(cursor)
+        self._record_reader.moved(cursor)
         self._until = 0
         self._fetching.moved()
 
@@ -510,7 +510,7 @@ class Consumer(Openable, Generic[K, V]):
         `position`.
         """
         for cursor in self._cursors_of(partitions):
-            self._hand.pause(cursor)
+            self._record_reader.pause(cursor)
         self._until = 0
 
     def resume(self, *partitions: TopicPartition) -> None:
@@ -557,7 +557,7 @@ class Consumer(Openable, Generic[K, V]):
     async def _more(self) -> bool:
         """Prepare the next records for iteration. Returns False at the end."""
         self._check()
-        hand = self._hand
+        hand = self._record_reader
         if hand.at < len(hand.records):
             await self._yield()  # another task may seek or pause meanwhile
         if hand.at >= len(hand.records) and not await self._load(None, wait=True):
@@ -569,12 +569,12 @@ class Consumer(Openable, Generic[K, V]):
     async def _load(self, deadline: Deadline | None, *, wait: bool) -> bool:
         """Load the next batch, to return it record by record. Returns False if there is none."""
         self._until = 0
-        return await self._wait_for_result(self._hand.load, deadline, wait=wait) is True
+        return await self._wait_for_result(self._record_reader.load, deadline, wait=wait) is True
 
     async def _next_batch(self) -> RecordBatch[K, V] | None:
         """Return the next batch as a whole, or None at the end."""
         self._until = 0
-        batch = await self._wait_for_result(self._hand.take, None, wait=True)
+        batch = await self._wait_for_result(self._record_reader.take, None, wait=True)
         if batch:
             self._since_yield += len(batch)
         return batch
@@ -616,7 +616,11 @@ class Consumer(Openable, Generic[K, V]):
             raise UnknownTopic(topic=min(gone))
         if self.finished:
             return False
-        if self._own_end is not None and self._hand.finished and self._own_end.move_on(self._ready.set):
+        if (
+            self._own_end is not None
+            and self._record_reader.finished
+            and self._own_end.move_on(self._ready.set)
+        ):
             assert self._fetching is not None, "it is open"
             self._fetching.moved()
             return True

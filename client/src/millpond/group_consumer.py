@@ -168,13 +168,13 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         opens = self._connection.transactional_opens
         had_producer = any(each.transactional for each in parts_in(connection, ProducerPart))
         had_producer |= any(each.transactional for each in parts_in(connection, ConsumerPart))
-        self._share = Share(self._member, self._fetcher, self._hand, self._interrupt)
-        self._reader = ReadingTask(self._group, self._put_back, self._interrupt)
+        self._share = Share(self._member, self._fetcher, self._record_reader, self._interrupt)
+        self._reading_task = ReadingTask(self._group, self._put_back, self._interrupt)
         self._binding = Binding(
             self._member,
             self._membership,
             self._share,
-            self._reader,
+            self._reading_task,
             is_auto=is_auto,
             may_transact=lambda: had_producer or connection.transactional_opens > opens,
             changed=self._wake_all,
@@ -186,7 +186,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             is_over=lambda: self.finished or self._closed,
             assignments=lambda: self._callbacks.assignments,
         )
-        self._giving_up = PartitionReleaser(
+        self._releaser = PartitionReleaser(
             self._share,
             self._binding,
             self._callbacks,
@@ -205,7 +205,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._connection,
             self._member,
             self._share,
-            self._hand,
+            self._record_reader,
             self._fetcher,
             ask=self._offset_questions,
             changed=self._wake_all,
@@ -253,7 +253,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is None and not self._closed and self._reader.has_finished:
+        if kind is None and not self._closed and self._reading_task.has_finished:
             has_lapsed = self._is_fenced() or self._share.has_dropped_in_hand
             self._share.asked()  # the current records count as finished, too
             self._begin_postponed()
@@ -284,9 +284,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         timeout = in_seconds(timeout)
         began = self._now()
         try:
-            if not (self._closed or self._giving_up.is_closing):
+            if not (self._closed or self._releaser.is_closing):
                 self._binding.ends()
-                await self._giving_up.close(timeout, is_fenced=self._is_fenced())
+                await self._releaser.close(timeout, is_fenced=self._is_fenced())
         finally:
             self._binding.closed()
             await super().close(None if timeout is None else max(0.0, began + timeout - self._now()))
@@ -333,7 +333,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 case PartitionsLost(partitions=partitions, is_fenced=is_fenced):
                     self._on_partitions_lost(partitions, is_fenced=is_fenced)
         self._begin_postponed()
-        self._giving_up.step()
+        self._releaser.step()
         self._wake_all()
 
     def _begin_postponed(self) -> None:
@@ -409,7 +409,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     def _put_back(self) -> None:
         self._share.put_back()
         self._begin_postponed()
-        self._giving_up.step()
+        self._releaser.step()
         self._wake_all()
 
     def _wake_all(self) -> None:
@@ -445,7 +445,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         elif what is not None:
             offsets = self._share.explicit_offsets(what)
         else:
-            self._reader.check_ended()
+            self._reading_task.check_ended()
             if self._callbacks.has_caller:  # the program may still be processing records of other partitions
                 self._share.finish_others()
             else:
@@ -499,7 +499,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     # --- records -----------------------------------------------------------------------------------------
 
     async def __anext__(self) -> Record[K, V]:
-        hand = self._hand
+        hand = self._record_reader
         at = hand.at
         if at >= self._until or self._now() >= self._member.alive_until:
             if not await self._more():
@@ -515,7 +515,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     @property
     def finished(self) -> bool:
         """Whether the group has read up to `stop`, and this consumer has no unfinished records."""
-        return self._group_end.is_reached and self._hand.finished and not self._cut_short
+        return self._group_end.is_reached and self._record_reader.finished and not self._cut_short
 
     async def _fetch_for_program(
         self, work: Callable[[], Awaitable[T]], what: InHand, *, is_claimed: bool = False
@@ -533,11 +533,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._is_asked = True
         try:
             if not is_claimed:
-                self._reader.asks()
+                self._reading_task.asks()
             self._binding.asked()
             self._share.asked()
             self._begin_postponed()
-            self._giving_up.step()
+            self._releaser.step()
             result = await work()
         except MillpondError:
             self._share.handed_out(InHand.ALL)
@@ -565,7 +565,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     ) -> Coroutine[Any, Any, list[Record[K, V]]]:
         """Return up to `max_records` records: those that are ready, or the first within `timeout` seconds."""
         if not self._is_asked:
-            self._reader.asks()  # now, since `asyncio.wait_for` may run the rest in a task of its own
+            self._reading_task.asks()  # now, since `asyncio.wait_for` may run the rest in a task of its own
         return self._fetch_for_program(
             partial(self._poll, max_records, in_seconds(timeout)), InHand.ALL, is_claimed=True
         )
@@ -674,6 +674,6 @@ class BoundConsumer(GroupConsumer[K, V]):
     """
 
     def __anext__(self) -> Coroutine[Any, Any, Record[K, V]]:
-        if self._hand.at >= self._until and not self._is_asked:
-            self._reader.claims()
+        if self._record_reader.at >= self._until and not self._is_asked:
+            self._reading_task.claims()
         return super().__anext__()

@@ -55,7 +55,7 @@ class ReaderProcess(SdkProcess):
             return -1
         for name, cursor in self._consumer._fetcher.cursors.items():
             if (cursor.topic_id, name.partition) == key and name.topic == topic:
-                return self._consumer._hand.position(cursor)
+                return self._consumer._record_reader.position(cursor)
         return -1
 
     async def _read(self, client: SdkClient) -> None:
@@ -66,7 +66,7 @@ class ReaderProcess(SdkProcess):
             except MillpondError:
                 await self.back_off()
                 continue
-            self._consumer._hand._on_gap = self._skipped
+            self._consumer._record_reader._on_gap = self._skipped
             self._assigned.clear()
             try:
                 await self._follow(self._consumer)
@@ -104,7 +104,7 @@ class ReaderProcess(SdkProcess):
             return
         key = self.random.choice(consumer.assignment)
         cursor = consumer._fetcher.cursors[key]
-        offset = self.random.choice((0, consumer._hand.position(cursor) // 2))
+        offset = self.random.choice((0, consumer._record_reader.position(cursor) // 2))
         await consumer.seek(*key, offset=offset)
         self._assign(key.topic, (cursor.topic_id, key.partition), offset)
 
@@ -115,7 +115,7 @@ class ReaderProcess(SdkProcess):
         )
 
     def _took(self, consumer: Consumer[Any, Any], batch: RecordBatch[bytes | None, bytes | None]) -> None:
-        cursor = consumer._hand._cursor
+        cursor = consumer._record_reader._cursor
         assert cursor is not None, "a batch is of some partition"
         assert (cursor.key.topic, cursor.key.partition) == (batch.topic, batch.partition), "of that one"
         key = cursor.topic_id, batch.partition

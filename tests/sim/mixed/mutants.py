@@ -242,7 +242,7 @@ GROUPS: Final = (
     Mutant(
         "a bound consumer does not go back at an abort",
         ("skipped",),
-        ((Binding, "has_aborted", _goes_on_after_aborts),),
+        ((Binding, "on_aborted", _goes_on_after_aborts),),
         story("transactions", "groups", aborts=0.5),
     ),
     Mutant(

@@ -50,10 +50,10 @@ class Offsets(Participant):
             await self.add_to(producer, commit.writes, commit.deadline)
 
     def committed(self, writes: TransactionWrites) -> None:
-        self.binding.has_committed(writes)
+        self.binding.on_committed(writes)
 
     def in_doubt(self, writes: TransactionWrites, error: MillpondError) -> None:
-        self.binding.is_in_doubt(writes, error)
+        self.binding.on_in_doubt(writes, error)
 
     def aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
-        self.binding.has_aborted(producer, writes)
+        self.binding.on_aborted(producer, writes)

@@ -36,7 +36,7 @@ class Consumer(Closing, Generic[K, V]):
         self._thread = thread
         self._owner = threading.get_ident()
         if isinstance(inner, GroupConsumer):
-            inner._reader.stay_with_thread()  # noqa: SLF001 - one consumer with two surfaces
+            inner._reading_task.stay_with_thread()  # noqa: SLF001 - one consumer with two surfaces
             inner._callbacks.stay_with_thread()  # noqa: SLF001 - likewise
         thread.run(inner._opened)  # noqa: SLF001 - what awaiting it does
 
@@ -93,7 +93,7 @@ class Consumer(Closing, Generic[K, V]):
 
     def __next__(self) -> Record[K, V]:
         inner = self._inner
-        hand = inner._hand  # noqa: SLF001 - one consumer with two surfaces: records lie ready in a list
+        hand = inner._record_reader  # noqa: SLF001 - one consumer with two surfaces: records lie ready in a list
         at = hand.at
         is_ready = at < inner._until and not (inner._has_group and inner._is_fenced())  # noqa: SLF001 - likewise
         if not is_ready or threading.get_ident() != self._owner:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from millpond.wire.errors import MillpondError
 
 if TYPE_CHECKING:
-    from millpond._core.consumer.member import Partition, Position, Told
+    from millpond._core.consumer.member import CommitCallback, Partition, Position
 
 BEAT_SECONDS: Final = 0.5
 """Automatic commits are sent at multiples of this on the wall clock. The commits of many members then arrive
@@ -28,7 +28,7 @@ class Commits:
     """The offsets of one commit request, and the callbacks that wait for its result."""
 
     offsets: dict[Partition, Position] = field(default_factory=dict)
-    waiting: list[tuple[frozenset[Partition], Told]] = field(default_factory=list)
+    waiting: list[tuple[frozenset[Partition], CommitCallback]] = field(default_factory=list)
     may_wait: bool = True
 
     def __bool__(self) -> bool:

@@ -29,7 +29,7 @@ RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 
 Partition = tuple[bytes, int]
 """Topic id and number."""
-Told = Callable[[MillpondError | None], None]
+CommitCallback = Callable[[MillpondError | None], None]
 """A callback for the outcome of a commit. It is called once."""
 
 
@@ -45,7 +45,7 @@ class Position(NamedTuple):
     """Text that a client of another protocol stores with the offset."""
 
 
-OffsetsTold = Callable[[Mapping[Partition, Position]], None]
+OffsetsCallback = Callable[[Mapping[Partition, Position]], None]
 """A callback for the committed offsets of the group. It is called once."""
 
 
@@ -182,7 +182,7 @@ class _SentRequest(NamedTuple):
     request: Request
     at: float
     concerns: Sequence[_Holding] = ()
-    answer_to: OffsetsTold | None = None
+    answer_to: OffsetsCallback | None = None
 
 
 class Member:
@@ -228,7 +228,7 @@ class Member:
         """The commit in flight. There is only one, so that an older offset never follows a newer one."""
         self._unanswered: list[Commits] = []
         """Commits sent without asking for an answer. A later commit repeats them."""
-        self._questions: list[tuple[Sequence[Partition], OffsetsTold]] = []
+        self._questions: list[tuple[Sequence[Partition], OffsetsCallback]] = []
         self._heartbeat_at = 0.0
         self._failures = 0
         self._retry_at = 0.0
@@ -366,7 +366,7 @@ class Member:
         request: Request,
         now: float,
         concerns: Sequence[_Holding] = (),
-        answer_to: OffsetsTold | None = None,
+        answer_to: OffsetsCallback | None = None,
     ) -> tuple[int, Request]:
         self._last_request += 1
         self._sent[self._last_request] = _SentRequest(request, now, concerns, answer_to)
@@ -574,7 +574,11 @@ class Member:
         return holding is not None and holding.state in (_State.READING, _State.REVOKED)
 
     def commit(
-        self, offsets: Mapping[Partition, Position], told: Told | None = None, *, may_wait: bool = False
+        self,
+        offsets: Mapping[Partition, Position],
+        told: CommitCallback | None = None,
+        *,
+        may_wait: bool = False,
     ) -> None:
         """Commit these offsets with the next request. `told` is called with None, or with the error. Commits
         that `may_wait` cost the coordinator less.
@@ -602,7 +606,7 @@ class Member:
         """Whether no commit is under way."""
         return self._committing is None and not self._pending and not self._unanswered
 
-    def ask(self, partitions: Sequence[Partition], told: OffsetsTold) -> None:
+    def ask(self, partitions: Sequence[Partition], told: OffsetsCallback) -> None:
         """Request the committed offsets of these partitions, for the callback `told`. If the stream breaks,
         the callback is not called.
         """

@@ -13,7 +13,7 @@ from typing import Any
 
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetcher import Fetcher
-from millpond._core.consumer.member import Member, Partition, Position, Told
+from millpond._core.consumer.member import CommitCallback, Member, Partition, Position
 from millpond._core.consumer.reader import RecordReader
 from millpond.wire.errors import CommitFenced
 from millpond.wire.record import Record, TopicPartition
@@ -44,7 +44,7 @@ class Share:
         """Partitions that the group has revoked and of which no record is in hand. They can be released."""
         self._member = member
         self._fetcher = fetcher
-        self._hand = hand
+        self._record_reader = hand
         self.interrupt = interrupt
         self._in_hand = InHand.NOTHING
         self._touched: dict[Cursor, None] = {}
@@ -135,7 +135,7 @@ class Share:
         self._missed = set()
         return bool(missed)
 
-    def release(self, partitions: Sequence[Partition], told: Told | None = None) -> None:
+    def release(self, partitions: Sequence[Partition], told: CommitCallback | None = None) -> None:
         """Release partitions to the group. With the callback `told`, first commit processed records."""
         if told is not None:
             self.commit_finished(told, may_wait=False)
@@ -161,29 +161,29 @@ class Share:
 
     def _discard_rest_of_batch(self) -> None:
         """Discard the rest of a batch whose partition was taken away, once no record is in hand."""
-        cursor = self._hand.cursor
+        cursor = self._record_reader.cursor
         if cursor is None or self._in_hand is not InHand.NOTHING:
             return
         if self._fetcher.cursors.get(cursor.key) is not cursor:
             self._touched.pop(cursor, None)
-            self._hand.moved(cursor)
+            self._record_reader.moved(cursor)
 
     def _is_in_hand(self, cursor: Cursor) -> bool:
         if self._in_hand is InHand.RECORD:
-            return cursor is self._hand.cursor
+            return cursor is self._record_reader.cursor
         return self._in_hand is InHand.ALL and cursor in self._touched
 
     # --- what is handed out ------------------------------------------------------------------------------
 
     def touch(self) -> None:
         """Note that the program received records from the reader."""
-        if self._hand.cursor is not None:
-            self._touched[self._hand.cursor] = None
+        if self._record_reader.cursor is not None:
+            self._touched[self._record_reader.cursor] = None
 
     def loaded(self) -> None:
         """Note that the reader has records of a partition ready, or has raised the error of a record."""
-        hand = self._hand
-        cursor = self._hand.cursor
+        hand = self._record_reader
+        cursor = self._record_reader.cursor
         if cursor is not None and self.reading.get(partition := _partition_of(cursor)) is cursor:
             self._loaded[partition] = hand.records[-1].offset + 1 if hand.records else hand.position(cursor)
 
@@ -217,16 +217,16 @@ class Share:
     def finish_all(self) -> None:
         """Mark all delivered records as processed, including those that the program is still working on."""
         for cursor in self._touched:
-            self._finish(cursor, self._hand.handed_out_to(cursor))
+            self._finish(cursor, self._record_reader.handed_out_to(cursor))
 
     def finish_others(self) -> None:
         """Mark delivered records as processed, except those that the program is still working on."""
         if self._in_hand is InHand.NOTHING:
             self.finish_all()
-        elif self._in_hand is InHand.RECORD and (cursor := self._hand.cursor) is not None:
+        elif self._in_hand is InHand.RECORD and (cursor := self._record_reader.cursor) is not None:
             # With a synchronous client another thread may take the next record just now.
-            records = self._hand.records
-            at = self._hand.at
+            records = self._record_reader.records
+            at = self._record_reader.at
             if 0 < at <= len(records):
                 self._finish(cursor, records[at - 1].offset)
 
@@ -240,7 +240,7 @@ class Share:
 
     # --- commits -----------------------------------------------------------------------------------------
 
-    def commit_finished(self, told: Told, *, may_wait: bool) -> bool:
+    def commit_finished(self, told: CommitCallback, *, may_wait: bool) -> bool:
         """Commit the finished records. Returns whether there were any new ones."""
         self.finish_others()
         offsets = self.take_uncommitted()
@@ -266,7 +266,7 @@ class Share:
         if cursor is None:
             return False
         # The cursor of a revoked partition no longer advances.
-        position = max(self._hand.handed_out_to(cursor), self._finished[partition])
+        position = max(self._record_reader.handed_out_to(cursor), self._finished[partition])
         return min(position, self._loaded.get(partition, 0)) > self._kept[partition]
 
     @property
@@ -313,7 +313,7 @@ class Share:
             floats = partition in self._floating and offset == self._kept[partition]
             self._fetcher.rewind(cursor.key, offset, floating=floats)
         cursor.next_offset = self._finished[partition] = self._loaded[partition] = offset
-        self._hand.moved(cursor)
+        self._record_reader.moved(cursor)
         self._touched.pop(cursor, None)
         self.interrupt()
 
@@ -332,7 +332,7 @@ class Share:
             if partition is None:
                 raise CommitFenced(group=self._member.group)
             cursor = self.reading[partition]
-            is_read = offset <= self._hand.position(cursor)
+            is_read = offset <= self._record_reader.position(cursor)
             if cursor.times is not None and not is_read:
                 raise CommitFenced(group=self._member.group)
             if is_read:
@@ -359,7 +359,7 @@ class Share:
         return {
             cursor.key: offset
             for cursor, offset in offsets.items()
-            if offset > max(cursor.high_watermark, self._hand.position(cursor))
+            if offset > max(cursor.high_watermark, self._record_reader.position(cursor))
         }
 
     def has_pending_in(self, cursor: Cursor) -> bool:

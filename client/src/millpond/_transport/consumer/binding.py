@@ -19,7 +19,7 @@ from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._runtime.failing import is_failing
 from millpond._transport.consumer.membership import Membership
-from millpond._transport.consumer.reading_task import Hand, ReadingTask, stranded_hands
+from millpond._transport.consumer.reading_task import ReaderScope, ReadingTask, stranded_scopes
 from millpond.wire.errors import CommitFenced, MillpondError, TransactionAborted
 
 if TYPE_CHECKING:
@@ -40,14 +40,14 @@ def check_not_stranded(producer: Transactional, writes: TransactionWrites) -> No
     """Raise CommitFenced if the caller processes records that a bound consumer has given up uncommitted. The
     group reads them again, so output derived from them must not be committed.
     """
-    for _, group in stranded_hands(producer):
+    for _, group in stranded_scopes(producer):
         writes.reason = f"its consumer was closed or gives up partitions, and group {group!r} reads again"
         raise CommitFenced(group=group)
 
 
 def forget_stranded(producer: Transactional) -> None:
     """Clear the caller's stranded records, because its transaction has ended or it uses another consumer."""
-    for hand, _ in stranded_hands(producer):
+    for hand, _ in stranded_scopes(producer):
         hand.is_open = False
 
 
@@ -77,7 +77,7 @@ class Binding:
         self._member = member
         self._membership = membership
         self._share = share
-        self._reader = reader
+        self._reading_task = reader
         self._changed = changed
         self._may_transact = may_transact
         self._undecided_until: float | None = None
@@ -94,7 +94,7 @@ class Binding:
         self._passed_over: set[str] = set()
         """Transactional ids with an abort after which the program has read on."""
         self._is_closed = False
-        self._revoking: Hand | None = None
+        self._revoking: ReaderScope | None = None
 
     def commits_by_itself(self) -> bool:
         """Whether finished records may be committed now. In a client with a transactional producer, they may
@@ -136,7 +136,7 @@ class Binding:
 
     def belongs_to(self, producer: Transactional) -> bool:
         """Whether this consumer is bound to the producer, and the caller processes its records."""
-        return producer is self.producer and self._reader.is_caller
+        return producer is self.producer and self._reading_task.is_caller
 
     # --- the program ------------------------------------------------------------------------------------
 
@@ -171,7 +171,7 @@ class Binding:
                 self._member.group,
             )
         self.bind(producer)
-        self._reader.check_ended()
+        self._reading_task.check_ended()
         if self._staged_in is not writes:
             self._staged_in = writes
             self._staged = {}
@@ -199,7 +199,7 @@ class Binding:
             await self._membership.commit(back, deadline)
         self._is_overtaken = False
 
-    def has_committed(self, writes: TransactionWrites) -> None:
+    def on_committed(self, writes: TransactionWrites) -> None:
         """Note that a transaction was committed."""
         if self.is_auto and self._share.has_pending:
             self._undecided_until = 0.0
@@ -209,7 +209,7 @@ class Binding:
             self._staged = {}
             self._changed()
 
-    def has_aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
+    def on_aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
         """Note that a transaction of any producer was aborted, or could not begin."""
         is_staged = writes is not None and self._staged_in is writes
         if is_staged or (self.is_declared and self.belongs_to(producer)):
@@ -221,7 +221,7 @@ class Binding:
             self._aborted[producer.id] = self._aborted.get(producer.id, False) or self.belongs_to(producer)
             self._share.interrupt()
 
-    def is_in_doubt(self, writes: TransactionWrites, error: MillpondError) -> None:
+    def on_in_doubt(self, writes: TransactionWrites, error: MillpondError) -> None:
         """Note that a commit's outcome is unknown. Only a new consumer can find out where to continue."""
         if self._staged_in is writes:
             self._member.failure = error
@@ -257,8 +257,8 @@ class Binding:
         """Prepare for `on_revoke`, which runs outside the reading task. Unless its transaction adds the
         offsets explicitly, it must not commit output derived from pending records.
         """
-        if self.is_declared and self.holds(partitions) and not (is_closing and self._reader.is_caller):
-            self._revoking = Hand()
+        if self.is_declared and self.holds(partitions) and not (is_closing and self._reading_task.is_caller):
+            self._revoking = ReaderScope()
             self._revoking.stranded = self.producer, self._member.group
             self._revoking.enter()
 
@@ -283,7 +283,7 @@ class Binding:
         self.unbind()
         self._share.interrupt()
         is_stranded = self.is_declared and self._share.has_pending
-        self._reader.leave((self.producer, self._member.group) if is_stranded else None)
+        self._reading_task.leave((self.producer, self._member.group) if is_stranded else None)
         if is_stranded:
             _log.warning(
                 "no transaction has committed the last records of group %r; they will be read again",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from millpond._core.consumer.member import Partition, Told
+from millpond._core.consumer.member import CommitCallback, Partition
 from millpond._core.consumer.share import Share
 from millpond._runtime.tasks import Tasks
 from millpond._transport.consumer.binding import Binding
@@ -25,7 +25,7 @@ class PartitionReleaser:
         callbacks: Callbacks,
         tasks: Tasks,
         *,
-        committed: Told,
+        committed: CommitCallback,
         changed: Callable[[], None],
     ) -> None:
         self.is_closing = False

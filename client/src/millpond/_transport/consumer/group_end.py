@@ -51,7 +51,7 @@ class GroupEnd:
         self._connection = connection
         self._member = member
         self._share = share
-        self._hand = hand
+        self._record_reader = hand
         self._changed = changed
         self._questions: dict[Partition, OffsetQuestion] = {}
         self._committed: Mapping[Partition, Position] | None = None
@@ -71,7 +71,7 @@ class GroupEnd:
         questions, found = await find_whole_ends(self._connection, self._ask, deadline)
         ends = found.to_resume_from()
         stops = await stop_offsets(self._connection, questions.values(), ends, stop, deadline)
-        if self._fetcher.cursors and not self._hand.finished:
+        if self._fetcher.cursors and not self._record_reader.finished:
             return  # batches fetched meanwhile are cut at the earlier end; `watch` comes back after them
         for key, offset in stops.items():
             if offset > ends[key].log_start:
@@ -85,7 +85,7 @@ class GroupEnd:
     async def watch(self) -> None:
         """Keep `is_reached` up to date."""
         while True:
-            if not self.is_reached and self._hand.finished and self._member.is_joined:
+            if not self.is_reached and self._record_reader.finished and self._member.is_joined:
                 await (self._check_others() if self._moves == self._fetcher.ends_moved else self._move_on())
             await asyncio.sleep(POLL_SECONDS)
 
@@ -105,7 +105,7 @@ class GroupEnd:
         reading = self._share.reading
         others = [partition for partition in self.stops if partition not in reading]
         done = await self._fully_read_partitions(others) if others else set()
-        if self._hand.finished and all(each in reading or each in done for each in self.stops):
+        if self._record_reader.finished and all(each in reading or each in done for each in self.stops):
             self._is_reached = True
             self._changed()
 

@@ -12,19 +12,19 @@ from millpond._core.scopes import Scope, entered
 _log: Final = logging.getLogger("millpond")
 
 
-class Hand(Scope):
+class ReaderScope(Scope):
     """The scope of the task or thread that processes the records which a consumer delivered last."""
 
     stranded: tuple[object, str] | None = None
     """Producer and group of a bound consumer that gives those records up before they were committed."""
 
 
-def stranded_hands(producer: object) -> list[tuple[Hand, str]]:
+def stranded_scopes(producer: object) -> list[tuple[ReaderScope, str]]:
     """Return (scope, group) for the caller's records that no transaction of `producer` can commit."""
     return [
         (each, each.stranded[1])
         for each in entered()
-        if isinstance(each, Hand) and each.is_open and each.stranded and each.stranded[0] is producer
+        if isinstance(each, ReaderScope) and each.is_open and each.stranded and each.stranded[0] is producer
     ]
 
 
@@ -40,7 +40,7 @@ class ReadingTask:
         self._interrupt = interrupt
         self._task: asyncio.Task[Any] | None = None
         self._is_known = True
-        self._scope = Hand()
+        self._scope = ReaderScope()
         self._is_thread = False
         self._has_left = False
         self._is_claimed = False
@@ -70,7 +70,7 @@ class ReadingTask:
             if task is not None:
                 task.add_done_callback(self._on_task_done)
         self._scope.is_open = False
-        self._scope = Hand()
+        self._scope = ReaderScope()
         self._scope.enter()
 
     def check_ended(self) -> None:
@@ -98,7 +98,7 @@ class ReadingTask:
             self._task = None
 
     def leave(self, stranded: tuple[object, str] | None) -> None:
-        """Stop tracking, because the consumer is closed. For `stranded`, see `Hand.stranded`."""
+        """Stop tracking, because the consumer is closed. For `stranded`, see `ReaderScope.stranded`."""
         self.forget()
         self._has_left = True
         self._scope.stranded = stranded
