@@ -355,14 +355,14 @@ class Consumer(Openable, Generic[K, V]):
 
     async def __anext__(self) -> Record[K, V]:
         # The hottest path of the client: nothing is awaited while records are ready.
-        hand = self._record_reader
-        at = hand.at
+        reader = self._record_reader
+        at = reader.at
         if at >= self._until:
             if not await self._more():
                 raise StopAsyncIteration
-            at = hand.at
-        hand.at = at + 1
-        return hand.records[at]
+            at = reader.at
+        reader.at = at + 1
+        return reader.records[at]
 
     def batches(self) -> Batches[K, V]:
         """Iterate over columns, the fastest way to read: `async for batch in consumer.batches()`."""
@@ -400,23 +400,23 @@ class Consumer(Openable, Generic[K, V]):
         if max_records < 1 or isinstance(max_records, float):  # Kafka's `poll` takes seconds first
             raise ValueError(f"max_records={max_records} is not a count of at least 1; seconds are timeout=")
         deadline = self._connection.deadline(timeout)
-        hand = self._record_reader
+        reader = self._record_reader
         polled: list[Record[K, V]] = []
         while len(polled) < max_records:
-            if hand.at >= len(hand.records):
-                losses = hand.losses
+            if reader.at >= len(reader.records):
+                losses = reader.losses
                 try:
                     if not await self._load(deadline, wait=not polled):
                         break
                 except MillpondError as error:
                     if not polled:
                         raise
-                    hand.defer(error)  # return the records first; the next call raises the error
+                    reader.defer(error)  # return the records first; the next call raises the error
                     break
-                if polled and hand.losses > losses:
+                if polled and reader.losses > losses:
                     break  # a lost record and the new one at its offset must not be committed as one
-            taken = hand.records[hand.at : hand.at + max_records - len(polled)]
-            hand.at += len(taken)
+            taken = reader.records[reader.at : reader.at + max_records - len(polled)]
+            reader.at += len(taken)
             self._since_yield += len(taken)
             polled += taken
         return polled
@@ -424,8 +424,11 @@ class Consumer(Openable, Generic[K, V]):
     @property
     def finished(self) -> bool:
         """Whether, with `stop`, all records up to there were returned."""
-        is_read = self._stop is not None and self._record_reader.finished and not self._cut_short
-        return is_read and (self._own_end is None or self._own_end.is_final)
+        if self._stop is None or not self._record_reader.finished:
+            return False
+        if self._cut_short:
+            return False
+        return self._own_end is None or self._own_end.is_final
 
     async def commit(
         self,
@@ -472,7 +475,7 @@ class Consumer(Openable, Generic[K, V]):
         OffsetOutOfRange at the next read.
         """
         self._check()
-        if (offset is None) + (timestamp is None) + (to is None) != 2:
+        if sum(argument is not None for argument in (offset, timestamp, to)) != 1:
             raise TypeError("seek() takes exactly one of offset=, timestamp= and to=")
         check_choice("to", to, (None, "beginning", "end"))
         cursor = self._cursor_of(topic, partition)
@@ -486,8 +489,10 @@ class Consumer(Openable, Generic[K, V]):
             answer = answers[cursor.key]
             if to == "beginning":
                 offset = answer.log_start
+            elif to == "end":
+                offset = answer.high_watermark
             else:
-                offset = answer.high_watermark if to == "end" else answer.of_time
+                offset = answer.of_time
             leader_epoch = answer.epoch_for(offset)
         elif offset < 0:
             raise ValueError(f"offset={offset} is negative")
@@ -530,17 +535,17 @@ class Consumer(Openable, Generic[K, V]):
         """
         self._check()
         assert self._fetching is not None, "checked"
-        found = []
+        cursors = []
         for key in partitions or self.assignment:
             if not isinstance(key, tuple) or len(key) != 2:
                 raise TypeError(f"{key!r} is not a partition, as TopicPartition('orders', 0) is")
             try:
-                found.append(self._cursor_of(*key))
+                cursors.append(self._cursor_of(*key))
             except InvalidRequest:
                 if not self._has_group:  # a group may take a partition away at any moment
                     raise
         self._fetching.moved()
-        return found
+        return cursors
 
     def _cursor_of(self, topic: str, partition: int) -> Cursor:
         cursor = self._fetcher.cursors.get(TopicPartition(topic, partition))
@@ -557,14 +562,14 @@ class Consumer(Openable, Generic[K, V]):
     async def _more(self) -> bool:
         """Prepare the next records for iteration. Returns False at the end."""
         self._check()
-        hand = self._record_reader
-        if hand.at < len(hand.records):
+        reader = self._record_reader
+        if reader.at < len(reader.records):
             await self._yield()  # another task may seek or pause meanwhile
-        if hand.at >= len(hand.records) and not await self._load(None, wait=True):
+        if reader.at >= len(reader.records) and not await self._load(None, wait=True):
             return False
-        self._until = min(len(hand.records), hand.at + YIELD_RECORDS)
-        self._since_yield += self._until - hand.at
-        return hand.at < self._until
+        self._until = min(len(reader.records), reader.at + YIELD_RECORDS)
+        self._since_yield += self._until - reader.at
+        return reader.at < self._until
 
     async def _load(self, deadline: Deadline | None, *, wait: bool) -> bool:
         """Load the next batch, to return it record by record. Returns False if there is none."""
@@ -593,16 +598,16 @@ class Consumer(Openable, Generic[K, V]):
             if wait:  # without `wait`, the caller has records, which a cancellation here would lose
                 await self._yield()
             try:
-                found = attempt(loop.time())
+                result = attempt(loop.time())
             except MillpondError:
                 self._fetching.moved()  # a partition that had failed may be tried again
                 raise
             finally:
                 self._fetching.handed_out()  # also if only outdated items left the buffer
-            if found:
-                return found
+            if result:
+                return result
             if not wait or not await self._wait(deadline):
-                return found
+                return result
 
     async def _wait(self, deadline: Deadline | None) -> bool:
         """Wait until there may be more records. Returns False at the end or the deadline. Raises lasting
@@ -616,24 +621,22 @@ class Consumer(Openable, Generic[K, V]):
             raise UnknownTopic(topic=min(gone))
         if self.finished:
             return False
-        if (
-            self._own_end is not None
-            and self._record_reader.finished
-            and self._own_end.move_on(self._ready.set)
-        ):
-            assert self._fetching is not None, "it is open"
-            self._fetching.moved()
-            return True
+        if self._own_end is not None and self._record_reader.finished:
+            has_later_ends = self._own_end.move_on(self._ready.set)
+            if has_later_ends:
+                assert self._fetching is not None, "it is open"
+                self._fetching.moved()
+                return True
         now = loop.time()
         self._report_lasting_errors(now)
-        wait = ERROR_CHECK_SECONDS
+        wait_s = ERROR_CHECK_SECONDS
         if deadline is not None:
             if deadline.expired(now):
                 await asyncio.sleep(0)  # a program that polls in a loop must not block other tasks
                 return False
-            wait = min(wait, deadline.left_s(now))
+            wait_s = min(wait_s, deadline.left_s(now))
         self._since_yield = 0
-        self._schedule_wakeup(loop, now + wait)
+        self._schedule_wakeup(loop, now + wait_s)
         await self._ready.wait()
         self._check()
         return True
@@ -660,12 +663,11 @@ class Consumer(Openable, Generic[K, V]):
                 self._is_error_reported = False
                 _log.warning("reading continues")
             return
-        if (
-            not self._is_error_reported
-            and (lasting := self._fetcher.lasting_error(now, ERROR_WARNING_SECONDS)) is not None
-        ):
-            self._is_error_reported = True
-            _log.warning("%s; reading waits until this is resolved", lasting)
+        if not self._is_error_reported:
+            lasting = self._fetcher.lasting_error(now, ERROR_WARNING_SECONDS)
+            if lasting is not None:
+                self._is_error_reported = True
+                _log.warning("%s; reading waits until this is resolved", lasting)
         if (overdue := self._fetcher.overdue(now, self._trouble_timeout)) is not None:
             raise overdue
 
@@ -681,10 +683,12 @@ class Consumer(Openable, Generic[K, V]):
         what = "%d records were deleted or lost before they were read; continuing at offset %d"
         _log.warning("%s: " + what, where, gap.skipped, gap.resumed_at)
 
-    def _on_divergence(self, found: FetchedDivergence) -> None:
-        where = f"{found.cursor.key.topic}-{found.cursor.key.partition}"
+    def _on_divergence(self, divergence: FetchedDivergence) -> None:
+        where = f"{divergence.cursor.key.topic}-{divergence.cursor.key.partition}"
         what = "offsets %d to %d were read and then lost, as in an unclean election; continuing at offset %d"
-        _log.warning("%s: " + what, where, found.resumed_at, found.offset - 1, found.resumed_at)
+        _log.warning(
+            "%s: " + what, where, divergence.resumed_at, divergence.offset - 1, divergence.resumed_at
+        )
 
 
 class Batches(Generic[K, V]):

@@ -165,9 +165,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
     def _create_components(self, *, is_auto: bool) -> None:
         connection = self._connection
-        opens = self._connection.transactional_opens
-        had_producer = any(each.transactional for each in parts_in(connection, ProducerPart))
-        had_producer |= any(each.transactional for each in parts_in(connection, ConsumerPart))
+        opens_before = self._connection.transactional_opens
+        had_producer = any(part.transactional for part in parts_in(connection, ProducerPart))
+        had_producer |= any(part.transactional for part in parts_in(connection, ConsumerPart))
         self._share = Share(self._member, self._fetcher, self._record_reader, self._interrupt)
         self._reading_task = ReadingTask(self._group, self._put_back, self._interrupt)
         self._binding = Binding(
@@ -176,7 +176,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._share,
             self._reading_task,
             is_auto=is_auto,
-            may_transact=lambda: had_producer or connection.transactional_opens > opens,
+            may_transact=lambda: had_producer or connection.transactional_opens > opens_before,
             changed=self._wake_all,
         )
         self._part = ConsumerPart(
@@ -253,7 +253,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is None and not self._closed and self._reading_task.has_finished:
+        is_normal_exit = kind is None and not self._closed
+        if is_normal_exit and self._reading_task.has_finished:
             has_lapsed = self._is_fenced() or self._share.has_dropped_in_hand
             self._share.asked()  # the current records count as finished, too
             self._begin_postponed()
@@ -266,11 +267,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._binding.ends(error)
         await self.close()
 
-    async def _wait_for(self, holds: Callable[[], bool], seconds: float) -> None:
+    async def _wait_for(self, condition: Callable[[], bool], seconds: float) -> None:
         """Wait up to `seconds` for a condition that depends on the group."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while not (holds() or self._closed):
+                while not (condition() or self._closed):
                     self._ready.clear()
                     await self._ready.wait()
 
@@ -289,15 +290,22 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 await self._releaser.close(timeout, is_fenced=self._is_fenced())
         finally:
             self._binding.closed()
-            await super().close(None if timeout is None else max(0.0, began + timeout - self._now()))
+            await super().close(self._seconds_left(timeout, began))
+
+    def _seconds_left(self, timeout: float | None, began: float) -> float | None:
+        """Return what remains of a timeout that started at `began`."""
+        if timeout is None:
+            return None
+        return max(0.0, began + timeout - self._now())
 
     async def _end(self, timeout: float | None) -> None:
         began = self._now()
         try:
-            await self._leave(COMMIT_SECONDS if timeout is None else min(timeout, COMMIT_SECONDS))
+            leave_s = COMMIT_SECONDS if timeout is None else min(timeout, COMMIT_SECONDS)
+            await self._leave(leave_s)
         finally:
             try:
-                await super()._end(None if timeout is None else max(0.0, began + timeout - self._now()))
+                await super()._end(self._seconds_left(timeout, began))
             finally:
                 await self._membership.close()  # first, because the membership starts tasks
                 await self._tasks.stop()
@@ -307,7 +315,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._share.commit_finished(self._log_commit_error, may_wait=False)
         if self._member.is_committed:
             timeout = min(timeout, LEAVE_SECONDS)
-        if not await self._membership.leave(timeout) and not self._member.is_committed:
+        has_left = await self._membership.leave(timeout)
+        if not has_left and not self._member.is_committed:
             _log.warning(
                 "the last offsets of group %r could not be committed; some records will be read again",
                 self._group,
@@ -346,14 +355,15 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
     async def _begin_reading(self, begin: StartReading) -> None:
         """Start reading newly assigned partitions as soon as their start offsets are known."""
-        for partition, found in (await self._beginnings.find(begin.offsets)).items():
+        beginnings = await self._beginnings.find(begin.offsets)
+        for partition, beginning in beginnings.items():
             if self._begins.get(partition) is not begin or not self._member.holds(partition):
                 continue
             del self._begins[partition]
-            key, position, is_floating, is_known, is_compacted = found
+            key, position, is_floating, is_known, is_compacted = beginning
             finished = self._share.take_dropped(partition)
-            goes_on = self._binding.is_auto and partition in begin.unmoved
-            if goes_on and finished is not None and finished.next_offset != position.next_offset:
+            may_continue = self._binding.is_auto and partition in begin.unmoved
+            if may_continue and finished is not None and finished.next_offset != position.next_offset:
                 # Otherwise a record that blocks the event loop for a session would be read for ever.
                 position = finished
                 is_floating = False
@@ -361,9 +371,10 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             if key in self._fetcher.cursors:
                 self._fetcher.remove(key)  # the cursor of a topic that was deleted and created again
             stop_at = self._group_end.stops.get(partition, position.next_offset)
+            topic_id, _ = partition
             cursor = self._fetcher.add(
                 key,
-                partition[0],
+                topic_id,
                 position.next_offset,
                 floating=is_floating,
                 holes=is_compacted,
@@ -381,7 +392,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
     def _is_from_earlier_leader(self, key: TopicPartition, position: Position) -> bool:
         topic = self._connection.view.topics.get(key.topic)
-        if topic is None or key.partition >= len(topic.partitions) or position.leader_epoch is None:
+        if topic is None or key.partition >= len(topic.partitions):
+            return False
+        if position.leader_epoch is None:
             return False
         return position.leader_epoch < topic.partitions[key.partition].leader_epoch
 
@@ -454,33 +467,40 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 raise CommitFenced(group=self._group)
             offsets = self._share.take_uncommitted()
         if what is not None:
-            named = {self._share.reading[each]: position.next_offset for each, position in offsets.items()}
-            keys = {each: self._share.reading[each].key for each in offsets}
-            if errors := await past_the_end(
-                self._connection, self._share.offsets_past_known_end(named), deadline
-            ):
+            by_cursor = {
+                self._share.reading[partition]: position.next_offset
+                for partition, position in offsets.items()
+            }
+            keys = {partition: self._share.reading[partition].key for partition in offsets}
+            to_verify = self._share.offsets_past_known_end(by_cursor)
+            errors = await past_the_end(self._connection, to_verify, deadline)
+            if errors:
                 raise errors[0]
             offsets = await self._with_epochs(offsets, keys, deadline)
-        kept = offsets if what is not None else self._share.finished()
+        committed = offsets if what is not None else self._share.finished()
         try:
             if offsets or not self._member.is_committed:
                 await self._membership.commit(offsets, deadline)
         except CommitFenced:
             self._share.take_missed()  # this exception already reports the missed commit
             raise
-        self._binding.committed_by_program(kept)
+        self._binding.committed_by_program(committed)
 
     async def _with_epochs(
         self, offsets: dict[Partition, Position], keys: Mapping[Partition, TopicPartition], deadline: Deadline
     ) -> dict[Partition, Position]:
         """Add the leader epochs of positions that no record has led to (rule 3)."""
-        unread = {keys[each]: at.next_offset for each, at in offsets.items() if at.leader_epoch is None}
+        unread = {
+            keys[partition]: position.next_offset
+            for partition, position in offsets.items()
+            if position.leader_epoch is None
+        }
         if not unread:
             return offsets
         epochs = await epochs_for(self._connection, unread, deadline)
         return {
-            each: at._replace(leader_epoch=epochs.get(keys[each], at.leader_epoch))
-            for each, at in offsets.items()
+            partition: position._replace(leader_epoch=epochs.get(keys[partition], position.leader_epoch))
+            for partition, position in offsets.items()
         }
 
     async def _commit_regularly(self) -> None:
@@ -491,22 +511,21 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 self._membership.wake()
 
     def _log_commit_error(self, error: MillpondError | None) -> None:
-        if error is not None and not isinstance(
-            error, CommitFenced
-        ):  # `_on_partitions_lost` logs fenced commits
+        # A fenced commit is left to `_on_partitions_lost`, which warns if the group has dropped the member.
+        if error is not None and not isinstance(error, CommitFenced):
             _log.warning("offsets of group %r could not be committed: %s", self._group, error)
 
     # --- records -----------------------------------------------------------------------------------------
 
     async def __anext__(self) -> Record[K, V]:
-        hand = self._record_reader
-        at = hand.at
+        reader = self._record_reader
+        at = reader.at
         if at >= self._until or self._now() >= self._member.alive_until:
             if not await self._more():
                 raise StopAsyncIteration
-            at = hand.at
-        hand.at = at + 1
-        return hand.records[at]
+            at = reader.at
+        reader.at = at + 1
+        return reader.records[at]
 
     def _is_fenced(self) -> bool:
         """Whether other members may be reading this consumer's partitions by now (rule G7)."""
@@ -553,7 +572,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 
     async def _wait_for_more(self) -> bool:
         while self._is_fenced() or not await super()._more():
-            if self.finished or (self._is_fenced() and not await self._wait(None)):
+            if self.finished:
+                return False
+            if self._is_fenced() and not await self._wait(None):
                 return False
         return True
 
@@ -584,7 +605,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             if self._is_fenced() or self._callbacks.are_due:
                 return None
             try:
-                if found := attempt(now):
+                result = attempt(now)
+                if result:
                     self._share.loaded()
             except DeserializationError:
                 self._share.loaded()
@@ -595,7 +617,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 return None
             finally:
                 self._share.touch()
-            return found
+            return result
 
         return await super()._wait_for_result(attempt_in_session, deadline, wait=wait)
 
@@ -613,9 +635,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._wake_all()
         return True
 
-    def _on_divergence(self, found: FetchedDivergence) -> None:
-        super()._on_divergence(found)
-        self._share.diverged(found.cursor)
+    def _on_divergence(self, divergence: FetchedDivergence) -> None:
+        super()._on_divergence(divergence)
+        self._share.diverged(divergence.cursor)
 
     async def _wait(self, deadline: Deadline | None) -> bool:
         if self._member.failure is not None:
@@ -638,10 +660,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             await asyncio.sleep(0)
             return False
         self._ready.clear()
+        wait_s = ERROR_CHECK_SECONDS
+        if deadline is not None:
+            wait_s = min(wait_s, deadline.left_s(now))
         try:
-            async with asyncio.timeout(
-                ERROR_CHECK_SECONDS if deadline is None else min(ERROR_CHECK_SECONDS, deadline.left_s(now))
-            ):
+            async with asyncio.timeout(wait_s):
                 await self._ready.wait()
         except TimeoutError:
             pass
@@ -654,10 +677,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         Once the new position is committed, it is also the group's. An offset past the end means the end.
         """
         self._check()
-        if isinstance(offset := where.get("offset"), int):
-            unheard = self._share.offsets_past_known_end({self._cursor_of(topic, partition): offset})
+        offset = where.get("offset")
+        if isinstance(offset, int):
+            to_verify = self._share.offsets_past_known_end({self._cursor_of(topic, partition): offset})
             deadline = self._connection.deadline(where.get("timeout"))
-            for error in await past_the_end(self._connection, unheard, deadline):
+            for error in await past_the_end(self._connection, to_verify, deadline):
                 _log.warning("%s; the group continues at %d", error, error.log_end)
                 where["offset"] = error.log_end
         is_pending = self._share.has_pending_in(self._cursor_of(topic, partition))

@@ -65,10 +65,9 @@ def struct_array(source: ArrowSource) -> Any:
     topic_type, partition_type, offset_type, time_type, key_type, value_type, headers_type = (
         _schema().children
     )
+    topic_ends = array("q", range(0, (count + 1) * len(topic), len(topic)))
     children = [
-        _array(
-            topic_type, count, None, array("q", range(0, (count + 1) * len(topic), len(topic))), topic * count
-        ),
+        _array(topic_type, count, None, topic_ends, topic * count),
         _array(partition_type, count, None, array("i", [source.partition]) * count),
         _array(offset_type, count, None, array("q", source.offsets)),
         _array(time_type, count, None, array("q", source.timestamps)),

@@ -34,16 +34,16 @@ class Commits:
     def __bool__(self) -> bool:
         return bool(self.offsets or self.waiting)
 
-    def tell(self, error: MillpondError) -> None:
+    def fail(self, error: MillpondError) -> None:
         """Report to every waiting caller that nothing was committed."""
-        for _, told in self.waiting:
-            told(error)
+        for _, on_result in self.waiting:
+            on_result(error)
 
 
 def together(*commits: Commits) -> Commits:
     """Merge commits into one. Later offsets replace earlier ones."""
-    made = Commits(may_wait=all(each.may_wait for each in commits))
-    for each in commits:
-        made.offsets |= each.offsets
-        made.waiting += each.waiting
-    return made
+    merged = Commits(may_wait=all(commit.may_wait for commit in commits))
+    for commit in commits:
+        merged.offsets |= commit.offsets
+        merged.waiting += commit.waiting
+    return merged

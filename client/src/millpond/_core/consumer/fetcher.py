@@ -210,7 +210,8 @@ class Fetcher:
                 self._detach(cursor)
             elif now < cursor.retry_at and place == cursor.place:
                 continue
-            if (session := live.get(place.broker)) is None:
+            session = live.get(place.broker)
+            if session is None:
                 session = live[place.broker] = self._new_session(place.broker, now)
                 opened.append(session)
             self._attach(cursor, session, place, now, follows=place.broker != leader.id)
@@ -220,20 +221,25 @@ class Fetcher:
 
     def _choose_replica(self, view: ClusterView, cursor: Cursor, leader: int, epoch: int, now: float) -> int:
         """The broker to read from. A new leader must first confirm that it has the records read so far."""
-        if not self._rack or cursor.confirmed_in != epoch or now < cursor.nearest_at:
+        if not self._rack:
+            return leader
+        if cursor.confirmed_in != epoch or now < cursor.nearest_at:
             return leader
         cursor.nearest_at = 0.0
-        found = nearest(view, cursor.key, self._rack)
-        return leader if found is None else found
+        replica = nearest(view, cursor.key, self._rack)
+        return leader if replica is None else replica
 
     def retry_at(self) -> float | None:
         """The next time at which `plan` has something to do without any other event, or None."""
-        waiting = [
-            cursor.retry_at if cursor.session is None else cursor.nearest_at
-            for cursor in self.cursors.values()
-            if not cursor.is_idle and (cursor.session is None or cursor.nearest_at)
-        ]
-        return min(waiting, default=None)
+        times = []
+        for cursor in self.cursors.values():
+            if cursor.is_idle:
+                continue
+            if cursor.session is None:
+                times.append(cursor.retry_at)
+            elif cursor.nearest_at:
+                times.append(cursor.nearest_at)
+        return min(times, default=None)
 
     def overdue(self, now: float, timeout_s: float) -> MillpondError | None:
         """The error that has kept a partition from receiving records for `timeout_s` seconds.
@@ -340,19 +346,20 @@ class Fetcher:
         is_supplied = outstanding >= BATCH_BYTES_MAX_DEFAULT
         if is_supplied and share - outstanding < GRANT_BYTES_MIN:
             return 0
-        promised = sum(max(0, each.outstanding_bytes) for each in self.sessions.values())
+        promised = sum(max(0, other.outstanding_bytes) for other in self.sessions.values())
         room = self._buffer_bytes - self.buffer.bytes - promised
-        more = min(share - max(0, outstanding), room)
-        if more <= 0 and outstanding <= 0 and not session.buffered_bytes:
-            more = 1  # other sessions use all the room; this still lets one batch at a time through
+        credit = min(share - max(0, outstanding), room)
+        is_starved = outstanding <= 0 and not session.buffered_bytes
+        if credit <= 0 and is_starved:
+            credit = 1  # other sessions use all the room; this still lets one batch at a time through
         # Grant at least half of a share at once, unless the session has nothing in the buffer. The next batch
         # may then be larger than the outstanding credit, and a new grant is needed to get it.
-        is_little = more < (share + 1) // 2
-        if more <= 0 or (is_little and session.buffered_bytes):
+        is_little = credit < (share + 1) // 2
+        if credit <= 0 or (is_little and session.buffered_bytes):
             return 0
-        if is_supplied and more < GRANT_BYTES_MIN:
+        if is_supplied and credit < GRANT_BYTES_MIN:
             return 0
-        return more - min(0, outstanding)
+        return credit - min(0, outstanding)
 
     # --- answers ----------------------------------------------------------------------------------------
 
@@ -375,8 +382,11 @@ class Fetcher:
                 continue
             if part.batches:
                 self._buffer_batches(session, cursor, part, now)
-            if part.error is not None and cursor.session == session.id and cursor.handle == part.handle:
-                self._on_subscription_ended(session, cursor, part.error, part, now)
+            if part.error is not None:
+                # The batches may have ended the subscription already, at `stop_at` or with an error.
+                is_subscribed = cursor.session == session.id and cursor.handle == part.handle
+                if is_subscribed:
+                    self._on_subscription_ended(session, cursor, part.error, part, now)
         for cursor in session.cursors.values():
             if (cursor.failures or cursor.last_error) and now - cursor.attached_at >= SETTLED_SECONDS:
                 self._clear_failures(cursor)
@@ -417,15 +427,15 @@ class Fetcher:
             if cursor.follows:
                 self._fall_back_to_leader(cursor, now)
                 continue
-            told = error
+            cursor_error = error
             if isinstance(error, ClusterUnavailable):
                 # Only the leader is unreachable, so name the partition.
                 leader_of = f"{cursor.key.topic}-{cursor.key.partition}"
-                told = ClusterUnavailable(tried=error.tried, leader_of=leader_of)
+                cursor_error = ClusterUnavailable(tried=error.tried, leader_of=leader_of)
             if isinstance(error, Unauthenticated):
                 self._halt(cursor, error)
             else:
-                self._record_failure(cursor, told, now)
+                self._record_failure(cursor, cursor_error, now)
         session.cursors.clear()
 
     def _buffer_batches(self, session: FetcherSession, cursor: Cursor, part: FetchedPart, now: float) -> None:
@@ -445,10 +455,11 @@ class Fetcher:
                 continue
             if not self._check_for_gap(cursor, header, part.log_start):
                 return
-            if not header.record_count and is_lost(header) and not self._pass_lost(cursor, header, part):
+            is_given_up = not header.record_count and is_lost(header)
+            if is_given_up and not self._skip_lost_records(cursor, header, part):
                 return
             if part.compacted_to:
-                self._look_for_compaction(cursor, header, part)
+                self._move_end_past_compaction(cursor, header, part)
             fetched = FetchedBatch(
                 cursor,
                 cursor.generation,
@@ -470,7 +481,7 @@ class Fetcher:
                 self._detach(cursor)
                 return
 
-    def _look_for_compaction(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> None:
+    def _move_end_past_compaction(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> None:
         """Move the end if a record before it may have been replaced by one behind it (rule 24). The broker's
         bound alone does not say so: a pass may have removed nothing here.
         """
@@ -497,7 +508,7 @@ class Fetcher:
             cursor, resumed_at, 0, log_start, header.next_offset, leader_epoch=epoch
         )
 
-    def _pass_lost(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> bool:
+    def _skip_lost_records(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> bool:
         """Treat records that were given up as a gap (rule 52). Returns as `_check_for_gap`."""
         if cursor.stop_at is not None and cursor.stop_at <= header.base_offset:
             return True
@@ -615,11 +626,13 @@ def _epoch_of(header: BatchHeader) -> int | None:
     return header.leader_epoch if header.leader_epoch >= 0 else None
 
 
-def _later_ends(known: tuple[int, int] | None, told: tuple[int, int] | None) -> tuple[int, int] | None:
-    """Return the last stable offset and the high watermark after a follower has told its own."""
-    if known is None or told is None:
-        return told
-    return max(known[0], told[0]), max(known[1], told[1])
+def _later_ends(known: tuple[int, int] | None, reported: tuple[int, int] | None) -> tuple[int, int] | None:
+    """Return the last stable offset and the high watermark after a follower has reported its own."""
+    if known is None or reported is None:
+        return reported
+    known_stable, known_watermark = known
+    stable, watermark = reported
+    return max(known_stable, stable), max(known_watermark, watermark)
 
 
 def _batch_at(data: memoryview, at: int) -> tuple[Batch, MillpondError | None]:
@@ -650,7 +663,8 @@ def _check_batch_offsets(cursor: Cursor, header: BatchHeader, part: FetchedPart)
         reason = f"it ends at {header.next_offset}, past the high watermark {part.high_watermark}"
         raise CorruptBatch(reason=reason)
     expected = max(cursor.fetch_offset, part.log_start)
-    if header.base_offset > expected and not (cursor.holes or cursor.floating):
+    may_skip_offsets = cursor.holes or cursor.floating
+    if header.base_offset > expected and not may_skip_offsets:
         raise CorruptBatch(
             reason=f"it begins at {header.base_offset} where {expected} is next; if `cluster status`"
             f" says that {cursor.key.topic}-{cursor.key.partition} has lost records, read on from there"

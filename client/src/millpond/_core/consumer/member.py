@@ -206,17 +206,17 @@ class Member:
         """The error with which the group has permanently refused this member."""
         self.epoch = 0
         self.id = draw_id()
-        self._previous = ""
+        self._previous_id = ""
         self._draw_id = draw_id
         self._jitter = jitter
         self._session_s = session_s
         self.held_up_at = 0.0
         """When data last crossed the link that requests or answers may be waiting behind."""
-        self._to = to
-        self._joined_to: Subscribed | None = None
+        self._subscription = to
+        self._accepted_subscription: Subscribed | None = None
         """The last subscription that the group accepted under this id. None: the member has not joined."""
         self._held: dict[Partition, _Holding] = {}
-        self._dropped_at: dict[Partition, tuple[Position | None, ...]] = {}
+        self._positions_when_dropped: dict[Partition, tuple[Position | None, ...]] = {}
         """The offsets that the group may have stored for each partition when it dropped this member."""
         self._sent: dict[int, _SentRequest] = {}
         self._last_request = 0
@@ -240,7 +240,7 @@ class Member:
     @property
     def is_joined(self) -> bool:
         """Whether the group has accepted the member under its current id."""
-        return self._joined_to is not None
+        return self._accepted_subscription is not None
 
     @property
     def needs_stream(self) -> bool:
@@ -257,10 +257,9 @@ class Member:
         """Note that the stream has ended. Requests in flight are repeated on the next one. `is_unheard`: the
         broker carried out none of them.
         """
-        if not (is_unheard or self.is_joined) and any(
-            isinstance(sent.request, Join) for sent in self._sent.values()
-        ):
-            self._draw_another_id()  # the Join may have succeeded, and an id in use cannot join
+        is_first_join_unanswered = not self.is_joined and self._is_sent(Join)
+        if is_first_join_unanswered and not is_unheard:
+            self._draw_another_id()  # the Join may have succeeded, and an id in use cannot join (rule G2)
         for sent in self._sent.values():
             for holding in sent.concerns:
                 holding.is_asked = False
@@ -285,24 +284,24 @@ class Member:
         if not self._is_connected or self.has_left:
             return []
         if not self._is_in_touch:
-            return [] if self._sent or now < self._retry_at else [self._send(self._join(), now)]
+            if self._sent or now < self._retry_at:
+                return []
+            return [self._send(self._join(), now)]
         if now < self._retry_at:
             return self._heartbeat(now)
         return [*self._heartbeat(now), *self._due_requests(now)]
 
     def _due_requests(self, now: float) -> Iterable[tuple[int, Request]]:
-        if self._to != self._joined_to and not self._is_sent(Join):
+        if self._subscription != self._accepted_subscription and not self._is_sent(Join):
             yield self._send(self._join(), now)
-        new = {
-            key: held for key, held in self._held.items() if held.state is _State.NEW and not held.is_asked
-        }
+        new = self._holdings_without_request(_State.NEW)
         if new:
             for holding in new.values():
                 holding.is_asked = True
             yield self._send(FetchOffsets(tuple(new)), now, tuple(new.values()))
         while self._questions:
-            partitions, told = self._questions.pop()
-            yield self._send(FetchOffsets(partitions), now, answer_to=told)
+            partitions, on_offsets = self._questions.pop()
+            yield self._send(FetchOffsets(partitions), now, answer_to=on_offsets)
         if self._committing is None and self._pending:
             yield self._take_commit(now)
         released = self._holdings_without_request(_State.RELEASED)
@@ -319,13 +318,15 @@ class Member:
         """
         may_wait = self._pending.may_wait and not self._is_leaving
         is_answer_due = now >= self._heartbeat_at - self._heartbeat_s / 3
-        if may_wait and not is_answer_due and len(self._unanswered) < UNANSWERED_MAX:
+        needs_answer = is_answer_due or len(self._unanswered) >= UNANSWERED_MAX
+        if may_wait and not needs_answer:
             self._unanswered.append(self._pending)
             commits = self._pending
             self._pending = Commits()
             return 0, Commit(self.epoch, commits.offsets, may_wait)
         self._repeat_unanswered()
-        self._committing, self._pending = self._pending, Commits()
+        self._committing = self._pending
+        self._pending = Commits()
         return self._send(Commit(self.epoch, self._committing.offsets, may_wait), now)
 
     def _request_commit_answer(self) -> None:
@@ -359,7 +360,7 @@ class Member:
         return [self._send(Heartbeat(), now)]
 
     def _join(self) -> Join:
-        return Join(self.id, self._previous, self.is_joined, self._to)
+        return Join(self.id, self._previous_id, self.is_joined, self._subscription)
 
     def _send(
         self,
@@ -421,8 +422,11 @@ class Member:
                 assert commits is not None, "it was on its way"
                 for partition in commits.offsets.keys() & self._held.keys() - set(fenced):
                     self._held[partition].committed = commits.offsets[partition]
-                for partitions, told in commits.waiting:
-                    told(CommitFenced(group=self.group) if partitions & set(fenced) else None)
+                for partitions, on_result in commits.waiting:
+                    if partitions & set(fenced):
+                        on_result(CommitFenced(group=self.group))
+                    else:
+                        on_result(None)
             case FetchOffsets(), Mapping() as offsets if sent.answer_to is not None:
                 sent.answer_to(offsets)
             case FetchOffsets(partitions=partitions), Mapping() as offsets:
@@ -444,10 +448,13 @@ class Member:
     def _on_joined(self, join: Join, assignment: Assignment, sent_at: float, now: float) -> None:
         if not join.is_returning:
             self.alive_until = sent_at + self._session_s
-        self._joined_to = join.to
+        self._accepted_subscription = join.to
         self._is_in_touch = True
-        self._previous = ""
-        self._heartbeat_at = min(self._heartbeat_at, now) if join.is_returning else now + self._heartbeat_s
+        self._previous_id = ""
+        if join.is_returning:
+            self._heartbeat_at = min(self._heartbeat_at, now)  # `alive_until` has not moved: renew it now
+        else:
+            self._heartbeat_at = now + self._heartbeat_s
         self.epoch = max(self.epoch, assignment.epoch)
         assigned = set(assignment.assigned)
         self._lose([partition for partition in self._held if partition not in assigned], is_fenced=False)
@@ -455,7 +462,8 @@ class Member:
         for partition in assignment.assigned:
             holding = self._held.get(partition)
             given_up = holding is not None and holding.state in (_State.REVOKED, _State.RELEASED)
-            if holding is None or (given_up and partition not in revoked):
+            is_assigned_again = given_up and partition not in revoked
+            if holding is None or is_assigned_again:
                 # The partition was assigned while the member was disconnected. Other members may have
                 # advanced its offset, so the offset is fetched.
                 self._held[partition] = _Holding()
@@ -467,20 +475,20 @@ class Member:
         holdings: Sequence[_Holding],
         offsets: Mapping[Partition, Position],
     ) -> None:
-        begun = {}
+        starts = {}
         unmoved = set()
         for partition, holding in zip(partitions, holdings, strict=True):
             if self._held.get(partition) is holding and holding.state is _State.NEW:
                 holding.state = _State.READING
                 holding.is_asked = False
-                begun[partition] = holding.committed = offsets.get(partition)
-                if holding.committed in self._dropped_at.pop(partition, ()):
+                starts[partition] = holding.committed = offsets.get(partition)
+                if holding.committed in self._positions_when_dropped.pop(partition, ()):
                     unmoved.add(partition)
-        if begun:
-            self.events.append(StartReading(begun, frozenset(unmoved)))
+        if starts:
+            self.events.append(StartReading(starts, frozenset(unmoved)))
 
     def _revoke(self, partitions: Iterable[Partition]) -> None:
-        begun = []
+        revoked = []
         for partition in partitions:
             holding = self._held.get(partition)
             if holding is None:
@@ -490,32 +498,32 @@ class Member:
                 holding.is_asked = False
             elif holding.state is _State.READING:
                 holding.state = _State.REVOKED
-                begun.append(partition)
-        if begun:
-            self.events.append(Revoke(begun))
+                revoked.append(partition)
+        if revoked:
+            self.events.append(Revoke(revoked))
 
     def _on_request_refused(self, sent: _SentRequest, error: MillpondError, now: float) -> None:
         for holding in sent.concerns:
             holding.is_asked = False
         if isinstance(sent.request, Heartbeat):
             return
-        is_passing = error.retriable or isinstance(error, OperationTimeout)
-        if is_passing:
+        is_transient = error.retriable or isinstance(error, OperationTimeout)
+        if is_transient:
             self._failures += 1
             self._retry_at = now + RETRY.delay_s(self._failures, self._jitter())
             if error.refresh_metadata or isinstance(sent.request, Join):
                 self._is_connected = False  # another broker may be the coordinator by now
         if isinstance(sent.request, Commit):
-            if is_passing:
+            if is_transient:
                 self._requeue_commits()
             else:
                 commits = self._committing
                 self._committing = None
                 assert commits is not None, "it was on its way"
-                commits.tell(error)
+                commits.fail(error)
         elif isinstance(sent.request, Leave):
             self.has_left = True  # the session ends by itself
-        elif not is_passing and sent.answer_to is None:
+        elif not is_transient and sent.answer_to is None:
             self.failure = error
 
     def _start_over(self) -> None:
@@ -523,34 +531,38 @@ class Member:
         for partition, holding in self._held.items():
             if holding.state is not _State.NEW:
                 unstored = (*self._unanswered, self._committing, self._pending)
-                sent = (each.offsets[partition] for each in unstored if each and partition in each.offsets)
-                self._dropped_at[partition] = (holding.committed, *sent)
+                positions = [
+                    commit.offsets[partition] for commit in unstored if commit and partition in commit.offsets
+                ]
+                self._positions_when_dropped[partition] = (holding.committed, *positions)
         self._lose(list(self._held), is_fenced=True)
         self._repeat_unanswered()
         for commits in (self._committing, self._pending):
             if commits is not None:
-                commits.tell(CommitFenced(group=self.group))
-        self._committing, self._pending = None, Commits()
+                commits.fail(CommitFenced(group=self.group))
+        self._committing = None
+        self._pending = Commits()
         self._sent.clear()
-        self._joined_to = None
+        self._accepted_subscription = None
         self.has_left = self._is_leaving
         self.alive_until = 0.0
         self._draw_another_id()
         self._is_connected = self._is_in_touch = False
 
     def _draw_another_id(self) -> None:
-        self._previous, self.id = self.id, self._draw_id()
+        self._previous_id = self.id
+        self.id = self._draw_id()
 
     def _lose(self, partitions: Sequence[Partition], *, is_fenced: bool) -> None:
-        known = []
+        lost = []
         for partition in partitions:
             holding = self._held.pop(partition, None)
             if holding is not None and holding.state in (_State.READING, _State.REVOKED):
-                known.append(partition)
+                lost.append(partition)
             for commits in (*self._unanswered, self._pending):
                 commits.offsets.pop(partition, None)
-        if known:
-            self.events.append(PartitionsLost(known, is_fenced))
+        if lost:
+            self.events.append(PartitionsLost(lost, is_fenced))
 
     def _requeue_commits(self) -> None:
         """Queue the offsets in flight to be sent again, unless there are newer ones."""
@@ -565,8 +577,8 @@ class Member:
 
     def subscribe(self, to: Subscribed) -> None:
         """Change the subscription. A newer metadata version alone is not a change."""
-        if to._replace(metadata_version=0) != self._to._replace(metadata_version=0):
-            self._to = to
+        if to._replace(metadata_version=0) != self._subscription._replace(metadata_version=0):
+            self._subscription = to
 
     def holds(self, partition: Partition) -> bool:
         """Whether offsets of the partition can be committed."""
@@ -576,7 +588,7 @@ class Member:
     def commit(
         self,
         offsets: Mapping[Partition, Position],
-        told: CommitCallback | None = None,
+        on_result: CommitCallback | None = None,
         *,
         may_wait: bool = False,
     ) -> None:
@@ -584,14 +596,14 @@ class Member:
         that `may_wait` cost the coordinator less.
         """
         if not all(map(self.holds, offsets)):
-            if told is not None:
-                told(CommitFenced(group=self.group))
+            if on_result is not None:
+                on_result(CommitFenced(group=self.group))
             offsets = {key: offset for key, offset in offsets.items() if self.holds(key)}
-            told = None
+            on_result = None
         self._pending.offsets.update(offsets)
         self._pending.may_wait &= may_wait
-        if told is not None:
-            self._pending.waiting.append((frozenset(offsets), told))
+        if on_result is not None:
+            self._pending.waiting.append((frozenset(offsets), on_result))
 
     def release(self, partitions: Iterable[Partition]) -> None:
         """Release revoked partitions, which the consumer has finished and committed."""
@@ -606,14 +618,16 @@ class Member:
         """Whether no commit is under way."""
         return self._committing is None and not self._pending and not self._unanswered
 
-    def ask(self, partitions: Sequence[Partition], told: OffsetsCallback) -> None:
+    def ask(self, partitions: Sequence[Partition], on_offsets: OffsetsCallback) -> None:
         """Request the committed offsets of these partitions, for the callback `told`. If the stream breaks,
         the callback is not called.
         """
-        self._questions.append((partitions, told))
+        self._questions.append((partitions, on_offsets))
 
     def leave(self) -> None:
         """Leave the group once everything is committed."""
         self._request_commit_answer()
         self._is_leaving = True
-        self.has_left = self.has_left or not (self.is_joined or self._is_sent(Join))
+        may_be_member = self.is_joined or self._is_sent(Join)
+        if not may_be_member:
+            self.has_left = True

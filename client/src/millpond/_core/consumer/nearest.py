@@ -16,11 +16,13 @@ def nearest(view: ClusterView, key: TopicPartition, rack: str) -> int | None:
     has several in-sync replicas, partitions are spread over them.
     """
     partition = view.topics[key.topic].partitions[key.partition]
-    found = [
+    in_rack = [
         broker.id
         for broker in map(view.brokers.get, sorted(partition.isr))
         if broker is not None and broker.rack == rack and broker.state == "running"
     ]
-    if not found:
+    if not in_rack:
         return None
-    return partition.leader if partition.leader in found else found[key.partition % len(found)]
+    if partition.leader in in_rack:
+        return partition.leader
+    return in_rack[key.partition % len(in_rack)]

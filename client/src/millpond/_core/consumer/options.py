@@ -46,7 +46,8 @@ def subscription_of(
     topics: tuple[str, ...], pattern: str | re.Pattern[str] | None, partitions: Sequence[int] | None
 ) -> Subscription:
     """Build a subscription from a consumer's arguments. Raises TypeError, ValueError and InvalidConfig."""
-    if isinstance(pattern, bytes) or (isinstance(pattern, re.Pattern) and isinstance(pattern.pattern, bytes)):
+    is_compiled_bytes = isinstance(pattern, re.Pattern) and isinstance(pattern.pattern, bytes)
+    if isinstance(pattern, bytes) or is_compiled_bytes:
         raise TypeError("pattern must be a str or a compiled str pattern, not bytes")
     if not topics and pattern is None:
         raise TypeError("a consumer takes topics, or pattern=")

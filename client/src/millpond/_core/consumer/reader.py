@@ -51,18 +51,20 @@ class RecordReader(Generic[K, V]):
         """The cursor of the batch that was decoded last."""
         self._parts: deque[RecordBatch[K, V] | Refused] = deque()
         """The remaining parts of that batch."""
-        self._failed: Cursor | None = None
+        self._error_cursor: Cursor | None = None
         """The cursor of the last raised error. None if that does not belong to a partition."""
-        self._failed_at = 0
+        self._position_before_error = 0
         """The position of that cursor before the error."""
-        self._deferred_of: Cursor | None = None
-        self._deferred: MillpondError | None = None
+        self._deferred_cursor: Cursor | None = None
+        self._deferred_error: MillpondError | None = None
 
     @property
     def finished(self) -> bool:
         """Whether all records up to the end of reading were handed out."""
-        in_hand = self.at < len(self.records) or bool(self._parts) or self._deferred is not None
-        return not in_hand and self._fetcher.finished
+        has_records = self.at < len(self.records) or bool(self._parts)
+        if has_records or self._deferred_error is not None:
+            return False
+        return self._fetcher.finished
 
     @property
     def cursor(self) -> Cursor | None:
@@ -73,7 +75,9 @@ class RecordReader(Generic[K, V]):
         """Return the offset after the records delivered so far. Unlike `position`, it is not past a record
         whose error is deferred until the next call.
         """
-        return self._failed_at if cursor is self._deferred_of else self.position(cursor)
+        if cursor is self._deferred_cursor:
+            return self._position_before_error
+        return self.position(cursor)
 
     def load(self, now: float) -> bool:
         """Set `records` to those of the next batch. Returns False if there is none. Raises the errors of
@@ -91,10 +95,10 @@ class RecordReader(Generic[K, V]):
         Errors are raised in order with the records, and the position is past them then. `is_lazy`: see
         `open_batch`.
         """
-        if self._deferred is not None:
-            error = self._deferred
-            self._deferred = None
-            self._deferred_of = None
+        if self._deferred_error is not None:
+            error = self._deferred_error
+            self._deferred_error = None
+            self._deferred_cursor = None
             raise error
         if self._batch is not None and self.at < len(self.records):
             self._batch = self._batch.slice(self.at, len(self.records))
@@ -108,7 +112,8 @@ class RecordReader(Generic[K, V]):
         part = self._parts.popleft()
         assert self._cursor is not None, "every part belongs to a partition"
         if isinstance(part, Refused):
-            self._failed, self._failed_at = self._cursor, self._cursor.next_offset
+            self._error_cursor = self._cursor
+            self._position_before_error = self._cursor.next_offset
             self._cursor.next_offset = part.next_offset
             raise part.error
         self._batch = part
@@ -116,7 +121,8 @@ class RecordReader(Generic[K, V]):
 
     def defer(self, error: MillpondError) -> None:
         """Raise an error at the next call, because the caller first returns the records before it."""
-        self._deferred, self._deferred_of = error, self._failed
+        self._deferred_error = error
+        self._deferred_cursor = self._error_cursor
 
     def position(self, cursor: Cursor) -> int:
         """The offset of the next record."""
@@ -129,8 +135,8 @@ class RecordReader(Generic[K, V]):
 
     def moved(self, cursor: Cursor) -> None:
         """Drop the remaining records of a partition after a seek."""
-        if cursor is self._deferred_of:
-            self._deferred = self._deferred_of = None
+        if cursor is self._deferred_cursor:
+            self._deferred_error = self._deferred_cursor = None
         if cursor is self._cursor:
             self._parts.clear()
             self.records = []
@@ -158,8 +164,8 @@ class RecordReader(Generic[K, V]):
         if item is None:
             return False
         if isinstance(item, FetchedError):
-            self._failed = item.cursor
-            self._failed_at = 0 if item.cursor is None else item.cursor.next_offset
+            self._error_cursor = item.cursor
+            self._position_before_error = 0 if item.cursor is None else item.cursor.next_offset
             raise item.error
         if isinstance(item, FetchedGap):
             item.cursor.next_offset = item.resumed_at
@@ -192,7 +198,12 @@ class RecordReader(Generic[K, V]):
 
 def _widen_time_range(times: range, parts: Iterable[RecordBatch[Any, Any] | Refused]) -> range:
     """The smallest range that covers `times` and the timestamps of the parts."""
-    found = [times[0], times[-1]] if times else []
+    timestamps = [times[0], times[-1]] if times else []
     for part in parts:
-        found += part.timestamps if isinstance(part, RecordBatch) else [part.error.record.timestamp]
-    return range(min(found), max(found) + 1) if found else times
+        if isinstance(part, RecordBatch):
+            timestamps += part.timestamps
+        else:
+            timestamps.append(part.error.record.timestamp)
+    if not timestamps:
+        return times
+    return range(min(timestamps), max(timestamps) + 1)

@@ -241,7 +241,8 @@ def open_batch(
     try:
         if item.unreadable is not None:
             raise item.unreadable
-        if is_lazy and not (reading.decode_key or reading.decode_value) and _is_read_whole(item):
+        has_decoders = reading.decode_key or reading.decode_value
+        if is_lazy and not has_decoders and _is_read_whole(item):
             packed = PackedBatch(item.cursor.key, item.batch)
             return [packed] if packed else []
         decoded = decode_batch(item.batch)
@@ -268,9 +269,9 @@ def decode_own_batch(
         headers=decoded.headers,
         next_offset=offsets.stop,
     )
-    (made,) = _deserialize_batch(raw, reading._replace(deliver_bad=True))
-    assert isinstance(made, RecordBatch), "nothing is refused"
-    return made
+    (deserialized,) = _deserialize_batch(raw, reading._replace(deliver_bad=True))
+    assert isinstance(deserialized, RecordBatch), "nothing is refused"
+    return deserialized
 
 
 def _undecodable_batch_result(
@@ -314,7 +315,9 @@ def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatc
         return whole
     start = bisect_left(decoded.offsets, item.start)
     stop = len(whole) if item.stop is None else bisect_left(decoded.offsets, item.stop)
-    return whole if (start, stop) == (0, len(whole)) else whole.slice(start, stop)
+    if start == 0 and stop == len(whole):
+        return whole
+    return whole.slice(start, stop)
 
 
 def _deserialize_batch(
@@ -330,7 +333,7 @@ def _deserialize_batch(
     if reading.decode_key is not None and keys is not None:
         keys, errors = decode_column(reading.decode_key, batch.topic, "key", keys, headers)
         failed |= {index: ("key", error) for index, error in errors.items()}
-    made: RecordBatch[Any, Any] = RecordBatch(
+    deserialized: RecordBatch[Any, Any] = RecordBatch(
         TopicPartition(batch.topic, batch.partition),
         values,
         batch.offsets,
@@ -340,14 +343,12 @@ def _deserialize_batch(
         next_offset=batch.next_offset,
     )
     if not failed:
-        return [made]
+        return [deserialized]
     raw = batch.records()
     refusals = {index: _deserialization_error(raw[index], *failed[index]) for index in sorted(failed)}
-    return (
-        _with_raw_bad_records(made, raw, refusals)
-        if reading.deliver_bad
-        else _split_at_bad_records(made, refusals)
-    )
+    if reading.deliver_bad:
+        return _with_raw_bad_records(deserialized, raw, refusals)
+    return _split_at_bad_records(deserialized, refusals)
 
 
 def _deserialization_error(raw: Record[Any, Any], field: str, error: Exception) -> DeserializationError:
@@ -360,36 +361,40 @@ def _deserialization_error(raw: Record[Any, Any], field: str, error: Exception) 
 
 
 def _with_raw_bad_records(
-    made: RecordBatch[Any, Any], raw: Sequence[Record[Any, Any]], refusals: Mapping[int, DeserializationError]
+    batch: RecordBatch[Any, Any],
+    raw: Sequence[Record[Any, Any]],
+    refusals: Mapping[int, DeserializationError],
 ) -> list[RecordBatch[Any, Any] | Refused]:
-    values = list(made.values)
-    keys = list(made.keys)
+    values = list(batch.values)
+    keys = list(batch.keys)
     for index in refusals:
-        values[index], keys[index] = raw[index].value, raw[index].key
+        values[index] = raw[index].value
+        keys[index] = raw[index].key
     delivered: RecordBatch[Any, Any] = RecordBatch(
-        TopicPartition(made.topic, made.partition),
+        TopicPartition(batch.topic, batch.partition),
         values,
-        made.offsets,
-        made.timestamps,
+        batch.offsets,
+        batch.timestamps,
         keys=keys,
-        headers=made.headers,
+        headers=batch.headers,
         errors=refusals,
-        next_offset=made.next_offset,
+        next_offset=batch.next_offset,
     )
     return [delivered]
 
 
 def _split_at_bad_records(
-    made: RecordBatch[Any, Any], refusals: Mapping[int, DeserializationError]
+    batch: RecordBatch[Any, Any], refusals: Mapping[int, DeserializationError]
 ) -> list[RecordBatch[Any, Any] | Refused]:
     pieces: list[RecordBatch[Any, Any] | Refused] = []
     start = 0
     for index, error in refusals.items():
         if start < index:
-            pieces.append(made.slice(start, index, made.offsets[index]))
-        last = index + 1 == len(made)
-        pieces.append(Refused(error, made.next_offset if last else made.offsets[index + 1]))
+            pieces.append(batch.slice(start, index, batch.offsets[index]))
+        is_last = index + 1 == len(batch)
+        next_offset = batch.next_offset if is_last else batch.offsets[index + 1]
+        pieces.append(Refused(error, next_offset))
         start = index + 1
-    if start < len(made):
-        pieces.append(made.slice(start, len(made)))
+    if start < len(batch):
+        pieces.append(batch.slice(start, len(batch)))
     return pieces

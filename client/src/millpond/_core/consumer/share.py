@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetcher import Fetcher
@@ -29,6 +29,14 @@ class InHand(enum.Enum):
     """All records that the program received since its last request."""
 
 
+class _Dropped(NamedTuple):
+    """A partition that was lost because the group dropped this member."""
+
+    cursor: Cursor
+    finished: int
+    """The offset below which all records were processed."""
+
+
 class Share:
     """The partitions that a member reads, and the offsets to commit for them.
 
@@ -36,7 +44,11 @@ class Share:
     """
 
     def __init__(
-        self, member: Member, fetcher: Fetcher, hand: RecordReader[Any, Any], interrupt: Callable[[], None]
+        self,
+        member: Member,
+        fetcher: Fetcher,
+        record_reader: RecordReader[Any, Any],
+        interrupt: Callable[[], None],
     ) -> None:
         self.reading: dict[Partition, Cursor] = {}
         """The partitions of this member, until it has released them."""
@@ -44,27 +56,27 @@ class Share:
         """Partitions that the group has revoked and of which no record is in hand. They can be released."""
         self._member = member
         self._fetcher = fetcher
-        self._record_reader = hand
+        self._record_reader = record_reader
         self.interrupt = interrupt
         self._in_hand = InHand.NOTHING
         self._touched: dict[Cursor, None] = {}
         """Partitions with records that the program received since its last request."""
-        self._occupied: list[Partition] = []
+        self._revoked_in_hand: list[Partition] = []
         """Partitions that the group has revoked while one of their records is in hand."""
-        self._begun: dict[Partition, int] = {}
+        self._lowest_read: dict[Partition, int] = {}
         """The lowest offset from which this member has read each partition since it was assigned."""
         self._finished: dict[Partition, int] = {}
         """For each partition, the offset below which all records were processed."""
         self._uncommitted: dict[Partition, int] = {}
-        self._kept: dict[Partition, int] = {}
+        self._pending_from: dict[Partition, int] = {}
         """The offset of the first pending record of each partition. Automatic commits do not move it."""
         self._floating: set[Partition] = set()
         """Partitions whose pending records begin at the log start, wherever that is."""
-        self._loaded: dict[Partition, int] = {}
+        self._loaded_to: dict[Partition, int] = {}
         """The offset after the latest records that were ready to be handed out. Markers may follow them."""
         self.has_forfeited = False
         """Whether a partition was given up with pending records, which another member will read again."""
-        self._dropped: dict[Partition, tuple[Cursor, int]] = {}
+        self._dropped: dict[Partition, _Dropped] = {}
         """Partitions lost because the group dropped this member, and how far each was processed."""
         self._first_ids: dict[TopicPartition, bytes] = {}
         """The topic id at the first read of each partition. Records and offsets do not carry the id."""
@@ -76,7 +88,9 @@ class Share:
     def begin(self, partition: Partition, cursor: Cursor) -> None:
         """Read this partition from the position of its cursor."""
         self.reading[partition] = cursor
-        self._finished[partition] = self._begun[partition] = self._kept[partition] = cursor.next_offset
+        self._finished[partition] = cursor.next_offset
+        self._lowest_read[partition] = cursor.next_offset
+        self._pending_from[partition] = cursor.next_offset
         if cursor.floating:
             self._floating.add(partition)
         self._missed.discard(partition)
@@ -89,8 +103,10 @@ class Share:
             cursor = self.reading.get(partition)
             if cursor is not None:
                 self._stop_fetching(cursor)
-            is_occupied = cursor is not None and self._is_in_hand(cursor)
-            (self._occupied if is_occupied else self.free).append(partition)
+            if cursor is not None and self._is_in_hand(cursor):
+                self._revoked_in_hand.append(partition)
+            else:
+                self.free.append(partition)
         self._discard_rest_of_batch()
 
     def lose(self, partitions: Sequence[Partition], *, is_fenced: bool = False) -> list[TopicPartition]:
@@ -103,13 +119,15 @@ class Share:
             if cursor is not None:
                 self.has_forfeited |= self.is_pending(partition)
                 if is_fenced:
-                    self._dropped[partition] = cursor, self._finished[partition]
+                    self._dropped[partition] = _Dropped(cursor, self._finished[partition])
                     if cursor in self._touched or partition in self._uncommitted:
                         self._missed.add(partition)
                 self._stop_fetching(cursor)
                 lost.append(cursor.key)
             self._forget(partition)
-        self._occupied = [partition for partition in self._occupied if partition in self.reading]
+        self._revoked_in_hand = [
+            partition for partition in self._revoked_in_hand if partition in self.reading
+        ]
         self.free = [partition for partition in self.free if partition in self.reading]
         self._discard_rest_of_batch()
         return lost
@@ -122,12 +140,14 @@ class Share:
     @property
     def has_dropped_in_hand(self) -> bool:
         """Whether the program is still processing records of partitions lost when the member was dropped."""
-        return any(self._is_in_hand(cursor) for cursor, _ in self._dropped.values())
+        return any(self._is_in_hand(dropped.cursor) for dropped in self._dropped.values())
 
     def take_dropped(self, partition: Partition) -> Position | None:
         """Return the offset up to which a partition was processed when the group dropped this member."""
-        cursor, finished = self._dropped.pop(partition, (None, 0))
-        return None if cursor is None else Position(finished, cursor.read_epoch)
+        dropped = self._dropped.pop(partition, None)
+        if dropped is None:
+            return None
+        return Position(dropped.finished, dropped.cursor.read_epoch)
 
     def take_missed(self) -> bool:
         """Whether the program received records that can never be committed here. Returns True only once."""
@@ -135,10 +155,10 @@ class Share:
         self._missed = set()
         return bool(missed)
 
-    def release(self, partitions: Sequence[Partition], told: CommitCallback | None = None) -> None:
+    def release(self, partitions: Sequence[Partition], on_result: CommitCallback | None = None) -> None:
         """Release partitions to the group. With the callback `told`, first commit processed records."""
-        if told is not None:
-            self.commit_finished(told, may_wait=False)
+        if on_result is not None:
+            self.commit_finished(on_result, may_wait=False)
         else:
             self.has_forfeited |= any(map(self.is_pending, partitions))
         self._member.release(partitions)
@@ -147,12 +167,12 @@ class Share:
 
     def _forget(self, partition: Partition) -> None:
         self.reading.pop(partition, None)
-        self._begun.pop(partition, None)
+        self._lowest_read.pop(partition, None)
         self._finished.pop(partition, None)
         self._uncommitted.pop(partition, None)
-        self._kept.pop(partition, None)
+        self._pending_from.pop(partition, None)
         self._floating.discard(partition)
-        self._loaded.pop(partition, None)
+        self._loaded_to.pop(partition, None)
 
     def _stop_fetching(self, cursor: Cursor) -> None:
         if self._fetcher.cursors.get(cursor.key) is cursor:
@@ -182,10 +202,17 @@ class Share:
 
     def loaded(self) -> None:
         """Note that the reader has records of a partition ready, or has raised the error of a record."""
-        hand = self._record_reader
-        cursor = self._record_reader.cursor
-        if cursor is not None and self.reading.get(partition := _partition_of(cursor)) is cursor:
-            self._loaded[partition] = hand.records[-1].offset + 1 if hand.records else hand.position(cursor)
+        reader = self._record_reader
+        cursor = reader.cursor
+        if cursor is None:
+            return
+        partition = _partition_of(cursor)
+        if self.reading.get(partition) is not cursor:
+            return
+        if reader.records:
+            self._loaded_to[partition] = reader.records[-1].offset + 1
+        else:
+            self._loaded_to[partition] = reader.position(cursor)
 
     def handed_out(self, what: InHand) -> None:
         """Note that the program begins to process records."""
@@ -211,8 +238,8 @@ class Share:
         self._touched.clear()
         self.touch()
         self._discard_rest_of_batch()
-        self.free += self._occupied
-        self._occupied.clear()
+        self.free += self._revoked_in_hand
+        self._revoked_in_hand.clear()
 
     def finish_all(self) -> None:
         """Mark all delivered records as processed, including those that the program is still working on."""
@@ -235,17 +262,19 @@ class Share:
         if self.reading.get(partition) is cursor:
             if next_offset > self._finished[partition]:
                 self._finished[partition] = self._uncommitted[partition] = next_offset
-        elif (dropped := self._dropped.get(partition)) is not None and dropped[0] is cursor:
-            self._dropped[partition] = cursor, max(dropped[1], next_offset)
+            return
+        dropped = self._dropped.get(partition)
+        if dropped is not None and dropped.cursor is cursor:
+            self._dropped[partition] = _Dropped(cursor, max(dropped.finished, next_offset))
 
     # --- commits -----------------------------------------------------------------------------------------
 
-    def commit_finished(self, told: CommitCallback, *, may_wait: bool) -> bool:
+    def commit_finished(self, on_result: CommitCallback, *, may_wait: bool) -> bool:
         """Commit the finished records. Returns whether there were any new ones."""
         self.finish_others()
         offsets = self.take_uncommitted()
         if offsets:
-            self._member.commit(offsets, told, may_wait=may_wait)
+            self._member.commit(offsets, on_result, may_wait=may_wait)
         return bool(offsets)
 
     def take_uncommitted(self) -> dict[Partition, Position]:
@@ -267,17 +296,21 @@ class Share:
             return False
         # The cursor of a revoked partition no longer advances.
         position = max(self._record_reader.handed_out_to(cursor), self._finished[partition])
-        return min(position, self._loaded.get(partition, 0)) > self._kept[partition]
+        return min(position, self._loaded_to.get(partition, 0)) > self._pending_from[partition]
 
     @property
     def has_pending(self) -> bool:
         """Whether any partition has pending records, including a partition that was given up."""
-        return self.has_forfeited or any(map(self.is_pending, self._loaded))
+        return self.has_forfeited or any(map(self.is_pending, self._loaded_to))
 
     def rewind_offsets(self) -> dict[Partition, Position]:
         """The offset of the first pending record, in partitions where automatic commits may be past it."""
-        passed = (partition for partition, offset in self._finished.items() if offset > self._kept[partition])
-        return self._positions({partition: self._kept[partition] for partition in passed})
+        passed = (
+            partition
+            for partition, offset in self._finished.items()
+            if offset > self._pending_from[partition]
+        )
+        return self._positions({partition: self._pending_from[partition] for partition in passed})
 
     def stage(self) -> dict[Partition, Position]:
         """Return the offsets to commit in a transaction. Either `keep` or `rewind_pending` follows."""
@@ -286,22 +319,26 @@ class Share:
 
     def finished(self) -> dict[Partition, Position]:
         """The offset after the finished records, for each partition in which it has moved."""
-        ahead = {each: offset for each, offset in self._finished.items() if offset > self._kept[each]}
+        ahead = {
+            partition: offset
+            for partition, offset in self._finished.items()
+            if offset > self._pending_from[partition]
+        }
         return self._positions(ahead | self._uncommitted)
 
     def keep(self, offsets: Mapping[Partition, Position]) -> None:
         """Note that a transaction or the program has committed these offsets."""
         for partition, position in offsets.items():
             if partition in self.reading:
-                self._kept[partition] = position.next_offset
+                self._pending_from[partition] = position.next_offset
                 self._floating.discard(partition)
                 if self._uncommitted.get(partition) == position.next_offset:
                     del self._uncommitted[partition]
 
     def rewind_pending(self) -> None:
         """Hand out all pending records again, here or at the member that gets their partition."""
-        for partition in [*filter(self.is_pending, self._loaded)]:
-            self._rewind(partition, self._kept[partition])
+        for partition in [*filter(self.is_pending, self._loaded_to)]:
+            self._rewind(partition, self._pending_from[partition])
             self._uncommitted.pop(partition, None)
         self.has_forfeited = False
         self._missed.clear()
@@ -310,9 +347,9 @@ class Share:
     def _rewind(self, partition: Partition, offset: int) -> None:
         cursor = self.reading[partition]
         if self._fetcher.cursors.get(cursor.key) is cursor:
-            floats = partition in self._floating and offset == self._kept[partition]
+            floats = partition in self._floating and offset == self._pending_from[partition]
             self._fetcher.rewind(cursor.key, offset, floating=floats)
-        cursor.next_offset = self._finished[partition] = self._loaded[partition] = offset
+        cursor.next_offset = self._finished[partition] = self._loaded_to[partition] = offset
         self._record_reader.moved(cursor)
         self._touched.pop(cursor, None)
         self.interrupt()
@@ -322,7 +359,7 @@ class Share:
         not read here, and for offsets that may be those of a former topic with the same name.
         """
         partitions = {cursor.key: partition for partition, cursor in self.reading.items()}
-        found = {}
+        positions = {}
         for key, offset in offsets.items():
             if type(offset) is not int or offset < 0:
                 raise ValueError(f"{offset!r} is not an offset")
@@ -336,23 +373,25 @@ class Share:
             if cursor.times is not None and not is_read:
                 raise CommitFenced(group=self._member.group)
             if is_read:
-                found[partition] = Position(offset, cursor.read_epoch)
+                positions[partition] = Position(offset, cursor.read_epoch)
             elif offset - 1 in cursor.lost:  # other records have those offsets now, and are still to be read
-                found[partition] = Position(cursor.lost.start, cursor.read_epoch)
+                positions[partition] = Position(cursor.lost.start, cursor.read_epoch)
             else:
-                found[partition] = Position(offset)
-        return found
+                positions[partition] = Position(offset)
+        return positions
 
     def offset_after(self, record: Record[Any, Any]) -> dict[Partition, Position]:
         """Return the offset after a record. Raises CommitFenced as `explicit_offsets` does, and also if
         the partition was lost and then reassigned at a later offset: the commit would move the group back.
         """
-        found = self.explicit_offsets({TopicPartition(record.topic, record.partition): record.offset + 1})
-        (partition,) = found
+        positions = self.explicit_offsets({TopicPartition(record.topic, record.partition): record.offset + 1})
+        (partition,) = positions
         times = self.reading[partition].times
-        if record.offset < self._begun[partition] or (times is not None and record.timestamp not in times):
+        is_from_earlier_assignment = record.offset < self._lowest_read[partition]
+        is_from_former_topic = times is not None and record.timestamp not in times
+        if is_from_earlier_assignment or is_from_former_topic:
             raise CommitFenced(group=self._member.group)
-        return found
+        return positions
 
     def offsets_past_known_end(self, offsets: Mapping[Cursor, int]) -> dict[TopicPartition, int]:
         """Return those offsets that may lie past the end of their logs, as far as this member knows."""
@@ -371,7 +410,7 @@ class Share:
         partition = _partition_of(cursor)
         if self.reading.get(partition) is not cursor:
             return
-        for offsets in (self._begun, self._finished, self._kept, self._loaded):
+        for offsets in (self._lowest_read, self._finished, self._pending_from, self._loaded_to):
             if partition in offsets:
                 offsets[partition] = min(offsets[partition], cursor.next_offset)
         self._uncommitted[partition] = self._finished[partition]
@@ -383,13 +422,13 @@ class Share:
         partition = _partition_of(cursor)
         if self.reading.get(partition) is cursor:
             self._finished[partition] = self._uncommitted[partition] = cursor.next_offset
-            self._begun[partition] = min(self._begun[partition], cursor.next_offset)
-            if keeps_pending and cursor.next_offset > self._kept[partition]:
-                self._loaded[partition] = cursor.next_offset
+            self._lowest_read[partition] = min(self._lowest_read[partition], cursor.next_offset)
+            if keeps_pending and cursor.next_offset > self._pending_from[partition]:
+                self._loaded_to[partition] = cursor.next_offset
                 return
-            self._kept[partition] = cursor.next_offset
+            self._pending_from[partition] = cursor.next_offset
             self._floating.discard(partition)
-            self._loaded.pop(partition, None)
+            self._loaded_to.pop(partition, None)
 
 
 def _partition_of(cursor: Cursor) -> Partition:

@@ -32,8 +32,9 @@ class Subscription(NamedTuple):
         """Whether the subscription includes a topic."""
         if topic in self.topics:
             return True
-        internal = is_reserved_name(topic)
-        return self.pattern is not None and not internal and self.pattern.fullmatch(topic) is not None
+        if is_reserved_name(topic) or self.pattern is None:
+            return False
+        return self.pattern.fullmatch(topic) is not None
 
 
 class Assignment(NamedTuple):
@@ -47,10 +48,10 @@ class Assignment(NamedTuple):
 
 def assign(view: ClusterView, subscription: Subscription) -> Assignment:
     """Apply a subscription to a view. Raises UnknownPartition if a topic lacks one of its partitions."""
-    found = [topic for name, topic in view.topics.items() if subscription.matches(name)]
+    matching = [topic for name, topic in view.topics.items() if subscription.matches(name)]
     wanted = {
         TopicPartition(topic.name, partition): topic.topic_id
-        for topic in found
+        for topic in matching
         for partition in _partition_numbers(topic, subscription.partitions)
     }
     return Assignment(wanted, tuple(name for name in subscription.topics if name not in view.topics))
@@ -72,6 +73,8 @@ def subscribed(view: ClusterView, subscription: Subscription) -> Subscribed:
         return Subscribed(subscription.topics)
     matched = tuple(sorted(name for name in view.topics if subscription.matches(name)))
     flags = "".join(letter for letter, flag in FLAGS.items() if subscription.pattern.flags & flag)
-    text = f"(?{flags}){subscription.pattern.pattern}" if flags else subscription.pattern.pattern
+    text = subscription.pattern.pattern
+    if flags:
+        text = f"(?{flags}){text}"
     pattern = "|".join((text, *map(re.escape, subscription.topics)))
     return Subscribed(matched, pattern, max(0, view.version))

@@ -22,15 +22,19 @@ def may_hide_transaction(header: BatchHeader, expected: int, compacted_to: int) 
     """Whether compaction may have removed a transaction's records, or their flag, from the offset `expected`
     to the end of this batch.
     """
-    return expected < compacted_to and (header.base_offset > expected or not header.attributes & _KINDS)
+    if expected >= compacted_to:
+        return False
+    follows_hole = header.base_offset > expected
+    return follows_hole or not header.attributes & _KINDS
 
 
 def lacks_records(header: BatchHeader, expected: int, compacted_to: int) -> bool:
     """Whether compaction has removed records from the offset `expected` to the end of this batch."""
-    is_thinned = (
-        header.record_count <= header.last_offset_delta and not header.attributes & Attributes.CONTROL
-    )
-    return expected < compacted_to and (is_thinned or header.base_offset > expected)
+    if expected >= compacted_to:
+        return False
+    has_unused_offsets = header.record_count <= header.last_offset_delta
+    is_thinned = has_unused_offsets and not header.attributes & Attributes.CONTROL
+    return is_thinned or header.base_offset > expected
 
 
 class EndSearch:
@@ -48,7 +52,8 @@ class EndSearch:
         self.late.see(key, header, self._original[key])
         if (transaction := transaction_of(header)) is not None:
             parts = self._parts.setdefault(transaction, {})
-            parts[key] = range(parts[key].start if key in parts else header.base_offset, header.next_offset)
+            start = parts[key].start if key in parts else header.base_offset
+            parts[key] = range(start, header.next_offset)
 
     def extend(self) -> None:
         """Raise `ends` as little as possible, so that no transaction lies on both sides."""
@@ -57,10 +62,13 @@ class EndSearch:
         while has_moved:
             has_moved = False
             for parts in self._parts.values():
-                if any(part.start < ends[key] for key, part in parts.items()):
-                    for key, part in parts.items():
-                        if part.stop > ends[key]:
-                            ends[key], has_moved = part.stop, True
+                begins_before_an_end = any(part.start < ends[key] for key, part in parts.items())
+                if not begins_before_an_end:
+                    continue
+                for key, part in parts.items():
+                    if part.stop > ends[key]:
+                        ends[key] = part.stop
+                        has_moved = True
 
     def stuck_below(self, written: Mapping[TopicPartition, int]) -> frozenset[Transaction]:
         """Return the transactions that begin between `ends` and `written` in some partition."""

@@ -201,6 +201,6 @@ class PartitionFetcher(Fetcher):
             if key not in wanted and (at < since or (is_full and self.ready_bytes(key))):
                 self.remove(key)
 
-    def _pass_lost(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> bool:
+    def _skip_lost_records(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> bool:
         """Pass the empty batch on. An error would make Kafka's clients start over, or skip to the end."""
         return True

@@ -71,16 +71,16 @@ class Beginnings:
     async def find(self, committed: Mapping[Partition, Position | None]) -> dict[Partition, Beginning]:
         """Return each partition's start position, except in deleted topics. Retries without a limit."""
         since = self._connection.loop.time()
-        is_told = False
+        is_logged = False
         while True:
             try:
                 return await self._find(committed)
             except UnknownTopic:
                 pass  # it was deleted just now, and the group will say so
             except MillpondError as error:
-                if not is_told:
+                if not is_logged:
                     _log.warning("%s; reading waits until this is resolved", error)
-                    is_told = True
+                    is_logged = True
                 now = self._connection.loop.time()
                 if now - since >= self._trouble_timeout:
                     since = now
@@ -92,30 +92,37 @@ class Beginnings:
         committed = await self._without_foreign_epochs(committed, keys)
         view = self._connection.view
         keys = {partition: key for partition, key in keys.items() if key.topic in view.topics}
-        asked = {
+        from_start_option = {
             partition: key
             for partition, key in keys.items()
-            if committed[partition] is None and partition[1] < self.partitions.get(partition[0], 0)
-        }  # all records of a newer partition came while the group was there to read them
-        answers = await self._list_start_offsets(view, asked)
+            if committed[partition] is None and self._existed_at_opening(partition)
+        }
+        answers = await self._list_start_offsets(view, from_start_option)
         others = {key for partition, key in keys.items() if committed[partition] is None} - answers.keys()
         answers |= await self._fetch_log_bounds(view, others)
-        found = {}
+        beginnings = {}
         for partition, key in keys.items():
             position = committed[partition]
             is_floating = False
             answer = answers.get(key)
             is_known = position is not None or answer is not None
             if position is None:
-                start = self._start if partition in asked else "beginning"
+                start = self._start if partition in from_start_option else "beginning"
                 offset = start_offset(start, answer)
                 position = Position(offset, None if answer is None else answer.epoch_for(offset))
                 is_floating = start == "beginning"
                 is_known = answer is not None and position.next_offset <= answer.log_end
-            found[partition] = Beginning(
+            beginnings[partition] = Beginning(
                 key, position, is_floating, is_known, view.topics[key.topic].compacted
             )
-        return found
+        return beginnings
+
+    def _existed_at_opening(self, partition: Partition) -> bool:
+        """Whether `start` applies to a partition. A newer one is read from its beginning, since all of its
+        records came while the group was there to read them.
+        """
+        topic_id, number = partition
+        return number < self.partitions.get(topic_id, 0)
 
     async def _without_foreign_epochs(
         self, committed: Mapping[Partition, Position | None], keys: Mapping[Partition, TopicPartition]
@@ -127,7 +134,11 @@ class Beginnings:
         """
         positions = dict(committed)
         topics = self._connection.view.topics
-        suspect = {each: key for each, key in keys.items() if self._is_ahead_of_view(key, committed[each])}
+        suspect = {
+            partition: key
+            for partition, key in keys.items()
+            if self._is_ahead_of_view(key, committed[partition])
+        }
         if not suspect:
             return positions
         questions = [
@@ -155,18 +166,20 @@ class Beginnings:
     ) -> dict[TopicPartition, OffsetAnswer]:
         """Return the start and end offsets of the partitions whose leaders answer within BOUNDS_SECONDS."""
         connection = self._connection
-        found = dict[TopicPartition, OffsetAnswer]()
+        bounds = dict[TopicPartition, OffsetAnswer]()
         deadline = connection.deadline(BOUNDS_SECONDS)
-        while left := sorted(keys - found.keys()):
+        while unanswered := sorted(keys - bounds.keys()):
             questions = {
-                key: OffsetQuestion(view.topics[key.topic], key.partition, uncommitted=True) for key in left
+                key: OffsetQuestion(view.topics[key.topic], key.partition, uncommitted=True)
+                for key in unanswered
             }
             answers, error = await ask_leaders(connection, questions, connection.left_s(deadline))
-            found |= answers
-            if error is None or not error.retriable or connection.left_s(deadline) <= AGAIN_SECONDS:
+            bounds |= answers
+            may_retry = error is not None and error.retriable
+            if not may_retry or connection.left_s(deadline) <= AGAIN_SECONDS:
                 break
             await asyncio.sleep(AGAIN_SECONDS)
-        return found
+        return bounds
 
     async def _resolve_topic_names(
         self, partitions: Mapping[Partition, object]
@@ -174,8 +187,13 @@ class Beginnings:
         """Map topic ids to names, waiting for metadata that has them. Deleted topics are left out."""
         while True:
             names = {topic.topic_id: name for name, topic in self._connection.view.topics.items()}
-            if all(key[0] in names for key in partitions if self._holds(key)):
-                return {key: TopicPartition(names[key[0]], key[1]) for key in partitions if key[0] in names}
+            held = filter(self._holds, partitions)
+            if all(topic_id in names for topic_id, _ in held):
+                return {
+                    (topic_id, number): TopicPartition(names[topic_id], number)
+                    for topic_id, number in partitions
+                    if topic_id in names
+                }
             with suppress(TimeoutError):  # the group may take them back without a change of the view
                 async with asyncio.timeout(PAUSE_SECONDS):
                     await self._connection.changed()
@@ -200,4 +218,6 @@ def start_offset(start: Start, answer: OffsetAnswer | None) -> int:
     if start == "beginning":
         return 0 if answer is None else answer.log_start
     assert answer is not None, "the leader was asked"
-    return answer.high_watermark if start == "end" else answer.of_time
+    if start == "end":
+        return answer.high_watermark
+    return answer.of_time

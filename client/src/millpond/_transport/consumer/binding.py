@@ -19,7 +19,7 @@ from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._runtime.failing import is_failing
 from millpond._transport.consumer.membership import Membership
-from millpond._transport.consumer.reading_task import ReaderScope, ReadingTask, stranded_scopes
+from millpond._transport.consumer.reading_task import ReaderScope, ReadingTask, Stranded, stranded_scopes
 from millpond.wire.errors import CommitFenced, MillpondError, TransactionAborted
 
 if TYPE_CHECKING:
@@ -47,8 +47,8 @@ def check_not_stranded(producer: Transactional, writes: TransactionWrites) -> No
 
 def forget_stranded(producer: Transactional) -> None:
     """Clear the caller's stranded records, because its transaction has ended or it uses another consumer."""
-    for hand, _ in stranded_scopes(producer):
-        hand.is_open = False
+    for scope, _ in stranded_scopes(producer):
+        scope.is_open = False
 
 
 class Binding:
@@ -63,7 +63,7 @@ class Binding:
         member: Member,
         membership: Membership,
         share: Share,
-        reader: ReadingTask,
+        reading_task: ReadingTask,
         *,
         is_auto: bool,
         changed: Callable[[], None],
@@ -77,7 +77,7 @@ class Binding:
         self._member = member
         self._membership = membership
         self._share = share
-        self._reading_task = reader
+        self._reading_task = reading_task
         self._changed = changed
         self._may_transact = may_transact
         self._undecided_until: float | None = None
@@ -100,8 +100,10 @@ class Binding:
         """Whether finished records may be committed now. In a client with a transactional producer, they may
         be waiting for a transaction. The first one that commits shows whether they were.
         """
-        if not (self.is_auto and self._share.has_pending):
-            return self.is_auto
+        if not self.is_auto:
+            return False
+        if not self._share.has_pending:
+            return True
         now = asyncio.get_running_loop().time()
         if self._undecided_until is None:
             self._undecided_until = now + UNDECIDED_SECONDS
@@ -182,7 +184,11 @@ class Binding:
             raise TransactionAborted(transactional_id=producer.id, reason=reason)
         if self._share.has_forfeited:
             raise CommitFenced(group=group)
-        offsets = {each: at for each, at in self._share.stage().items() if self._staged.get(each) != at}
+        offsets = {
+            partition: position
+            for partition, position in self._share.stage().items()
+            if self._staged.get(partition) != position
+        }
         self._staged |= offsets
         await self._flush_earlier_commits(deadline)
         if offsets:
@@ -194,9 +200,9 @@ class Binding:
         """Wait for commits in flight, which must not follow the transaction's. Undo automatic commits that
         are past the offsets to which an abort would rewind.
         """
-        back = self._share.rewind_offsets() if self._is_overtaken else {}
-        if back or not self._member.is_committed:
-            await self._membership.commit(back, deadline)
+        rewound = self._share.rewind_offsets() if self._is_overtaken else {}
+        if rewound or not self._member.is_committed:
+            await self._membership.commit(rewound, deadline)
         self._is_overtaken = False
 
     def on_committed(self, writes: TransactionWrites) -> None:
@@ -238,10 +244,11 @@ class Binding:
 
     def holds(self, partitions: Sequence[Partition]) -> bool:
         """Whether a transaction has to end before these partitions are given up."""
-        return self.producer is not None and any(
-            self._share.is_pending(each) or (each in self._staged and each in self._share.reading)
-            for each in partitions
-        )
+        return self.producer is not None and any(map(self._awaits_transaction, partitions))
+
+    def _awaits_transaction(self, partition: Partition) -> bool:
+        is_staged = partition in self._staged and partition in self._share.reading
+        return self._share.is_pending(partition) or is_staged
 
     async def wait_for_transaction(self, partitions: Sequence[Partition]) -> None:
         """Wait until no transaction holds these partitions, or HOLD_SECONDS have passed and none is open."""
@@ -257,15 +264,20 @@ class Binding:
         """Prepare for `on_revoke`, which runs outside the reading task. Unless its transaction adds the
         offsets explicitly, it must not commit output derived from pending records.
         """
-        if self.is_declared and self.holds(partitions) and not (is_closing and self._reading_task.is_caller):
-            self._revoking = ReaderScope()
-            self._revoking.stranded = self.producer, self._member.group
-            self._revoking.enter()
+        if not (self.is_declared and self.holds(partitions)):
+            return
+        if is_closing and self._reading_task.is_caller:
+            return  # the callback runs in the reading task, whose transactions have the offsets anyway
+        self._revoking = ReaderScope()
+        self._revoking.stranded = Stranded(self.producer, self._member.group)
+        self._revoking.enter()
 
     async def closing(self, timeout: float | None) -> None:
         """Prepare to leave the group. If the caller is inside a transaction, add the offsets to it now."""
         producer = self.producer
-        if producer is None or not self.is_declared or not self.belongs_to(producer):
+        if producer is None or not self.is_declared:
+            return
+        if not self.belongs_to(producer):
             return
         with suppress(MillpondError):  # the records are stranded then
             if (writes := producer.current()) is not None:
@@ -283,7 +295,8 @@ class Binding:
         self.unbind()
         self._share.interrupt()
         is_stranded = self.is_declared and self._share.has_pending
-        self._reading_task.leave((self.producer, self._member.group) if is_stranded else None)
+        stranded = Stranded(self.producer, self._member.group) if is_stranded else None
+        self._reading_task.leave(stranded)
         if is_stranded:
             _log.warning(
                 "no transaction has committed the last records of group %r; they will be read again",

@@ -78,25 +78,32 @@ class Callbacks:
 
     def lost(self, keys: Iterable[TopicPartition]) -> None:
         """Note that partitions were lost without a final commit."""
-        known = self.forget(keys)
+        announced = self.forget(keys)
         if self.on_lost is not None:
-            self._lost.update(known)
+            self._lost.update(announced)
 
     def forget(self, keys: Iterable[TopicPartition]) -> list[TopicPartition]:
         """Drop these partitions. Return those that were not still waiting for `on_assign`."""
-        going = set(keys)
-        known = sorted(going - self._assigned)
-        self._assigned -= going
-        return known
+        leaving = set(keys)
+        announced = sorted(leaving - self._assigned)
+        self._assigned -= leaving
+        return announced
 
     async def call_due(self, is_read: Callable[[TopicPartition], bool]) -> None:
         """Call `on_lost` if it is due, or else `on_assign`. Raises CallbacksDue if the reader is a thread."""
-        function, due = (self.on_lost, self._lost) if self._lost else (self.on_assign, self._assigned)
+        if self._lost:
+            function = self.on_lost
+            due = self._lost
+        else:
+            function = self.on_assign
+            due = self._assigned
         assert function is not None, "only then are partitions noted"
         keys = sorted(due)
         due.clear()
-        # No records of a partition may come until `on_assign` has returned for it.
-        undo = partial(self._assigned.update, filter(is_read, tuple(keys) if due is self._assigned else ()))
+        # No records of a partition may come until `on_assign` has returned for it. If it raises, it is due
+        # again for the partitions that are still read then: `filter` is lazy.
+        to_repeat = tuple(keys) if due is self._assigned else ()
+        undo = partial(self._assigned.update, filter(is_read, to_repeat))
         if self._are_for_thread:
             raise CallbacksDue(function, keys, undo)
         try:
@@ -107,9 +114,9 @@ class Callbacks:
 
     async def revoke(self, keys: Iterable[TopicPartition], timeout: float | None = None) -> None:
         """Call `on_revoke` for these partitions. Raises nothing: the group must not wait for the program."""
-        known = self.forget(keys)
-        if self.on_revoke is not None and known:
-            await self._call_safely("on_revoke", self.on_revoke, known, timeout)
+        announced = self.forget(keys)
+        if self.on_revoke is not None and announced:
+            await self._call_safely("on_revoke", self.on_revoke, announced, timeout)
 
     async def close(self, keys: Iterable[TopicPartition], timeout: float | None) -> None:
         """Make the last callbacks for the partitions that a closing consumer still has."""

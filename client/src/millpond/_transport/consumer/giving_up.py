@@ -35,7 +35,7 @@ class PartitionReleaser:
         self._tasks = tasks
         self._committed = committed
         self._changed = changed
-        self._told: set[TopicPartition] = set()
+        self._in_callback: set[TopicPartition] = set()
         """Partitions for which `on_revoke` runs now."""
 
     def step(self) -> None:
@@ -51,26 +51,27 @@ class PartitionReleaser:
             self._tasks.start(self._release_after_callback(partitions), "group-revoke")
 
     async def _release_after_callback(self, partitions: list[Partition]) -> None:
-        cursors = {each: self._share.reading.get(each) for each in partitions}
+        cursors = {partition: self._share.reading.get(partition) for partition in partitions}
 
-        def left() -> list[Partition]:
+        def still_held() -> list[Partition]:
             """Return the partitions, except those that were lost meanwhile, even if they were reassigned."""
-            return [each for each in partitions if self._share.reading.get(each) is cursors[each]]
+            reading = self._share.reading
+            return [partition for partition in partitions if reading.get(partition) is cursors[partition]]
 
         await self._binding.wait_for_transaction(partitions)
         if self.is_closing:
             return
-        keys = self._keys_of(left())
-        self._told.update(keys)
-        self._binding.revoking(left())
+        keys = self._keys_of(still_held())
+        self._in_callback.update(keys)
+        self._binding.revoking(still_held())
         await self._callbacks.revoke(keys)
-        self._told.difference_update(keys)
-        self._release(left())
+        self._in_callback.difference_update(keys)
+        self._release(still_held())
 
     async def close(self, timeout: float | None, *, is_fenced: bool) -> None:
         """Call `on_revoke` for all partitions, or `on_lost` if fenced, before leaving the group."""
         self.is_closing = True
-        keys = [key for key in self._keys_of([*self._share.reading]) if key not in self._told]
+        keys = [key for key in self._keys_of([*self._share.reading]) if key not in self._in_callback]
         if is_fenced:
             self._callbacks.lost(keys)
         self._binding.revoking([*self._share.reading], is_closing=True)
@@ -78,9 +79,14 @@ class PartitionReleaser:
         await self._binding.closing(timeout)
 
     def _keys_of(self, partitions: list[Partition]) -> list[TopicPartition]:
-        return [self._share.reading[each].key for each in partitions if each in self._share.reading]
+        reading = self._share.reading
+        return [reading[partition].key for partition in partitions if partition in reading]
 
     def _release(self, partitions: list[Partition]) -> None:
-        commits = self._binding.is_auto if self.is_closing else self._binding.commits_by_itself()
-        self._share.release(partitions, self._committed if commits else None)
+        if self.is_closing:
+            should_commit = self._binding.is_auto
+        else:
+            should_commit = self._binding.commits_by_itself()
+        on_result = self._committed if should_commit else None
+        self._share.release(partitions, on_result)
         self._changed()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.member import Member, Partition, Position
@@ -27,6 +27,13 @@ ANSWER_SECONDS: Final = 1.0
 """How long to wait for the coordinator, which does not answer if the stream breaks."""
 
 
+class _EmptyRange(NamedTuple):
+    """Offsets without a record to read, such as markers, that follow a group's committed offset."""
+
+    committed: int
+    end: int
+
+
 class GroupEnd:
     """Tracks whether a group has reached the end offsets. `changed` wakes the consumer."""
 
@@ -35,7 +42,7 @@ class GroupEnd:
         connection: Connection,
         member: Member,
         share: Share,
-        hand: RecordReader[Any, Any],
+        record_reader: RecordReader[Any, Any],
         fetcher: Fetcher,
         *,
         ask: Ask,
@@ -44,32 +51,32 @@ class GroupEnd:
         self._is_reached = False
         self.stops: dict[Partition, int] = {}
         """Where each partition ends that has something to read."""
-        self._moves = 0
+        self._ends_moved_at_search = 0
         """How often compaction had moved an end when the search for `stops` began."""
         self._fetcher = fetcher
         self._ask = ask
         self._connection = connection
         self._member = member
         self._share = share
-        self._record_reader = hand
+        self._record_reader = record_reader
         self._changed = changed
         self._questions: dict[Partition, OffsetQuestion] = {}
         self._committed: Mapping[Partition, Position] | None = None
-        self._empty: dict[Partition, tuple[int, int]] = {}
+        self._empty: dict[Partition, _EmptyRange] = {}
         """A committed offset, and up to where no record follows it."""
 
     @property
     def is_reached(self) -> bool:
         """Whether this member has read its partitions to the end, and others have committed the rest."""
-        return self._is_reached and self._moves == self._fetcher.ends_moved
+        return self._is_reached and self._ends_moved_at_search == self._fetcher.ends_moved
 
     async def find(self, stop: Stop, deadline: Deadline) -> None:
         """Find where each partition stops, and let those that are being read go on to there. Raises as
         `find_ends`.
         """
-        moves = self._fetcher.ends_moved
-        questions, found = await find_whole_ends(self._connection, self._ask, deadline)
-        ends = found.to_resume_from()
+        ends_moved = self._fetcher.ends_moved
+        questions, whole_ends = await find_whole_ends(self._connection, self._ask, deadline)
+        ends = whole_ends.to_resume_from()
         stops = await stop_offsets(self._connection, questions.values(), ends, stop, deadline)
         if self._fetcher.cursors and not self._record_reader.finished:
             return  # batches fetched meanwhile are cut at the earlier end; `watch` comes back after them
@@ -78,15 +85,20 @@ class GroupEnd:
                 partition = questions[key].topic.topic_id, key.partition
                 self.stops[partition] = offset
                 self._questions[partition] = questions[key]._replace(timestamp=None)
-        self._fetcher.stop_later({key: at for key, at in stops.items() if at > ends[key].log_start})
-        self._moves = moves
+        self._fetcher.stop_later(
+            {key: stop_at for key, stop_at in stops.items() if stop_at > ends[key].log_start}
+        )
+        self._ends_moved_at_search = ends_moved
         self._is_reached = False
 
     async def watch(self) -> None:
         """Keep `is_reached` up to date."""
         while True:
             if not self.is_reached and self._record_reader.finished and self._member.is_joined:
-                await (self._check_others() if self._moves == self._fetcher.ends_moved else self._move_on())
+                if self._ends_moved_at_search == self._fetcher.ends_moved:
+                    await self._check_others()
+                else:
+                    await self._move_on()
             await asyncio.sleep(POLL_SECONDS)
 
     def void(self) -> None:
@@ -105,52 +117,60 @@ class GroupEnd:
         reading = self._share.reading
         others = [partition for partition in self.stops if partition not in reading]
         done = await self._fully_read_partitions(others) if others else set()
-        if self._record_reader.finished and all(each in reading or each in done for each in self.stops):
+        if not self._record_reader.finished:
+            return
+        if all(partition in reading or partition in done for partition in self.stops):
             self._is_reached = True
             self._changed()
 
     async def _fully_read_partitions(self, partitions: list[Partition]) -> set[Partition]:
-        """Return the partitions in which the group has no record left. Its offset may lie before markers."""
+        """Return those of the partitions in which the group has no record left before the stop.
+
+        A committed offset may stay below the stop for good, if only markers follow it. So the leaders are
+        asked where the next record is.
+        """
         committed = await self._fetch_committed_offsets(partitions)
         if committed is None:
             return set()
         for partition in partitions:
             offset = committed[partition].next_offset if partition in committed else 0
-            if partition not in self._empty or self._empty[partition][0] != offset:
-                self._empty[partition] = offset, offset
-        short = {
-            TopicPartition(self._questions[each].topic.name, each[1]): each
-            for each in partitions
-            if self._empty[each][1] < self.stops[each]
-        }
+            if partition not in self._empty or self._empty[partition].committed != offset:
+                self._empty[partition] = _EmptyRange(offset, offset)
+        unfinished: dict[TopicPartition, Partition] = {}
+        for partition in partitions:
+            if self._empty[partition].end < self.stops[partition]:
+                _, number = partition
+                unfinished[TopicPartition(self._questions[partition].topic.name, number)] = partition
         questions = {
-            key: self._questions[each]._replace(next_offset=self._empty[each][1])
-            for key, each in short.items()
+            key: self._questions[partition]._replace(next_offset=self._empty[partition].end)
+            for key, partition in unfinished.items()
         }
-        answers, _ = await ask_leaders(self._connection, questions, ATTEMPT_SECONDS)
+        answers, _error = await ask_leaders(self._connection, questions, ATTEMPT_SECONDS)
         for key, log in answers.items():
-            self.stops[short[key]] = min(self.stops[short[key]], log.log_end)  # the rest was lost
-            offset, empty_to = self._empty[short[key]]
-            if log.waiting_records == 0:  # all that a broker of an earlier version tells
+            partition = unfinished[key]
+            # A log that ends before the stop has lost the records in between.
+            self.stops[partition] = min(self.stops[partition], log.log_end)
+            offset, empty_to = self._empty[partition]
+            if log.waiting_records == 0:  # a broker of an earlier version reports no `next_record`
                 empty_to = log.high_watermark
-            self._empty[short[key]] = offset, max(empty_to, log.next_record or 0)
-        return {each for each in partitions if self._empty[each][1] >= self.stops[each]}
+            self._empty[partition] = _EmptyRange(offset, max(empty_to, log.next_record or 0))
+        return {partition for partition in partitions if self._empty[partition].end >= self.stops[partition]}
 
     async def _fetch_committed_offsets(
         self, partitions: list[Partition]
     ) -> Mapping[Partition, Position] | None:
         """Return the group's committed offsets, or None if the coordinator does not answer in time."""
-        told = asyncio.Event()
+        answered = asyncio.Event()
 
         def take(committed: Mapping[Partition, Position]) -> None:
             self._committed = committed
-            told.set()
+            answered.set()
 
         self._member.ask(partitions, take)
         self._changed()
         with suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_SECONDS):
-                await told.wait()
+                await answered.wait()
         committed = self._committed
         self._committed = None
         return committed

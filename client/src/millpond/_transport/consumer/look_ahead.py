@@ -30,7 +30,7 @@ class LookAhead:
         self.is_invalidated = False
         """Set if compaction, or a loss of records, may have hidden a transaction."""
         self._connection = connection
-        self._topics = {each.topic.name: each.topic for each in questions}
+        self._topics = {question.topic.name: question.topic for question in questions}
         self._see = see
         self._seen_to: dict[TopicPartition, int] = {}
 
@@ -39,7 +39,7 @@ class LookAhead:
         self._seen_to = {key: max(starts[key], self._seen_to.get(key, 0)) for key in ends}
         left = [key for key, end in ends.items() if self._seen_to[key] < end]
 
-        async def some() -> None:
+        async def read_until_none_is_left() -> None:
             while left:
                 key = left.pop()
                 await self._read_partition(key, ends[key])
@@ -47,9 +47,10 @@ class LookAhead:
         try:
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(min(AT_ONCE, len(left))):
-                    tasks.create_task(some())
+                    tasks.create_task(read_until_none_is_left())
         except ExceptionGroup as errors:
-            if isinstance(first := errors.exceptions[0], MillpondError):
+            first = errors.exceptions[0]
+            if isinstance(first, MillpondError):
                 raise first from first.__cause__
             raise
 
@@ -60,8 +61,15 @@ class LookAhead:
             self._see(key, header)
 
         while (start := self._seen_to[key]) < end:
-            where = self._connection, self._topics[key.topic], key.partition
-            reader = RecordReader(*where, start=start, end=end, last_epoch=None, is_uncommitted=True)
+            reader = RecordReader(
+                self._connection,
+                self._topics[key.topic],
+                key.partition,
+                start=start,
+                end=end,
+                last_epoch=None,
+                is_uncommitted=True,
+            )
             try:
                 async with reader:
                     await reader.see_headers(see)

@@ -32,7 +32,9 @@ async def watch_ends(connection: Connection, fetcher: Fetcher, end_of: EndOf, on
         for key, cursor in fetcher.cursors.items():
             topic = connection.view.topics.get(key.topic)
             is_short = 0 <= cursor.high_watermark < (end_of(cursor) or 0)
-            if is_short and topic is not None and topic.topic_id == cursor.topic_id:
+            if not is_short:
+                continue
+            if topic is not None and topic.topic_id == cursor.topic_id:
                 doubtful[key] = cursor
                 questions[key] = OffsetQuestion(topic, key.partition, uncommitted=True)
         if not questions:

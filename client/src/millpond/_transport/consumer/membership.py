@@ -85,7 +85,7 @@ class Membership:
         self._changed = asyncio.Event()
         """Set after each change of the member, to wake tasks that wait for one."""
         self._loop = asyncio.get_running_loop()
-        self._told_blocked_at = -BLOCKED_AGAIN_SECONDS
+        self._warned_of_blocking_at = -BLOCKED_AGAIN_SECONDS
         self.last_error: MillpondError | None = None
         """Why there is no coordinator now."""
 
@@ -109,11 +109,11 @@ class Membership:
         """Commit these offsets, and wait for the answer, and for that of earlier commits."""
         outcome: list[MillpondError | None] = []
 
-        def told(error: MillpondError | None) -> None:
+        def on_result(error: MillpondError | None) -> None:
             outcome.append(error)
             self._changed.set()
 
-        self._member.commit(offsets, told)
+        self._member.commit(offsets, on_result)
         self.wake()
         await self._wait_until(
             lambda: bool(outcome), deadline, f"committing for group {self._member.group!r}"
@@ -121,10 +121,10 @@ class Membership:
         if outcome[0] is not None:
             raise outcome[0]
 
-    async def _wait_until(self, holds: Callable[[], bool], deadline: Deadline, what: str) -> None:
+    async def _wait_until(self, condition: Callable[[], bool], deadline: Deadline, what: str) -> None:
         try:
             async with asyncio.timeout_at(deadline.at):
-                while not holds():
+                while not condition():
                     if self._member.failure is not None:
                         raise self._member.failure
                     self._changed.clear()
@@ -164,10 +164,10 @@ class Membership:
     async def _run(self) -> None:
         member = self._member
         failures = 0
-        pointed_to: int | None = None
+        named_leader: int | None = None
         refusals = 0
         while not member.has_left and member.failure is None:
-            broker = pointed_to or coordinator_of(self._connection.view, member.group)
+            broker = named_leader or coordinator_of(self._connection.view, member.group)
             was_in_touch = False
             error: MillpondError | None = BrokerNotReady(reason="consumer groups have no coordinator now")
             if broker is not None:
@@ -178,7 +178,7 @@ class Membership:
                 finally:
                     member.disconnected(is_unheard=_no_request_was_executed(error))
             self.last_error = error or BrokerNotReady(reason="the coordinator ended the stream")
-            pointed_to = error.leader if isinstance(error, NotLeader) else None
+            named_leader = error.leader if isinstance(error, NotLeader) else None
             refusals = refusals + 1 if isinstance(error, UnsupportedFormat) else 0
             if isinstance(error, Unauthenticated | Forbidden | QuotaExceeded):
                 member.failure = error
@@ -194,7 +194,9 @@ class Membership:
     def _should_end_stream(self, broker: int, now: float) -> bool:
         """Whether the stream can no longer be used."""
         member = self._member
-        if member.has_left or member.needs_stream or member.failure is not None or member.is_stalled(now):
+        if member.has_left or member.failure is not None:
+            return True
+        if member.needs_stream or member.is_stalled(now):
             return True
         view = self._connection.view
         return GROUPS_TOPIC in view.topics and coordinator_of(view, member.group) not in (broker, None)
@@ -204,7 +206,8 @@ class Membership:
         ended.
         """
         async with StreamPump(self._tasks, link, GROUPS, "Join", self._receive) as pump:
-            call, reading = pump.call, pump.reading
+            call = pump.call
+            reading = pump.reading
             self._member.connected()
             reading.add_done_callback(lambda _: self._wake.set())
             with suppress(*WRITE_ERRORS, TimeoutError):  # the reader says why
@@ -226,8 +229,10 @@ class Membership:
             async with asyncio.timeout_at(max(due_at, now + 0.001)):
                 await self._wake.wait()
         late_s = self._loop.time() - max(due_at, now)
-        if late_s >= self._blocked_s and self._loop.time() - self._told_blocked_at >= BLOCKED_AGAIN_SECONDS:
-            self._told_blocked_at = self._loop.time()
+        if late_s < self._blocked_s:
+            return
+        if self._loop.time() - self._warned_of_blocking_at >= BLOCKED_AGAIN_SECONDS:
+            self._warned_of_blocking_at = self._loop.time()
             _log.warning(
                 "the event loop did not run for %.1f s, and the consumer could not tell group %r that it is "
                 "alive; unless the process was suspended, run slow work in a thread, for example with "
@@ -243,7 +248,10 @@ class Membership:
             change = response.change
             self._member.changed(
                 core.Change(
-                    change.epoch, *map(_decode_partitions, (change.assigned, change.revoked, change.removed))
+                    change.epoch,
+                    assigned=_decode_partitions(change.assigned),
+                    revoked=_decode_partitions(change.revoked),
+                    removed=_decode_partitions(change.removed),
                 )
             )
         if self._member.is_joined:
@@ -318,7 +326,10 @@ def _encode_partitions(partitions: Iterable[Partition]) -> list[groups_pb2.Topic
     numbers: dict[bytes, list[int]] = {}
     for topic_id, partition in partitions:
         numbers.setdefault(topic_id, []).append(partition)
-    return [groups_pb2.TopicPartitions(topic_id=key, partitions=of) for key, of in numbers.items()]
+    return [
+        groups_pb2.TopicPartitions(topic_id=topic_id, partitions=partition_numbers)
+        for topic_id, partition_numbers in numbers.items()
+    ]
 
 
 def _decode_partitions(topics: Iterable[groups_pb2.TopicPartitions]) -> list[Partition]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.fetcher import Fetcher
@@ -20,6 +20,15 @@ from millpond.wire.record import TopicPartition
 _log: Final = logging.getLogger("millpond")
 
 
+class _LaterEnds(NamedTuple):
+    """The result of a search for later ends."""
+
+    questions: Questions
+    ends: WholeEnds
+    ends_moved: int
+    """`Fetcher.ends_moved` when the search began."""
+
+
 class OwnEnd:
     """Finds the end, leaves out transactions that it divides, and finds another if compaction passes it."""
 
@@ -27,41 +36,46 @@ class OwnEnd:
         self._connection = connection
         self._fetcher = fetcher
         self._ask = ask
-        self._found = WholeEnds({})
-        self._moves = 0
+        self._ends = WholeEnds({})
+        self._ends_moved_at_search = 0
         self._is_resumed = False
         self.tasks: Final = Tasks("consumer")
-        self._search: asyncio.Task[tuple[Questions, WholeEnds, int] | MillpondError] | None = None
+        self._search: asyncio.Task[_LaterEnds | MillpondError] | None = None
 
     async def find(self, deadline: Deadline) -> tuple[Questions, Logs]:
         """Find the partitions and their ends. Raises as `find_ends`."""
-        questions, found = await find_whole_ends(self._connection, self._ask, deadline)
-        return questions, self._adopt(found, self._fetcher.ends_moved)
+        questions, ends = await find_whole_ends(self._connection, self._ask, deadline)
+        return questions, self._adopt(ends, self._fetcher.ends_moved)
 
-    def _adopt(self, found: WholeEnds, moves: int) -> Logs:
-        self._found = found
-        self._moves = moves
+    def _adopt(self, ends: WholeEnds, ends_moved: int) -> Logs:
+        self._ends = ends
+        self._ends_moved_at_search = ends_moved
         if self._is_resumed:
             self.resumes()
-        return self._found.logs
+        return self._ends.logs
 
     def resumes(self) -> None:
         """Note that the program keeps offsets itself. Its next run would miss what this one leaves out."""
-        if not self._has_left_out:  # else only `position` still leads back to that
-            self._is_resumed, self._found = True, WholeEnds(self._found.to_resume_from())
+        if self._has_left_out:
+            return  # too late: `position` has to keep pointing at the records that were left out
+        self._is_resumed = True
+        self._ends = WholeEnds(self._ends.to_resume_from())
 
     @property
     def _has_left_out(self) -> bool:
-        return self._found.left_out is not None and bool(self._found.left_out.first)
+        return self._ends.left_out is not None and bool(self._ends.left_out.first)
 
     def passes_over(self, item: FetchedBatch) -> bool:
         """Whether this batch is left out."""
-        left_out = self._found.left_out
+        left_out = self._ends.left_out
         if left_out is None:
             return False
         is_first = not left_out.first
         if is_first and self._is_compacted(item.cursor.key):
-            self._found, self._moves = WholeEnds(self._found.logs), -1  # nothing is left out; the end moves
+            # Compaction may have reached the transactions before any was skipped. Skip none, and make the
+            # ends not final, so that `move_on` finds later ones.
+            self._ends = WholeEnds(self._ends.logs)
+            self._ends_moved_at_search = -1
             return False
         if not left_out.passes_over(item.cursor.key, item.batch.header):
             return False
@@ -74,21 +88,23 @@ class OwnEnd:
 
     def position(self, key: TopicPartition, reached: int) -> int:
         """Return the offset from which a later reader misses nothing."""
-        left_out = self._found.left_out
-        return reached if left_out is None else min(reached, left_out.first.get(key, reached))
+        left_out = self._ends.left_out
+        if left_out is None:
+            return reached
+        return min(reached, left_out.first.get(key, reached))
 
     @property
     def is_final(self) -> bool:
         """Whether the ends still divide no transaction."""
-        return self._moves == self._fetcher.ends_moved and not any(
-            map(self._is_compacted, self._fetcher.cursors)
-        )
+        if self._ends_moved_at_search != self._fetcher.ends_moved:
+            return False
+        return not any(map(self._is_compacted, self._fetcher.cursors))
 
     def _is_compacted(self, key: TopicPartition) -> bool:
-        left_out = self._found.left_out
-        return (
-            left_out is not None and self._fetcher.cursors[key].seen_compacted_to > left_out.whole_below[key]
-        )
+        left_out = self._ends.left_out
+        if left_out is None:
+            return False
+        return self._fetcher.cursors[key].seen_compacted_to > left_out.whole_below[key]
 
     def move_on(self, wake: Callable[[], None]) -> bool:
         """Move on from ends that were reached and are not final. Return False while a task searches for later
@@ -103,22 +119,24 @@ class OwnEnd:
             self._search.add_done_callback(lambda _: wake())
         if not self._search.done():
             return False
-        found = self._search.result()
+        result = self._search.result()
         self._search = None
-        if isinstance(found, MillpondError):
-            raise found
-        questions, ends, moves = found
+        if isinstance(result, MillpondError):
+            raise result
+        questions, ends, ends_moved = result
         for key, question in questions.items():
             if key not in self._fetcher.cursors:
                 topic = question.topic
                 self._fetcher.add(key, topic.topic_id, 0, floating=True, holes=topic.compacted, stop_at=0)
-        self._fetcher.stop_later({key: log.high_watermark for key, log in self._adopt(ends, moves).items()})
+        logs = self._adopt(ends, ends_moved)
+        self._fetcher.stop_later({key: log.high_watermark for key, log in logs.items()})
         return True
 
-    async def _find_later(self) -> tuple[Questions, WholeEnds, int] | MillpondError:
-        moves = self._fetcher.ends_moved
+    async def _find_later(self) -> _LaterEnds | MillpondError:
+        ends_moved = self._fetcher.ends_moved
         deadline = self._connection.deadline(None)
         try:
-            return *await find_whole_ends(self._connection, self._ask, deadline), moves
+            questions, ends = await find_whole_ends(self._connection, self._ask, deadline)
         except MillpondError as error:
             return error
+        return _LaterEnds(questions, ends, ends_moved)

@@ -5,27 +5,36 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from millpond._core.scopes import Scope, entered
 
 _log: Final = logging.getLogger("millpond")
 
 
+class Stranded(NamedTuple):
+    """Marks records that a bound consumer gives up uncommitted, so that its group reads them again."""
+
+    producer: object
+    group: str
+
+
 class ReaderScope(Scope):
     """The scope of the task or thread that processes the records which a consumer delivered last."""
 
-    stranded: tuple[object, str] | None = None
+    stranded: Stranded | None = None
     """Producer and group of a bound consumer that gives those records up before they were committed."""
 
 
 def stranded_scopes(producer: object) -> list[tuple[ReaderScope, str]]:
     """Return (scope, group) for the caller's records that no transaction of `producer` can commit."""
-    return [
-        (each, each.stranded[1])
-        for each in entered()
-        if isinstance(each, ReaderScope) and each.is_open and each.stranded and each.stranded[0] is producer
-    ]
+    scopes = []
+    for scope in entered():
+        if not (isinstance(scope, ReaderScope) and scope.is_open):
+            continue
+        if scope.stranded is not None and scope.stranded.producer is producer:
+            scopes.append((scope, scope.stranded.group))
+    return scopes
 
 
 class ReadingTask:
@@ -61,8 +70,9 @@ class ReadingTask:
             return
         self.check_ended()
         task = _calling_task()
-        if task is None and self._is_claimed and self._task is not None and self._scope.has_caller:
-            return  # a go-between of the task that reads
+        has_claimed_task = self._is_claimed and self._task is not None
+        if task is None and has_claimed_task and self._scope.has_caller:
+            return  # a helper task of the one that has claimed the records
         self._is_known = task is not None
         if task is not self._task:
             self.forget()
@@ -84,7 +94,8 @@ class ReadingTask:
         error = None if task.cancelled() else task.exception()
         if error is not None:  # asyncio does not report an exception that was looked at
             _log.warning("the task that read for group %r has failed: %r", self._group, error)
-        if task.cancelled() or task.cancelling() or error is not None:
+        was_cancelled = task.cancelled() or task.cancelling()
+        if was_cancelled or error is not None:
             self._put_back()
         self._interrupt()
 
@@ -97,7 +108,7 @@ class ReadingTask:
             self._task.remove_done_callback(self._on_task_done)
             self._task = None
 
-    def leave(self, stranded: tuple[object, str] | None) -> None:
+    def leave(self, stranded: Stranded | None) -> None:
         """Stop tracking, because the consumer is closed. For `stranded`, see `ReaderScope.stranded`."""
         self.forget()
         self._has_left = True
@@ -108,7 +119,8 @@ class ReadingTask:
     def is_caller(self) -> bool:
         """Whether the caller is processing the delivered records, or no reading task or thread is known."""
         self.check_ended()
-        return self._scope.has_caller or not (self._is_thread or self._task is not None)
+        has_reader = self._is_thread or self._task is not None
+        return self._scope.has_caller or not has_reader
 
     @property
     def has_finished(self) -> bool:
@@ -125,5 +137,5 @@ def _calling_task() -> asyncio.Task[Any] | None:
         task = asyncio.current_task()
     except RuntimeError:  # the call is made for another thread's event loop
         return None
-    is_go_between = task is None or getattr(task.get_coro(), "__name__", "") == "__anext__"
-    return None if is_go_between else task
+    is_helper = task is None or getattr(task.get_coro(), "__name__", "") == "__anext__"
+    return None if is_helper else task

@@ -92,10 +92,9 @@ class FetchStreams:
         """End every stream, then every task."""
         self._closing = True
         self._wake_writers()
+        seconds = 2 * HALF_CLOSE_SECONDS if timeout is None else timeout
         try:
-            await until_ended(
-                self._streams, self._wake, 2 * HALF_CLOSE_SECONDS if timeout is None else timeout
-            )
+            await until_ended(self._streams, self._wake, seconds)
         finally:
             await self._tasks.stop()
 
@@ -129,12 +128,9 @@ class FetchStreams:
         changed = self._connection.changed()
         woken = self._tasks.start(self._wake.wait(), "fetch-wake")
         now = self._loop.time()
+        timeout = None if retry_at is None else max(0.001, retry_at - now)
         try:
-            await asyncio.wait(
-                (changed, woken),
-                timeout=None if retry_at is None else max(0.001, retry_at - now),
-                return_when=asyncio.FIRST_COMPLETED,
-            )
+            await asyncio.wait((changed, woken), timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         finally:
             changed.cancel()
             woken.cancel()
@@ -149,7 +145,8 @@ class FetchStreams:
 
     def _on_stream_ended(self, session: FetcherSession, task: asyncio.Task[MillpondError | None]) -> None:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
-        error = None if task.cancelled() or task.exception() is not None else task.result()
+        has_returned = not task.cancelled() and task.exception() is None
+        error = task.result() if has_returned else None
         del self._streams[session.id]
         self._fetcher.lost(session, error, self._loop.time())
         self._wake.set()
@@ -157,7 +154,7 @@ class FetchStreams:
     async def _stream(self, link: Link, session: FetcherSession) -> MillpondError | None:
         async with StreamPump(self._tasks, link, FETCH, "Fetch", partial(self._receive, session)) as pump:
             pump.start_writer(self._streams[session.id])
-            excused = 0
+            excused_ping = 0
             while pump.is_running:
                 now = self._loop.time()
                 session.excuse(pump.progress_at)
@@ -166,8 +163,10 @@ class FetchStreams:
                 self._streams[session.id].flush()  # a ping may be due
                 seconds = max(0.01, session.wake_at - now)
                 await pump.wait(timeout=seconds)
-                if self._loop.time() > now + seconds + STOOD_STILL_SECONDS and excused != session.last_ping:
-                    excused = session.last_ping  # once, or a loop that is always late would wait for ever
+                has_stood_still = self._loop.time() > now + seconds + STOOD_STILL_SECONDS
+                if has_stood_still and excused_ping != session.last_ping:
+                    # Only once for each ping, or an event loop that is always late would wait for ever.
+                    excused_ping = session.last_ping
                     session.excuse(self._loop.time())
             return await pump.result()
 
@@ -199,13 +198,13 @@ class FetchStreams:
         """Yield the fetcher's requests until the session is closing."""
         while not (session.closing or self._closing):
             ask = self._fetcher.take_request(session, self._loop.time())
-            yield (
-                None
-                if ask is None
-                else _encode_request(
-                    ask, is_uncommitted=self._is_uncommitted, is_as_stored=self._is_as_stored
-                ).SerializeToString()
+            if ask is None:
+                yield None
+                continue
+            request = _encode_request(
+                ask, is_uncommitted=self._is_uncommitted, is_as_stored=self._is_as_stored
             )
+            yield request.SerializeToString()
 
 
 def _encode_request(ask: FetchAsk, *, is_uncommitted: bool, is_as_stored: bool) -> fetch_pb2.FetchRequest:
@@ -213,17 +212,17 @@ def _encode_request(ask: FetchAsk, *, is_uncommitted: bool, is_as_stored: bool) 
         credit_bytes=ask.credit_bytes,
         start=[
             fetch_pb2.FetchStart(
-                handle=each.handle,
-                topic_id=each.topic_id,
-                partition=each.partition,
-                offset=each.offset,
-                leader_epoch=each.leader_epoch,
+                handle=start.handle,
+                topic_id=start.topic_id,
+                partition=start.partition,
+                offset=start.offset,
+                leader_epoch=start.leader_epoch,
                 uncommitted=is_uncommitted,
-                follows=each.follows,
+                follows=start.follows,
                 as_stored=is_as_stored,
                 before_log_start=True,
             )
-            for each in ask.start
+            for start in ask.start
         ],
         stop=ask.stop,
         ping=ask.ping,

@@ -62,10 +62,11 @@ async def find_whole_ends(
         asked = list(questions.values())
         if all(question.uncommitted for question in asked):
             return questions, WholeEnds(await find_ends(connection, asked, deadline))
-        if (found := await _search(connection, asked, deadline)) is not None:
+        ends = await _search(connection, asked, deadline)
+        if ends is not None:
             await catch_up(connection, with_time_for_one_attempt(connection, deadline))
             if ask().keys() <= questions.keys():
-                return questions, found
+                return questions, ends
         if deadline.expired(connection.loop.time()):
             raise OperationTimeout(
                 what="finding an end that neither compaction nor new partitions have passed",
@@ -78,18 +79,18 @@ async def _search(
     connection: Connection, asked: Sequence[OffsetQuestion], deadline: Deadline
 ) -> WholeEnds | None:
     """Return None if the logs were compacted or cut meanwhile."""
-    before = await written_ends(connection, asked, deadline)
-    first = earlier = await find_ends(connection, asked, deadline)
-    starts = {key: log.stable_end for key, log in before.items()}
-    search = EndSearch(_ends_of(first))
+    at_start = await written_ends(connection, asked, deadline)
+    first_ends = earlier = await find_ends(connection, asked, deadline)
+    starts = {key: log.stable_end for key, log in at_start.items()}
+    search = EndSearch(_ends_of(first_ends))
     ahead = LookAhead(connection, asked, search.see)
     pause = POLL_SECONDS
     until = min(deadline.at, connection.loop.time() + SEARCH_SECONDS)
     while True:
         # Whatever was committed at the earlier reading lies wholly before the ends of this one.
         later = await written_ends(connection, asked, with_time_for_one_attempt(connection, deadline))
-        if _ends_of(later) == _ends_of(first):
-            return WholeEnds(first)
+        if _ends_of(later) == _ends_of(first_ends):
+            return WholeEnds(first_ends)
         await ahead.read(starts, _ends_of(later))
         if ahead.is_invalidated:
             return None
@@ -97,12 +98,16 @@ async def _search(
         if all(end <= earlier[key].stable_end for key, end in search.ends.items()):
             logs = {key: log._replace(high_watermark=search.ends[key]) for key, log in earlier.items()}
             # One that stays open here may be committed, and lack only this partition's marker.
-            stuck = search.stuck_below(_ends_of(before))
-            return WholeEnds(logs, LeftOut(stuck, search.ends) if stuck else None)
+            stuck = search.stuck_below(_ends_of(at_start))
+            if not stuck:
+                return WholeEnds(logs)
+            return WholeEnds(logs, LeftOut(stuck, search.ends))
         if connection.loop.time() >= until:
-            return WholeEnds(first, LeftOut(frozenset(search.late.left_out()), starts), is_divided=True)
+            late = LeftOut(frozenset(search.late.left_out()), starts)
+            return WholeEnds(first_ends, late, is_divided=True)
         await asyncio.sleep(pause)
-        earlier, pause = later, min(2 * pause, POLL_SECONDS_MAX)
+        earlier = later
+        pause = min(2 * pause, POLL_SECONDS_MAX)
 
 
 def _ends_of(logs: Logs) -> dict[TopicPartition, int]:
