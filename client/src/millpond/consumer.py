@@ -1,8 +1,12 @@
 """The asyncio consumer, made by `client.consumer(…)`. It reads the records of each partition in order.
 
 Records are fetched in the background into a bounded buffer (`_transport.consumer.stream`). Batches are
-decoded one at a time, so that iteration only walks over a list. The position of a consumer is after the last
-record that it returned.
+decoded one at a time (`_core.consumer.reader`), so that iteration only walks over a list. The invariants:
+
+- The position of a consumer is after the last record that it returned.
+- Cancelling a call loses no record.
+
+`GroupConsumer` extends the class for groups, and `sync.consumer` is the same without `await`.
 """
 
 from __future__ import annotations
@@ -184,19 +188,23 @@ class Consumer(Openable, Generic[K, V]):
         )
         self._fetching: FetchStreams | None = None
         self._own_end: OwnEnd | None = None
+        """With `stop="end"` and no group: keeps transactions whole at the end."""
         self._closed = False
         self._missing: frozenset[str] = frozenset()
         """Subscribed topics that do not exist. Every call raises UnknownTopic once the buffer is empty."""
         self._cut_short: frozenset[str] = frozenset()
-        """With `stop`: topics that were deleted before their end was reached."""
+        """With `stop`: topics that were deleted during the read. They are raised like `_missing`."""
         self._ready = asyncio.Event()
         """Set when there may be new records."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        """When the timer is due. Not every handle of uvloop has `when`."""
+        """When `_timer` is due. It is kept here because not every handle of uvloop has `when`."""
         self._until = 0
-        """The index in `_record_reader.records` up to which iteration need not let other tasks run."""
+        """Iteration takes the reader's `records` below this index without any check or wait. Setting it to 0
+        sends the next call through `_more`.
+        """
         self._since_yield = 0
+        """The number of records that were handed out since other tasks last ran."""
         self.records_skipped = 0
         """The number of records that retention deleted before they were read."""
 
@@ -221,6 +229,7 @@ class Consumer(Openable, Generic[K, V]):
             self._fetching.watch_ends(lambda cursor: cursor.stop_at, self._stop_earlier)
 
     def _stop_earlier(self, cursor: Cursor, end: int) -> None:
+        """Lower a cursor's `stop_at` to `end`, because its log has lost the records from there on."""
         what = "offsets %d to %d were lost before they were read, as in an unclean election; stopping at %d"
         _log.warning("%s-%d: " + what, *cursor.key, end, (cursor.stop_at or 0) - 1, end)
         cursor.stop_at = end
@@ -236,7 +245,7 @@ class Consumer(Openable, Generic[K, V]):
         )
 
     def _offset_questions(self) -> dict[TopicPartition, OffsetQuestion]:
-        """Return a question about each partition that the subscription has now."""
+        """Return a query for the offsets of each partition that the subscription has now."""
         view = self._connection.view
         timestamp = milliseconds(self._start) if isinstance(self._start, datetime) else None
         return {
@@ -267,7 +276,8 @@ class Consumer(Openable, Generic[K, V]):
             answer = answers.get(key)
             offset = start_offset(start, answer)
             if answer is not None and offset > answer.log_end:
-                # The broker would raise the same error, but with `stop` it would not be asked.
+                # The broker would raise the same error. But a cursor that begins past its `stop_at` never
+                # subscribes.
                 raise OffsetOutOfRange(
                     topic=key.topic,
                     partition=key.partition,
@@ -313,7 +323,9 @@ class Consumer(Openable, Generic[K, V]):
                 await self._fetching.close(timeout)
 
     def _is_fenced(self) -> bool:
-        """Whether the consumer must not return the records that it has buffered."""
+        """Whether the consumer must not return its buffered records. Only a member of a group can
+        be fenced.
+        """
         return False
 
     def _check(self) -> None:
@@ -397,7 +409,8 @@ class Consumer(Openable, Generic[K, V]):
         The list is empty after the timeout, and at once if `finished`. None means the client's own timeout.
         """
         self._check()
-        if max_records < 1 or isinstance(max_records, float):  # Kafka's `poll` takes seconds first
+        # A float is refused because Kafka's `poll` takes seconds as its first argument.
+        if max_records < 1 or isinstance(max_records, float):
             raise ValueError(f"max_records={max_records} is not a count of at least 1; seconds are timeout=")
         deadline = self._connection.deadline(timeout)
         reader = self._record_reader
@@ -414,7 +427,9 @@ class Consumer(Openable, Generic[K, V]):
                     reader.defer(error)  # return the records first; the next call raises the error
                     break
                 if polled and reader.losses > losses:
-                    break  # a lost record and the new one at its offset must not be committed as one
+                    # The log may have lost records that are in `polled`, and have new ones at their offsets.
+                    # One commit must not cover both.
+                    break
             taken = reader.records[reader.at : reader.at + max_records - len(polled)]
             reader.at += len(taken)
             self._since_yield += len(taken)
@@ -529,9 +544,10 @@ class Consumer(Openable, Generic[K, V]):
         return sorted(key for key, cursor in self._fetcher.cursors.items() if cursor.paused)
 
     def _cursors_of(self, partitions: Sequence[TopicPartition]) -> list[Cursor]:
-        """Return the cursors to pause or resume.
+        """Return the cursors to pause or resume, and wake the fetch streams.
 
-        Subscriptions are planned again after the caller's change.
+        The streams plan their subscriptions in a later turn of the event loop, and so see the caller's
+        change.
         """
         self._check()
         assert self._fetching is not None, "checked"
@@ -587,9 +603,10 @@ class Consumer(Openable, Generic[K, V]):
     async def _wait_for_result(
         self, attempt: Callable[[float], T], deadline: Deadline | None, *, wait: bool
     ) -> T:
-        """Call `attempt` until it finds something, the end is reached, or the deadline has passed.
+        """Call `attempt` until it returns records, the end is reached, or the deadline has passed.
 
-        Nothing is awaited after something was found, so that a cancellation cannot lose it.
+        Returns the last result of `attempt`. Without `wait`, there is one attempt. Nothing is awaited after
+        an attempt has succeeded, so that a cancellation cannot lose its records.
         """
         loop = asyncio.get_running_loop()
         while True:
@@ -603,7 +620,7 @@ class Consumer(Openable, Generic[K, V]):
                 self._fetching.moved()  # a partition that had failed may be tried again
                 raise
             finally:
-                self._fetching.handed_out()  # also if only outdated items left the buffer
+                self._fetching.handed_out()  # also without a result: dropped items free room too
             if result:
                 return result
             if not wait or not await self._wait(deadline):
@@ -621,6 +638,7 @@ class Consumer(Openable, Generic[K, V]):
             raise UnknownTopic(topic=min(gone))
         if self.finished:
             return False
+        # All records were read, but compaction has made the ends unsafe: find later ones.
         if self._own_end is not None and self._record_reader.finished:
             has_later_ends = self._own_end.move_on(self._ready.set)
             if has_later_ends:
@@ -642,8 +660,10 @@ class Consumer(Openable, Generic[K, V]):
         return True
 
     def _schedule_wakeup(self, loop: asyncio.AbstractEventLoop, at: float) -> None:
-        """End the wait at this time or earlier. A timer outlasts its wait: waking in vain costs less than a
-        new timer for each record.
+        """Make sure that `_ready` is set at the time `at` or earlier.
+
+        The timer is not cancelled when records end the wait: waking in vain costs less than a new timer for
+        each record.
         """
         if at < self._timer_at:
             if self._timer is not None:
@@ -657,7 +677,10 @@ class Consumer(Openable, Generic[K, V]):
         self._ready.set()
 
     def _report_lasting_errors(self, now: float) -> None:
-        """Raise an error that has lasted too long. Log once that reading waits, and that it continues."""
+        """Raise an error that has lasted for `trouble_timeout`.
+
+        Before that, log once that reading waits, and once more when it continues.
+        """
         if self._fetcher.lasting_error(now, 0.0) is None:
             if self._is_error_reported:
                 self._is_error_reported = False

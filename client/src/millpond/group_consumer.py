@@ -1,7 +1,15 @@
 """`client.consumer(…, group=…)`: a consumer that shares its topics with the other members of a group.
 
-The group's coordinator assigns its partitions (`_core.consumer.member`). `_core.consumer.share` tracks which
-records are finished, and so which offsets may be committed and which partitions given up.
+The class connects these parts, from `_core.consumer` and `_transport.consumer`:
+
+- `Member` holds the partitions that the coordinator assigns, and `Membership` runs its stream.
+- `Beginnings` finds where to start in a newly assigned partition.
+- `Share` tracks which records are finished, and so which offsets may be committed.
+- `PartitionReleaser` gives up revoked partitions, and `Callbacks` calls the program's functions.
+- `ReadingTask` knows which task has the records, and `Binding` commits offsets in transactions.
+- `GroupEnd` detects that the group has read up to `stop`.
+
+No record is returned after the member's session has ended, not even a buffered one (rule G7).
 """
 
 from __future__ import annotations
@@ -86,6 +94,7 @@ class _LeaveGroupAtExit:
     """Leaves the group at the end of a program that did not close its consumer."""
 
     undelivered = 0
+    """A consumer has no records to deliver at exit."""
 
     def __init__(self, consumer: GroupConsumer[Any, Any]) -> None:
         self._consumer = consumer
@@ -213,10 +222,13 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._is_asked = False
         """Whether the program is waiting for records."""
         self._postponed: list[StartReading] = []
-        """Assignments that are deferred while the program may still finish records of lost partitions."""
+        """Assignments that wait while the program still processes records of partitions that were lost. Where
+        to start may depend on how far it gets (rule G7).
+        """
         self._begins: dict[Partition, StartReading] = {}
         """Partitions that are not read yet, each with the latest event that says where to start."""
         self._fenced_since: float | None = None
+        """When the program began to wait for a new session, or last got an error for that wait."""
 
     # --- opening and closing ---------------------------------------------------------------------------
 
@@ -229,6 +241,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             await self._connection.topic(topic, deadline)
         view = self._connection.view
         wanted = assign(view, self._subscription).wanted
+        # `start` applies to the partitions that exist now. Later ones are read from their beginning.
         self._beginnings.partitions = {
             topic_id: len(view.topics[key.topic].partitions) for key, topic_id in wanted.items()
         }
@@ -346,6 +359,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._wake_all()
 
     def _begin_postponed(self) -> None:
+        """Start to read the assigned partitions, unless records of lost partitions are still in hand."""
         if self._postponed and not self._share.has_dropped_in_hand:
             begins = self._postponed
             self._postponed = []
@@ -357,6 +371,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         """Start reading newly assigned partitions as soon as their start offsets are known."""
         beginnings = await self._beginnings.find(begin.offsets)
         for partition, beginning in beginnings.items():
+            # The partition may have been lost, or assigned again, during the search.
             if self._begins.get(partition) is not begin or not self._member.holds(partition):
                 continue
             del self._begins[partition]
@@ -364,12 +379,15 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             finished = self._share.take_dropped(partition)
             may_continue = self._binding.is_auto and partition in begin.unmoved
             if may_continue and finished is not None and finished.next_offset != position.next_offset:
-                # Otherwise a record that blocks the event loop for a session would be read for ever.
+                # The group had dropped this member, and nobody has committed here since: continue after the
+                # finished records (rule G7). Otherwise a record that blocks the event loop for a whole
+                # session would be read again for ever.
                 position = finished
                 is_floating = False
                 is_known = True
             if key in self._fetcher.cursors:
                 self._fetcher.remove(key)  # the cursor of a topic that was deleted and created again
+            # A partition without an entry has nothing to read, so it stops where it starts.
             stop_at = self._group_end.stops.get(partition, position.next_offset)
             topic_id, _ = partition
             cursor = self._fetcher.add(
@@ -381,12 +399,14 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
                 stop_at=None if self._stop is None else stop_at,
                 leader_epoch=position.leader_epoch,
             )
-            # A position at the end may lie there only because the log has lost records before it.
+            # A position from an earlier leader may be at the end only because the log has lost records before
+            # it. The current leader has to confirm it.
             cursor.is_doubtful = cursor.fetched_all and self._is_from_earlier_leader(key, position)
             self._share.begin(partition, cursor)
             self._callbacks.assigned(key)
             if is_known and position != begin.offsets[partition]:
-                # Otherwise the next member might choose another start, and skip what came in between.
+                # Store the start (rule G10). Otherwise the next member might choose a later one, and skip the
+                # records in between.
                 self._member.commit({partition: position}, self._log_commit_error)
         self._wake_all()
 
@@ -417,9 +437,11 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             self._cut_short |= {key.topic for key in lost}
 
     def _interrupt(self) -> None:
+        """Send the program's next request for a record through `_more`, even if records are ready."""
         self._until = 0
 
     def _put_back(self) -> None:
+        """Deliver the records in hand again, because their task has failed or was cancelled."""
         self._share.put_back()
         self._begin_postponed()
         self._releaser.step()
@@ -479,6 +501,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             offsets = await self._with_epochs(offsets, keys, deadline)
         committed = offsets if what is not None else self._share.finished()
         try:
+            # Without new offsets, this still waits for earlier commits.
             if offsets or not self._member.is_committed:
                 await self._membership.commit(offsets, deadline)
         except CommitFenced:
@@ -489,7 +512,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     async def _with_epochs(
         self, offsets: dict[Partition, Position], keys: Mapping[Partition, TopicPartition], deadline: Deadline
     ) -> dict[Partition, Position]:
-        """Add the leader epochs of positions that no record has led to (rule 3)."""
+        """Add a leader epoch to each position that has none, because no record before it was read
+        (rule 3).
+        """
         unread = {
             keys[partition]: position.next_offset
             for partition, position in offsets.items()
@@ -518,6 +543,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     # --- records -----------------------------------------------------------------------------------------
 
     async def __anext__(self) -> Record[K, V]:
+        # As in `Consumer`, plus a check of the session for each record. `_is_fenced` is written out to save a
+        # call.
         reader = self._record_reader
         at = reader.at
         if at >= self._until or self._now() >= self._member.alive_until:
@@ -539,9 +566,10 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     async def _fetch_for_program(
         self, work: Callable[[], Awaitable[T]], what: InHand, *, is_claimed: bool = False
     ) -> T:
-        """Fetch more for the program, which by asking has finished the records that it received before.
+        """Run `work` to get more records for the program. By asking, it has finished the earlier ones.
 
-        The records returned now count as in progress, and so does a record that could not be read.
+        The returned records are then in hand, as `what` says. So is a record whose error is raised.
+        `is_claimed`: the caller is already registered as the reading task.
         """
         self._check()
         if self._is_asked:  # the other task's record would count as finished while still in progress
@@ -571,6 +599,7 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         return await self._fetch_for_program(self._wait_for_more, InHand.RECORD)
 
     async def _wait_for_more(self) -> bool:
+        """Like `Consumer._more`, but first wait for a new session whenever the current one has ended."""
         while self._is_fenced() or not await super()._more():
             if self.finished:
                 return False
@@ -586,7 +615,9 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     ) -> Coroutine[Any, Any, list[Record[K, V]]]:
         """Return up to `max_records` records: those that are ready, or the first within `timeout` seconds."""
         if not self._is_asked:
-            self._reading_task.asks()  # now, since `asyncio.wait_for` may run the rest in a task of its own
+            # Register the caller before the coroutine starts: `asyncio.wait_for` may run that in a task of
+            # its own. That is why this method is not `async`.
+            self._reading_task.asks()
         return self._fetch_for_program(
             partial(self._poll, max_records, in_seconds(timeout)), InHand.ALL, is_claimed=True
         )
@@ -601,6 +632,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
     async def _wait_for_result(
         self, attempt: Callable[[float], Any], deadline: Deadline | None, *, wait: bool
     ) -> Any:
+        """As in `Consumer`, but take no batch while the session has ended or a callback is due."""
+
         def attempt_in_session(now: float) -> Any:
             if self._is_fenced() or self._callbacks.are_due:
                 return None
@@ -640,6 +673,10 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
         self._share.diverged(divergence.cursor)
 
     async def _wait(self, deadline: Deadline | None) -> bool:
+        """As in `Consumer`, but run due callbacks first, and wait for a new session if this one has ended.
+
+        Raises the member's failure, and OperationTimeout after each `trouble_timeout` without a session.
+        """
         if self._member.failure is not None:
             raise self._member.failure
         if self._callbacks.are_due:
@@ -693,7 +730,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
 class BoundConsumer(GroupConsumer[K, V]):
     """A group consumer with `producer=`.
 
-    It has to know which task reads, even through `wait_for(anext(consumer))`, which costs one extra call per
+    Its offsets join the transactions of the task that reads. So it has to know that task, even if the program
+    reads with `wait_for(anext(consumer))`, which runs the coroutine in another. That costs one extra call per
     record.
     """
 

@@ -1,7 +1,8 @@
 """Hands records to Polars, DuckDB, pyarrow and others through the Arrow PyCapsule interface.
 
-A batch is stored as columns already, so its keys, values and headers become Arrow buffers as they are. The
-C structures of the interface are made by nanoarrow, which the extra `arrow` installs.
+A batch is stored as columns already, so its keys, values and headers become Arrow buffers as they are. The C
+structures of the interface are made by nanoarrow, which the extra `arrow` installs. `RecordBatch` exports one
+batch, and `read_all` collects many in `ArrowRecords`.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class ArrowRecords:
         return self._schema.__arrow_c_schema__()
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
-        del requested_schema  # the interface makes it a wish: the caller converts what it gets
+        del requested_schema  # the interface lets us ignore it: the caller converts what it gets
         return stream_capsule(self._arrays)
 
 
@@ -79,6 +80,7 @@ def struct_array(source: ArrowSource) -> Any:
 
 
 def _headers(kind: Any, count: int, columns: PackedColumns) -> Any:
+    """Return the column of headers: for each record, a list of (name, value)."""
     pair_type = kind.child(0)
     names = columns.header_names
     contents = columns.header_values
@@ -89,6 +91,7 @@ def _headers(kind: Any, count: int, columns: PackedColumns) -> Any:
 
 
 def _blobs(kind: Any, blobs: Blobs) -> Any:
+    """Return a column of byte strings. In Arrow's validity bitmap, a cleared bit marks a null."""
     count = len(blobs.lengths)
     validity = None
     if blobs.nulls:
@@ -99,10 +102,12 @@ def _blobs(kind: Any, blobs: Blobs) -> Any:
 
 
 def _no_blobs(kind: Any, count: int) -> Any:
+    """Return a column of `count` nulls."""
     return _array(kind, count, bytes((count + 7) // 8), _zeros(count + 1), b"", nulls=count)
 
 
 def _ends(lengths: Iterable[int]) -> array[int]:
+    """Return Arrow's offsets for items of these lengths: 0, and then where each item ends."""
     return array("q", accumulate(lengths, initial=0))
 
 
@@ -111,6 +116,7 @@ def _zeros(count: int) -> array[int]:
 
 
 def _array(kind: Any, count: int, *buffers: object, children: Sequence[Any] = (), nulls: int = 0) -> Any:
+    """Return an Arrow array. The first buffer is the validity bitmap, or None if no item is null."""
     return _nanoarrow().c_array_from_buffers(kind, count, buffers, null_count=nulls, children=children)
 
 

@@ -1,4 +1,8 @@
-"""Offsets that a member of a group commits together, and the callers that wait for them."""
+"""Offsets that a member of a group commits together, and the callers that wait for them.
+
+`member` keeps them until they are answered. `millpond.group_consumer` times its automatic commits with
+`seconds_to_commit`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,10 @@ together, which saves their coordinator half of the work.
 
 
 def seconds_to_commit(interval: float, wall: float) -> float:
-    """Seconds from the wall-clock time `wall` until the next automatic commit; at most `interval`."""
+    """Return the seconds from the wall-clock time `wall` until the next automatic commit.
+
+    That is `interval`, shortened to end at a multiple of BEAT_SECONDS. A short interval stays as it is.
+    """
     if interval < 2 * BEAT_SECONDS:
         return interval
     return interval - (wall + interval) % BEAT_SECONDS
@@ -29,7 +36,9 @@ class Commits:
 
     offsets: dict[Partition, Position] = field(default_factory=dict)
     waiting: list[tuple[frozenset[Partition], CommitCallback]] = field(default_factory=list)
+    """Each caller's callback, with the partitions that the caller has committed."""
     may_wait: bool = True
+    """Whether the coordinator may delay the commit. It may only if that holds for every merged commit."""
 
     def __bool__(self) -> bool:
         return bool(self.offsets or self.waiting)

@@ -1,6 +1,9 @@
-"""The state of fetching: a Cursor for each partition, and a FetcherSession for each stream to a leader.
+"""The state of fetching: a Cursor for each partition, and a FetcherSession for each stream to a broker.
 
-Only `fetcher` changes them. Times are seconds of the clock that it is given.
+A cursor has two positions: `fetch_offset` is how far records were fetched, and `next_offset` how far the user
+has got them. `fetcher` moves the first, and `reader` the second. This module also has the messages of a fetch
+stream as values, which `_transport.consumer.stream` converts. Times are seconds of the clock that the fetcher
+is given.
 """
 
 from __future__ import annotations
@@ -21,7 +24,10 @@ topic.
 
 
 class KnownLeader(NamedTuple):
-    """The leader of a partition and its epoch, at the time of the subscription."""
+    """The broker at which a cursor subscribes, and the partition's leader epoch at that time.
+
+    The broker is the leader, unless the cursor `follows`.
+    """
 
     broker: int
     leader_epoch: int
@@ -34,11 +40,15 @@ class Cursor:
     key: TopicPartition
     topic_id: bytes
     next_offset: int
-    """The offset of the next record for the user, unless the reader has a batch of this partition."""
+    """The offset of the next record for the user. It lags while the reader hands out a batch of this
+    partition; `RecordReader.position` is exact.
+    """
     fetch_offset: int
-    """The next offset to fetch. Records between the two are in the buffer."""
+    """The next offset to fetch. The records from `next_offset` to here are in the buffer."""
     floating: bool
-    """Whether the cursor starts at the first existing record. A later log start is then not a gap."""
+    """Whether the cursor starts at the first record that exists, wherever the log begins. A log start past
+    the cursor is then not a gap.
+    """
     stop_at: int | None
     """The offset at which reading ends, if any."""
     holes: bool = True
@@ -46,8 +56,9 @@ class Cursor:
     generation: int = 0
     """Increases with each seek, so that batches fetched before it are dropped."""
     session: int | None = None
-    """The session of its subscription, which is identified by `handle`."""
+    """The id of the session in which the cursor is subscribed, if any."""
     handle: int = 0
+    """Identifies the subscription within its session."""
     fetched_epoch: int | None = None
     """The leader epoch of the last record before `fetch_offset`, or a later epoch whose records were read;
     None if unknown. A leader uses it to detect that its log has lost records that were read.
@@ -55,17 +66,19 @@ class Cursor:
     read_epoch: int | None = None
     """The same as `fetched_epoch`, for `next_offset`."""
     place: KnownLeader | None = None
-    """The leader of its last subscription."""
+    """Where the cursor last subscribed. A failed cursor waits for `retry_at` only to go there again."""
     follows: bool = False
     """Whether the subscription is at a follower."""
     confirmed_in: int = -1
-    """The epoch in which the leader has served this cursor, which proves that the leader has all records read
-    so far. Only then is the cursor moved to a follower of that leader.
+    """The leader epoch in which the leader has served this cursor, which proves that the leader has all
+    records read so far. Only then is the cursor moved to a follower of that leader.
     """
     nearest_at: float = 0.0
     """When to try followers again, after one failed to serve the partition. 0: now."""
     attached_at: float = 0.0
+    """When the cursor last subscribed."""
     retry_at: float = 0.0
+    """The earliest time to subscribe again after a failure."""
     failures: int = 0
     """Consecutive failures since records last arrived."""
     corrupt: int = 0
@@ -79,24 +92,30 @@ class Cursor:
     paused: bool = False
     """Whether the program has paused the partition."""
     times: range | None = None
-    """The range of the timestamps decoded so far. Only kept for a recreated topic, whose records cannot be
-    told from those of the former topic by name and offset.
+    """The range of the timestamps decoded so far. Only kept for a topic that was deleted and created again:
+    name and offset do not tell its records from those of the former topic (see `Share.offset_after`).
     """
     compacted_to: int = 0
-    """Newer values of compacted records may lie up to here: a reader that stops earlier misses keys."""
+    """How far compaction may have compared keys. The record that replaced a removed one may lie up to here,
+    so a reader that stops earlier can miss keys (rule 24).
+    """
     seen_compacted_to: int = 0
-    """For a reader with an end: the same, as told with batches that compaction may have changed."""
+    """For a reader with an end: the highest `compacted_to` that came with a batch which compaction may have
+    changed.
+    """
     log_start: int = 0
     high_watermark: int = -1
-    """The last value from the leader; -1 if there is none yet."""
+    """The latest value from a broker; -1 if there is none yet."""
     ends: tuple[int, int] | None = None
-    """The last `FetchedPart.ends`."""
+    """The last stable offset and the high watermark, from the latest `FetchedPart.ends`."""
     is_doubtful: bool = False
-    """Whether a leader has yet to say that the log still has the records before the position."""
+    """Whether a leader has yet to confirm that the log still has the records before the position. Until then
+    the cursor subscribes, even if it has reached `stop_at`.
+    """
     has_diverged: bool = False
     """Whether a leader has ever said that its log lacks records that were fetched."""
     lost: range = range(0)
-    """The offsets of the records that were last read and then lost."""
+    """After a divergence: the offsets that were read, and that the log has then lost."""
 
     @property
     def fetched_all(self) -> bool:
@@ -131,7 +150,7 @@ class FetchAsk(NamedTuple):
 
 
 class FetchedPart(NamedTuple):
-    """A leader's data for one subscription."""
+    """What one message of a broker has for one subscription."""
 
     handle: int
     batches: bytes
@@ -143,11 +162,13 @@ class FetchedPart(NamedTuple):
     compacted_to: int = 0
     """See `Cursor.compacted_to`."""
     hidden_offsets: int = 0
-    """With OffsetOutOfRange: how many offsets before the log start were markers, or aborted."""
+    """With OffsetOutOfRange: how many of the missing offsets were markers or aborted, and so are no lost
+    records.
+    """
     ends: tuple[int, int] | None = None
     """The last stable offset and the high watermark, if batches are read as they are stored."""
     aborted: Sequence[int] = ()
-    """The base offsets of aborted batches, likewise."""
+    """The base offsets of aborted batches, if batches are read as they are stored."""
     leader_epoch: int | None = None
     """In a leader's first answer: the epoch that belongs to the offset of the subscription. With
     OffsetOutOfRange: the one that belongs to the log start.
@@ -161,13 +182,16 @@ class FetcherSession:
     id: int
     broker: int
     heard_at: float
+    """When the broker's last message arrived."""
     cursors: dict[int, Cursor] = field(default_factory=dict)
     """The active subscriptions by handle. Handles are never reused."""
     last_handle: int = 0
     starts: list[FetchFrom] = field(default_factory=list)
+    """Subscriptions to start with the next request."""
     stops: list[int] = field(default_factory=list)
-    """Handles of subscriptions to stop. Like `starts`, these are not sent yet."""
+    """The handles of subscriptions to stop with the next request."""
     granted_bytes: int = 0
+    """All credit granted so far. A broker sends only as many bytes as it has credit for (rule 38)."""
     received_bytes: int = 0
     buffered_bytes: int = 0
     """The received bytes that are still in the buffer."""
@@ -190,7 +214,7 @@ class FetcherSession:
         return self.heard_at + PING_AFTER_SECONDS
 
     def excuse(self, until: float) -> None:
-        """The answer to a ping could not arrive before this time, so the wait for it begins only then."""
+        """Restart the wait for the answer to a ping at `until`, since no answer could be read before then."""
         if self.pinged_at is not None:
             self.pinged_at = max(self.pinged_at, until)
 

@@ -1,4 +1,9 @@
-"""The buffer of fetched batches, gaps, divergences and errors, in the order of their arrival."""
+"""The buffer of fetched batches, gaps, divergences and errors, in the order of their arrival.
+
+Gaps and errors wait in line with the batches, so that the user learns of each at its place among the records.
+Each item has its cursor's `generation`, by which `Fetcher.pop` drops items from before a seek. `fetcher`
+fills the buffer, and `reader` handles the items.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +21,14 @@ class FetchedBatch(NamedTuple):
     cursor: Cursor
     generation: int
     session: int
+    """The id of the session that delivered the batch."""
     batch: Batch
     start: int
     stop: int | None
     unreadable: MillpondError | None = None
     """Why the batch cannot be decoded, if that is already known."""
     is_aborted: bool = False
-    """Only readers of batches as they are stored are told."""
+    """Whether the batch's transaction was aborted. Only set for readers of batches as they are stored."""
 
     @property
     def next_offset(self) -> int:
@@ -38,21 +44,26 @@ class FetchedBatch(NamedTuple):
 
 
 class FetchedGap(NamedTuple):
-    """The log begins at `resumed_at`, and `skipped` unread records are gone (0: only markers are)."""
+    """Reading continues at `resumed_at`, and `skipped` unread records before it are gone.
+
+    `skipped` is 0 if the missing offsets held no visible records, only markers and aborted batches.
+    """
 
     cursor: Cursor
     generation: int
     skipped: int
     resumed_at: int
     is_lost: bool = False
-    """The log begins earlier, and only these records were given up (rule 52)."""
+    """False if the log begins at `resumed_at`. True if it begins earlier, and an administrator has given up
+    only these records (rule 52).
+    """
     leader_epoch: int | None = None
-    """The epoch that belongs to `resumed_at`, if the broker has told it."""
+    """The leader epoch that belongs to `resumed_at`, if the broker has reported it."""
 
 
 class FetchedDivergence(NamedTuple):
-    """The log has lost the records from `resumed_at` to `offset`, which were already read. It may have other
-    records there now.
+    """The log has lost the records from `resumed_at` up to `offset`, which were already fetched. It may have
+    other records at those offsets now (rule 3).
     """
 
     cursor: Cursor

@@ -1,13 +1,19 @@
 """Fetches records: it decides what to request from which broker, and puts the answers into a buffer.
 
-Every partition has a cursor, and every leader has a session, which is one stream. `plan` subscribes cursors
-at their leaders, `take_request` returns the next message, `received` and `lost` handle events, and `pop`
-returns the next item for the user. A cursor continues at `fetch_offset`, which only changes when a batch
-enters the buffer. So no record is duplicated or skipped, whatever fails and however often the leader changes.
+Every partition has a cursor, and every broker that is read from has a session, which is one stream. `plan`
+subscribes cursors at their brokers, `take_request` returns the next message, `received` and `lost` handle
+events, and `pop` returns the next item for the user. The invariants:
 
-Credit limits the buffer to its size, plus one batch per stream if a batch is larger than its share. Each
-broker gets an equal share. Credit for records that were handed out is granted again in steps of half a share,
-so that one message is enough for many batches.
+- A cursor subscribes at `fetch_offset`. Apart from seeks and a floating start, that advances only as batches
+  and gaps enter the buffer. So no record is duplicated or skipped, whatever fails and however often the
+  leader changes.
+- Credit limits the buffer to its size, plus one batch per stream if a batch is larger than its share (rule
+  38). Each broker gets an equal share. Credit for records that were handed out is granted again in steps of
+  half a share, so that one message is enough for many batches.
+
+`_transport.consumer.stream` runs the fetcher, and `reader` takes its items. `millpond.consumer` and
+`millpond.group_consumer` add and move its cursors. Gateways use the subclass in
+`_core.gateways.partition_fetcher`.
 """
 
 from __future__ import annotations
@@ -55,16 +61,16 @@ from millpond.wire.record import TopicPartition
 
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 CORRUPT_ATTEMPTS: Final = 3
-"""How often a batch with a wrong checksum is fetched before the error is raised, as it may be a network
-error.
+"""How often a batch with a wrong checksum is fetched before the error is raised. The network may have damaged
+it.
 """
 STREAM_CREDIT_BYTES_MAX: Final = 16 << 20
 """The limit of credit per stream. By default, brokers ignore credit beyond it."""
 SETTLED_SECONDS: Final = 1.0
 """The time after which a subscription that was not refused counts as successful."""
 GRANT_BYTES_MIN: Final = 1000
-"""A reader that keeps up would otherwise answer each small batch with a message. No broker has a lower limit
-of credit than this.
+"""The smallest grant to a stream that still has credit for a whole batch. A reader that keeps up would
+otherwise answer each small batch with a message. No broker has a lower limit of credit than this.
 """
 
 
@@ -92,16 +98,18 @@ class Fetcher:
         self._buffer_bytes = buffer_bytes
         self._raise_on_gap = raise_on_gap
         self.replan = False
-        """Whether a cursor was detached, so that `plan` must subscribe it again."""
+        """Whether an answer has changed a cursor so that `plan` must run again. The transport resets it."""
         self.ends_moved = 0
         """How often compaction has moved a `stop_at`."""
         self.trimmed: dict[TopicPartition, int] = {}
-        """The log starts that have moved on. A reader that cares takes them out."""
+        """The new log start of each partition in which it has advanced. A table's reader takes the entries
+        out.
+        """
         self._jitter = jitter
         self._last_session = 0
         self._brokers = 1
-        """The number of brokers, and so of possible streams. Granted credit cannot be taken back from a
-        stream.
+        """The number of brokers, and so of possible streams. The buffer is shared among all of them from the
+        start, because credit that was granted to a stream cannot be taken back.
         """
 
     # --- partitions ------------------------------------------------------------------------------------
@@ -138,6 +146,8 @@ class Fetcher:
         cursor = self.cursors[key]
         self._detach(cursor)
         cursor.generation += 1
+        # After a seek backwards the known epoch still counts, since its records were read. After a seek
+        # forwards it is unknown.
         if leader_epoch is not None or offset > cursor.fetch_offset:
             cursor.fetched_epoch = leader_epoch
         cursor.read_epoch = cursor.fetched_epoch
@@ -149,7 +159,11 @@ class Fetcher:
         cursor.last_error = None
 
     def rewind(self, key: TopicPartition, offset: int, *, floating: bool) -> None:
-        """Go back to an offset that was handed out. The buffer may hide a loss since, which is found anew."""
+        """Go back to an offset whose record was handed out.
+
+        The dropped items may include a divergence that the user has not seen. So the cursor also goes back to
+        the epoch that the user has read, by which the leader detects that divergence again.
+        """
         cursor = self.cursors[key]
         cursor.fetched_epoch = cursor.read_epoch
         self.seek(key, offset, floating=floating, leader_epoch=cursor.read_epoch)
@@ -163,10 +177,13 @@ class Fetcher:
         cursor.paused = True
 
     def stop_later(self, ends: Mapping[TopicPartition, int]) -> None:
-        """Raise the `stop_at` limits to these offsets, after all records before them were handed out."""
+        """Raise the cursors' `stop_at` to these offsets. All records before the old limits were
+        handed out.
+        """
         for key, cursor in self.cursors.items():
             if cursor.stop_at is not None and ends.get(key, 0) > cursor.stop_at:
-                # A batch may reach past the limit. Its records after the limit were not handed out.
+                # The last batch may have reached past the old limit. Its later records were dropped, and are
+                # fetched again.
                 cursor.fetch_offset = min(cursor.fetch_offset, max(cursor.stop_at, cursor.next_offset))
                 cursor.stop_at = ends[key]
 
@@ -208,6 +225,7 @@ class Fetcher:
                 if self.sessions[cursor.session].broker == place.broker:
                     continue
                 self._detach(cursor)
+            # The pause after a failure is skipped if the broker or the leader epoch has changed.
             elif now < cursor.retry_at and place == cursor.place:
                 continue
             session = live.get(place.broker)
@@ -220,7 +238,11 @@ class Fetcher:
         return opened
 
     def _choose_replica(self, view: ClusterView, cursor: Cursor, leader: int, epoch: int, now: float) -> int:
-        """The broker to read from. A new leader must first confirm that it has the records read so far."""
+        """Return the broker to read from: with a rack, the nearest replica, and otherwise the leader.
+
+        The leader also serves until it has confirmed in this epoch that it has the records read so far, and
+        for a while after a follower has failed.
+        """
         if not self._rack:
             return leader
         if cursor.confirmed_in != epoch or now < cursor.nearest_at:
@@ -242,9 +264,9 @@ class Fetcher:
         return min(times, default=None)
 
     def overdue(self, now: float, timeout_s: float) -> MillpondError | None:
-        """The error that has kept a partition from receiving records for `timeout_s` seconds.
+        """Return an error that has kept a partition from receiving records for `timeout_s` seconds, or None.
 
-        It is returned once. Then the time starts again for all partitions that were overdue, so that a
+        The error is returned once. Then the time starts again for all partitions that were overdue, so that a
         cluster that is down causes one error and not one for each partition.
         """
         error = self.lasting_error(now, timeout_s)
@@ -275,6 +297,7 @@ class Fetcher:
     def _attach(
         self, cursor: Cursor, session: FetcherSession, place: KnownLeader, now: float, *, follows: bool
     ) -> None:
+        """Subscribe a cursor in a session, with the next request. `follows`: the broker is a follower."""
         session.last_handle += 1
         cursor.follows = follows
         cursor.session = session.id
@@ -298,6 +321,7 @@ class Fetcher:
             return
         session = self.sessions[cursor.session]
         del session.cursors[cursor.handle]
+        # A subscription that the broker has not heard of yet is withdrawn, and needs no stop.
         unsent = [start for start in session.starts if start.handle != cursor.handle]
         if len(unsent) == len(session.starts):
             session.stops.append(cursor.handle)
@@ -338,7 +362,11 @@ class Fetcher:
         return bool(session.starts or session.stops or self._credit_due(session))
 
     def _credit_due(self, session: FetcherSession) -> int:
-        """The credit to grant now."""
+        """Return the credit to grant to a session now; 0 if none is worth a message.
+
+        The session's outstanding credit is filled up to its share, as far as the buffer has room that is not
+        promised to any session.
+        """
         if session.closing:
             return 0
         share = min(self._buffer_bytes // self._brokers, STREAM_CREDIT_BYTES_MAX) or 1
@@ -352,13 +380,14 @@ class Fetcher:
         is_starved = outstanding <= 0 and not session.buffered_bytes
         if credit <= 0 and is_starved:
             credit = 1  # other sessions use all the room; this still lets one batch at a time through
-        # Grant at least half of a share at once, unless the session has nothing in the buffer. The next batch
-        # may then be larger than the outstanding credit, and a new grant is needed to get it.
+        # Grant at least half of a share at once, unless the session has nothing in the buffer. In that case
+        # its next batch may be larger than the outstanding credit, and only a new grant can get it.
         is_little = credit < (share + 1) // 2
         if credit <= 0 or (is_little and session.buffered_bytes):
             return 0
         if is_supplied and credit < GRANT_BYTES_MIN:
             return 0
+        # After a batch that was larger than the credit, also cover that excess.
         return credit - min(0, outstanding)
 
     # --- answers ----------------------------------------------------------------------------------------
@@ -377,7 +406,7 @@ class Fetcher:
                 continue
             if part.error is None:
                 self._update_log_bounds(cursor, part)
-            if cursor.fetched_all:  # it has subscribed only to have its position confirmed
+            if cursor.fetched_all:  # it was `is_doubtful`, and subscribed only to confirm its position
                 self._detach(cursor)
                 continue
             if part.batches:
@@ -387,12 +416,17 @@ class Fetcher:
                 is_subscribed = cursor.session == session.id and cursor.handle == part.handle
                 if is_subscribed:
                     self._on_subscription_ended(session, cursor, part.error, part, now)
+        # An idle partition sends no records to prove that it works again, so time does.
         for cursor in session.cursors.values():
             if (cursor.failures or cursor.last_error) and now - cursor.attached_at >= SETTLED_SECONDS:
                 self._clear_failures(cursor)
 
     def _update_log_bounds(self, cursor: Cursor, part: FetchedPart) -> None:
-        """Note where the log begins and ends. A follower may know less than another one did."""
+        """Note where the log begins and ends.
+
+        A follower may know less than the broker before it did, so its values can only raise the ends. An
+        answer of the leader also confirms the cursor's position.
+        """
         cursor.compacted_to = max(cursor.compacted_to, part.compacted_to)
         if cursor.follows:
             cursor.high_watermark = max(cursor.high_watermark, part.high_watermark)
@@ -411,7 +445,7 @@ class Fetcher:
             self.replan = True
 
     def _fall_back_to_leader(self, cursor: Cursor, now: float) -> None:
-        """A follower does not serve a partition: read from the leader for a while."""
+        """Read a partition from its leader for a while, because a follower has failed to serve it."""
         cursor.follows = False
         cursor.retry_at = now
         cursor.nearest_at = now + AGAIN_SECONDS
@@ -439,6 +473,7 @@ class Fetcher:
         session.cursors.clear()
 
     def _buffer_batches(self, session: FetcherSession, cursor: Cursor, part: FetchedPart, now: float) -> None:
+        """Verify the batches of a part and add them to the buffer, each after any gap before it."""
         data = memoryview(part.batches)
         aborted = frozenset(part.aborted)
         at = 0
@@ -482,8 +517,11 @@ class Fetcher:
                 return
 
     def _move_end_past_compaction(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> None:
-        """Move the end if a record before it may have been replaced by one behind it (rule 24). The broker's
-        bound alone does not say so: a pass may have removed nothing here.
+        """Move `stop_at` to the high watermark if a record before it may have been replaced by one behind it
+        (rule 24).
+
+        The broker's `compacted_to` alone does not show that, since compaction may have removed nothing here.
+        Records must be missing too.
         """
         if cursor.stop_at is None or self._is_stop_exact:
             return
@@ -509,7 +547,9 @@ class Fetcher:
         )
 
     def _skip_lost_records(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> bool:
-        """Treat records that were given up as a gap (rule 52). Returns as `_check_for_gap`."""
+        """Treat the records that an administrator has given up as a gap (rule 52). `header` is the mark that
+        stands in their place. Returns as `_check_for_gap`.
+        """
         if cursor.stop_at is not None and cursor.stop_at <= header.base_offset:
             return True
         hidden = max(0, header.base_offset - cursor.fetch_offset)
@@ -529,8 +569,11 @@ class Fetcher:
         leader_epoch: int | None,
         is_lost: bool = False,
     ) -> bool:
-        """Skip a gap, or halt and return False. `hidden`: missing offsets that held no visible record.
-        `leader_epoch`: the one that belongs to `resumed_at`.
+        """Move the cursor over a gap to `resumed_at`, and return True. If the user wants gaps raised and
+        records are missing, halt the cursor with OffsetOutOfRange and return False.
+
+        `hidden` counts the missing offsets that held no visible record. `log_start` and `log_end` are for the
+        error. `leader_epoch` is the one that belongs to `resumed_at`.
         """
         offset = cursor.fetch_offset
         skipped = resumed_at - offset - hidden
@@ -558,6 +601,7 @@ class Fetcher:
         cursor.fetch_offset = resumed_at
 
     def _on_corrupt_batch(self, cursor: Cursor, error: CorruptBatch, now: float) -> None:
+        """Fetch a corrupt batch again, or halt the cursor after CORRUPT_ATTEMPTS."""
         self._detach(cursor)
         self.replan = True  # the leader does not know of the error, so it will not end the subscription
         cursor.corrupt += 1
@@ -570,7 +614,7 @@ class Fetcher:
     def _on_subscription_ended(
         self, session: FetcherSession, cursor: Cursor, error: MillpondError, part: FetchedPart, now: float
     ) -> None:
-        """Handle a subscription that the leader ended."""
+        """Handle a subscription that the broker has ended with an error: skip a gap, retry, or halt."""
         del session.cursors[cursor.handle]
         cursor.session = None
         if isinstance(error, OffsetOutOfRange) and error.log_start > cursor.fetch_offset:
@@ -613,7 +657,7 @@ class Fetcher:
             if item.cursor is None:
                 return item
             if item.generation != item.cursor.generation:
-                continue
+                continue  # fetched before a seek, or for a partition that was removed
             if isinstance(item, FetchedError):
                 item.cursor.halted = False
                 item.cursor.failures += 1
@@ -655,9 +699,9 @@ def _batch_at(data: memoryview, at: int) -> tuple[Batch, MillpondError | None]:
 
 
 def _check_batch_offsets(cursor: Cursor, header: BatchHeader, part: FetchedPart) -> None:
-    """Raise CorruptBatch for a batch with an impossible offset, which the checksum does not cover.
+    """Raise CorruptBatch if a batch's base offset, which its checksum does not cover, is impossible.
 
-    The batch is then fetched again. Otherwise records would be skipped.
+    The batch is then fetched again. Trusting the offset would skip records.
     """
     if header.next_offset > part.high_watermark:
         reason = f"it ends at {header.next_offset}, past the high watermark {part.high_watermark}"

@@ -1,8 +1,19 @@
 """A member of a consumer group: what it asks of its coordinator, and which partitions it reads.
 
-The coordinator assigns partitions and revokes them (rules G2 to G7). `take` returns the requests to send now;
-`answered` and `changed` receive the coordinator's messages; the consumer reads the consequences from
-`events`. Times are seconds of the caller's clock.
+The coordinator assigns partitions and revokes them (rules G2 to G7). A partition that the member holds goes
+through these states:
+
+    NEW -> READING -> REVOKED -> RELEASED -> confirmed to the coordinator, and forgotten
+
+The invariants:
+
+- A release is confirmed only once no commit of the partition waits to be sent or answered (rule G4).
+- An older offset never reaches the coordinator after a newer one.
+- `alive_until` counts from when a request was sent, so it ends before the coordinator's session (rule G7).
+
+`_transport.consumer.membership` sends the requests that `take` returns, and passes the coordinator's messages
+to `answered` and `changed`. `millpond.group_consumer` reads the consequences from `events`, and `share`
+commits and releases. Times are seconds of the caller's clock.
 """
 
 from __future__ import annotations
@@ -24,13 +35,13 @@ HEARTBEAT_ANSWER_SECONDS: Final = 5.0
 UNANSWERED_MAX: Final = 10
 """The most commits in a row that are sent without asking for an answer."""
 ANSWER_SECONDS: Final = 10.0
-"""The timeout of all other requests, whose answers may have to wait for a commit."""
+"""The timeout of all other requests, whose answers may have to wait until the coordinator has stored them."""
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 
 Partition = tuple[bytes, int]
-"""Topic id and number."""
+"""A partition as its topic id and its number."""
 CommitCallback = Callable[[MillpondError | None], None]
-"""A callback for the outcome of a commit. It is called once."""
+"""Called once with the outcome of a commit: None, or its error."""
 
 
 class Position(NamedTuple):
@@ -65,7 +76,9 @@ class Join(NamedTuple):
 
     member_id: str
     previous_member_id: str
+    """The id that this member has given up for its current one; empty if there is none."""
     is_returning: bool
+    """Whether the group has accepted this id before."""
     to: Subscribed
 
 
@@ -79,7 +92,7 @@ class Commit(NamedTuple):
     epoch: int
     offsets: Mapping[Partition, Position]
     may_wait: bool
-    """No caller waits for the answer, so the coordinator may delay the commit."""
+    """Whether the coordinator may delay the commit, because no caller waits for the answer."""
 
 
 class Confirm(NamedTuple):
@@ -137,12 +150,13 @@ Answer = Assignment | Fenced | Mapping[Partition, Position] | MillpondError | No
 
 
 class StartReading(NamedTuple):
-    """Read these partitions from these offsets; None: the group has not read them yet."""
+    """Read these partitions from these committed positions; None if the group has committed none."""
 
     offsets: Mapping[Partition, Position | None]
     unmoved: frozenset[Partition] = frozenset()
-    """Partitions that were lost when the group dropped this member, and in which no member has committed
-    since."""
+    """Partitions that this member lost when the group dropped it, and in which no other member has committed
+    since. The member may continue where it had stopped (rule G7).
+    """
 
 
 class Revoke(NamedTuple):
@@ -156,7 +170,7 @@ class PartitionsLost(NamedTuple):
 
     partitions: Sequence[Partition]
     is_fenced: bool
-    """The group has dropped the member, which starts over."""
+    """Whether the group has dropped the member, which joins again under a new id."""
 
 
 class _State(Enum):
@@ -171,6 +185,12 @@ class _State(Enum):
 
 @dataclass(slots=True, eq=False)
 class _Holding:
+    """One assignment of a partition to this member.
+
+    A partition that is assigned again gets a new object, so `is` tells whether an answer is about the current
+    assignment.
+    """
+
     state: _State = _State.NEW
     is_asked: bool = False
     """Whether a FetchOffsets or Confirm request for the partition is in flight."""
@@ -179,10 +199,14 @@ class _Holding:
 
 
 class _SentRequest(NamedTuple):
+    """A request that awaits its answer."""
+
     request: Request
     at: float
     concerns: Sequence[_Holding] = ()
+    """For FetchOffsets and Confirm: the holdings of the request's partitions, in the same order."""
     answer_to: OffsetsCallback | None = None
+    """For a FetchOffsets made by `ask`: who gets the answer."""
 
 
 class Member:
@@ -201,34 +225,46 @@ class Member:
         self.events: deque[StartReading | Revoke | PartitionsLost] = deque()
         """Events for the consumer, in order."""
         self.alive_until = 0.0
-        """Records may be handed out until then (rule G7)."""
+        """The end of the session by this member's count. Records may be handed out until then (rule G7)."""
         self.failure: MillpondError | None = None
         """The error with which the group has permanently refused this member."""
         self.epoch = 0
+        """The latest epoch of the assignment that the coordinator has reported. Commits and confirmations
+        name it (rule G6).
+        """
         self.id = draw_id()
         self._previous_id = ""
         self._draw_id = draw_id
         self._jitter = jitter
         self._session_s = session_s
         self.held_up_at = 0.0
-        """When data last crossed the link that requests or answers may be waiting behind."""
+        """When data last crossed the link. A request or its answer may be waiting behind that data, so
+        time-outs count from then (rule N4).
+        """
         self._subscription = to
         self._accepted_subscription: Subscribed | None = None
         """The last subscription that the group accepted under this id. None: the member has not joined."""
         self._held: dict[Partition, _Holding] = {}
         self._positions_when_dropped: dict[Partition, tuple[Position | None, ...]] = {}
-        """The offsets that the group may have stored for each partition when it dropped this member."""
+        """For each partition lost when the group dropped this member: every position that the group may have
+        stored then. If the group still has one of these later, no other member has committed there.
+        """
         self._sent: dict[int, _SentRequest] = {}
+        """The unanswered requests of the current stream, by request id."""
         self._last_request = 0
         self._is_connected = False
         self._is_in_touch = False
         """Whether the Join on the current stream was answered."""
         self._pending = Commits()
+        """The offsets that wait to be sent."""
         self._committing: Commits | None = None
-        """The commit in flight. There is only one, so that an older offset never follows a newer one."""
+        """The commit that awaits its answer. There is only one, so that an older offset never follows a newer
+        one.
+        """
         self._unanswered: list[Commits] = []
-        """Commits sent without asking for an answer. A later commit repeats them."""
+        """Commits that were sent without asking for an answer. The next commit that asks repeats them."""
         self._questions: list[tuple[Sequence[Partition], OffsetsCallback]] = []
+        """The calls of `ask` whose requests are not sent yet."""
         self._heartbeat_at = 0.0
         self._failures = 0
         self._retry_at = 0.0
@@ -254,8 +290,10 @@ class Member:
         self._is_in_touch = False
 
     def disconnected(self, *, is_unheard: bool = False) -> None:
-        """Note that the stream has ended. Requests in flight are repeated on the next one. `is_unheard`: the
-        broker carried out none of them.
+        """Note that the stream has ended. Requests in flight are repeated on the next one, except those of
+        `ask`.
+
+        `is_unheard`: the broker has certainly carried out none of the stream's requests.
         """
         is_first_join_unanswered = not self.is_joined and self._is_sent(Join)
         if is_first_join_unanswered and not is_unheard:
@@ -280,9 +318,12 @@ class Member:
     # --- what is sent ----------------------------------------------------------------------------------
 
     def take(self, now: float) -> list[tuple[int, Request]]:
-        """Return the requests to send now, in order."""
+        """Return the requests to send now, in order, each with its request id. The id 0 asks for no
+        answer.
+        """
         if not self._is_connected or self.has_left:
             return []
+        # A stream begins with a Join, and nothing else is sent until that is answered.
         if not self._is_in_touch:
             if self._sent or now < self._retry_at:
                 return []
@@ -292,6 +333,7 @@ class Member:
         return [*self._heartbeat(now), *self._due_requests(now)]
 
     def _due_requests(self, now: float) -> Iterable[tuple[int, Request]]:
+        """Yield the requests other than heartbeats, and record each as sent."""
         if self._subscription != self._accepted_subscription and not self._is_sent(Join):
             yield self._send(self._join(), now)
         new = self._holdings_without_request(_State.NEW)
@@ -313,8 +355,11 @@ class Member:
             yield self._send(Leave(), now)
 
     def _take_commit(self, now: float) -> tuple[int, Request]:
-        """Build the next commit. Answers cost the coordinator as much as commits do, so most commits that may
-        wait ask for none. One asks when the session is due to be renewed.
+        """Build the next commit request from the pending offsets.
+
+        An answer costs the coordinator as much as the commit does, so most commits that may wait ask for
+        none. A commit asks when a heartbeat is nearly due, since its answer can renew the session, and after
+        UNANSWERED_MAX commits without one.
         """
         may_wait = self._pending.may_wait and not self._is_leaving
         is_answer_due = now >= self._heartbeat_at - self._heartbeat_s / 3
@@ -336,6 +381,7 @@ class Member:
             self._pending.may_wait = False
 
     def _repeat_unanswered(self) -> None:
+        """Merge the commits that asked for no answer back into the pending one, whose offsets are newer."""
         self._pending = together(*self._unanswered, self._pending)
         self._unanswered.clear()
 
@@ -353,9 +399,10 @@ class Member:
         return min(HEARTBEAT_SECONDS, self._session_s / 3)
 
     def _heartbeat(self, now: float) -> list[tuple[int, Request]]:
+        """Return a heartbeat if one is due."""
         if now < self._heartbeat_at:
             return []
-        self._request_commit_answer()  # for the latest commits, if no answered commit has followed them
+        self._request_commit_answer()  # so that the last commits before a pause are confirmed too
         self._heartbeat_at = now + self._heartbeat_s
         return [self._send(Heartbeat(), now)]
 
@@ -369,6 +416,7 @@ class Member:
         concerns: Sequence[_Holding] = (),
         answer_to: OffsetsCallback | None = None,
     ) -> tuple[int, Request]:
+        """Give a request its id, and record it as awaiting an answer."""
         self._last_request += 1
         self._sent[self._last_request] = _SentRequest(request, now, concerns, answer_to)
         return self._last_request, request
@@ -391,7 +439,8 @@ class Member:
         if sent is None:
             return
         if isinstance(answer, UnknownMember) and self._is_sent(Leave):
-            self.has_left = True  # a heartbeat is answered sooner than the request to leave, which came first
+            # The Leave has taken effect. A heartbeat that was sent after it can be answered first.
+            self.has_left = True
         elif isinstance(answer, UnknownMember):
             self._start_over()
         elif isinstance(answer, MillpondError):
@@ -438,14 +487,16 @@ class Member:
             case Leave(), _:
                 self.has_left = True
             case _:
-                pass  # an answer of another kind: asked again once it is overdue
+                pass  # an answer of the wrong kind is ignored
 
     def _extend_session(self, sent_at: float) -> None:
         self.alive_until = max(self.alive_until, sent_at + self._session_s)
-        # A little later than due: the next commit, which makes a heartbeat unnecessary, may be late.
+        # The next heartbeat is put off a little beyond its interval: an answered commit makes it unnecessary,
+        # and that commit may be late.
         self._heartbeat_at = max(self._heartbeat_at, sent_at + 1.2 * self._heartbeat_s)
 
     def _on_joined(self, join: Join, assignment: Assignment, sent_at: float, now: float) -> None:
+        """Bring the holdings in line with the full assignment that answers a Join."""
         if not join.is_returning:
             self.alive_until = sent_at + self._session_s
         self._accepted_subscription = join.to
@@ -475,6 +526,7 @@ class Member:
         holdings: Sequence[_Holding],
         offsets: Mapping[Partition, Position],
     ) -> None:
+        """Handle the committed offsets of NEW partitions. Those revoked or lost meanwhile are ignored."""
         starts = {}
         unmoved = set()
         for partition, holding in zip(partitions, holdings, strict=True):
@@ -488,6 +540,7 @@ class Member:
             self.events.append(StartReading(starts, frozenset(unmoved)))
 
     def _revoke(self, partitions: Iterable[Partition]) -> None:
+        """Revoke partitions. One that is not read yet is released at once, without the consumer."""
         revoked = []
         for partition in partitions:
             holding = self._held.get(partition)
@@ -503,6 +556,11 @@ class Member:
             self.events.append(Revoke(revoked))
 
     def _on_request_refused(self, sent: _SentRequest, error: MillpondError, now: float) -> None:
+        """Retry a refused request after a pause if the error is transient.
+
+        Otherwise a commit fails to its callers, a question of `ask` is dropped, and any other request fails
+        the member. A refused heartbeat or Leave needs nothing more.
+        """
         for holding in sent.concerns:
             holding.is_asked = False
         if isinstance(sent.request, Heartbeat):
@@ -554,6 +612,7 @@ class Member:
         self.id = self._draw_id()
 
     def _lose(self, partitions: Sequence[Partition], *, is_fenced: bool) -> None:
+        """Forget partitions and their pending offsets, and tell the consumer of those that it was reading."""
         lost = []
         for partition in partitions:
             holding = self._held.pop(partition, None)
@@ -592,8 +651,10 @@ class Member:
         *,
         may_wait: bool = False,
     ) -> None:
-        """Commit these offsets with the next request. `told` is called with None, or with the error. Commits
-        that `may_wait` cost the coordinator less.
+        """Commit these offsets with the next request. `on_result` is called with None, or with the error.
+
+        If the member does not hold all of the partitions, `on_result` gets CommitFenced at once, and the
+        others are still committed. Commits that `may_wait` cost the coordinator less.
         """
         if not all(map(self.holds, offsets)):
             if on_result is not None:
@@ -615,12 +676,12 @@ class Member:
 
     @property
     def is_committed(self) -> bool:
-        """Whether no commit is under way."""
+        """Whether every offset that was passed to `commit` has had its answer."""
         return self._committing is None and not self._pending and not self._unanswered
 
     def ask(self, partitions: Sequence[Partition], on_offsets: OffsetsCallback) -> None:
-        """Request the committed offsets of these partitions, for the callback `told`. If the stream breaks,
-        the callback is not called.
+        """Request the group's committed offsets of these partitions, for `on_offsets`. If the stream breaks
+        or the request is refused, that is never called.
         """
         self._questions.append((partitions, on_offsets))
 

@@ -1,4 +1,4 @@
-"""Chooses the replica that a consumer reads from if it prefers its own rack."""
+"""Chooses the replica that `fetcher` reads from, for a consumer with `read_from="nearest"`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks the options that a consumer is opened with."""
+"""Checks the options that a consumer is opened with, for both consumers and the embedded queue's reader."""
 
 from __future__ import annotations
 
@@ -83,6 +83,7 @@ def checked_stop(stop: Stop | None) -> Stop | None:
 
 
 def _check_position(name: str, position: object, words: tuple[object, ...]) -> None:
+    """Raise unless `position` is an aware datetime, an offset, or one of `words`."""
     if isinstance(position, datetime):
         milliseconds(position, name)
     elif isinstance(position, int) and not isinstance(position, bool):

@@ -1,7 +1,9 @@
 """Hands out the records of one decoded batch after the other, and keeps the consumer's positions.
 
 Batches are taken from the fetcher and decoded one at a time. The position of a partition is the first record
-that the user did not get yet, whether records are read one by one, polled, or as batches.
+that the user has not got yet, whether records are read one by one, polled, or as batches.
+
+`millpond.consumer` takes the records. In a group, `share` reads the positions to decide what to commit.
 """
 
 from __future__ import annotations
@@ -22,8 +24,10 @@ V = TypeVar("V")
 
 
 class RecordReader(Generic[K, V]):
-    """Decodes fetched batches and tracks positions. The next records are `records[at:]`; the caller
-    increments `at` for each record that it takes.
+    """Decodes fetched batches and tracks positions.
+
+    The next records are `records[at:]`. The caller takes a record by incrementing `at` itself, which saves a
+    call for each record. `on_gap` and `on_divergence` are called when reading reaches such an item.
     """
 
     def __init__(
@@ -44,19 +48,22 @@ class RecordReader(Generic[K, V]):
         self.on_batch: Callable[[RecordBatch[K, V]], None] | None = None
         """Called with each batch before its records are handed out."""
         self.passes_over: Callable[[FetchedBatch], bool] | None = None
-        """Says whether a batch is left out."""
+        """If set, a batch for which this returns True is skipped (rule 61)."""
         self._batch: RecordBatch[K, V] | None = None
         """The batch that `records` are from, or that was handed out as a whole."""
         self._cursor: Cursor | None = None
         """The cursor of the batch that was decoded last."""
         self._parts: deque[RecordBatch[K, V] | Refused] = deque()
-        """The remaining parts of that batch."""
+        """The parts of that batch that are still to come. A batch has several if bad records divide it."""
         self._error_cursor: Cursor | None = None
-        """The cursor of the last raised error. None if that does not belong to a partition."""
+        """The cursor of the last raised error. None if the error does not belong to a partition."""
         self._position_before_error = 0
         """The position of that cursor before the error."""
         self._deferred_cursor: Cursor | None = None
         self._deferred_error: MillpondError | None = None
+        """An error to raise at the next `take` (see `defer`). `_deferred_cursor` is its partition's
+        cursor.
+        """
 
     @property
     def finished(self) -> bool:
@@ -92,8 +99,8 @@ class RecordReader(Generic[K, V]):
     def take(self, now: float, *, is_lazy: bool = True) -> RecordBatch[K, V] | None:
         """Return the next batch, or the rest of the current one. None if no batch is ready.
 
-        Errors are raised in order with the records, and the position is past them then. `is_lazy`: see
-        `open_batch`.
+        Errors are raised at their place among the records. After a DeserializationError, the position is past
+        the bad record. `is_lazy`: see `open_batch`.
         """
         if self._deferred_error is not None:
             error = self._deferred_error
@@ -120,7 +127,9 @@ class RecordReader(Generic[K, V]):
         return part
 
     def defer(self, error: MillpondError) -> None:
-        """Raise an error at the next call, because the caller first returns the records before it."""
+        """Keep the error that was just raised for the next `take`, so that the caller can first return the
+        records before it.
+        """
         self._deferred_error = error
         self._deferred_cursor = self._error_cursor
 
@@ -160,6 +169,9 @@ class RecordReader(Generic[K, V]):
         self.at = 0
 
     def _unpack_next(self, now: float, *, is_lazy: bool) -> bool:
+        """Handle the fetcher's next item: decode a batch into `_parts`, pass a gap or a divergence, or raise
+        an error. Returns False if the buffer is empty.
+        """
         item: Any = self._fetcher.pop(now)
         if item is None:
             return False
@@ -191,6 +203,7 @@ class RecordReader(Generic[K, V]):
             for part in self._parts:
                 if isinstance(part, RecordBatch):
                     self.on_batch(part)
+        # Nothing of this batch is for the user, as with a transaction's marker.
         if not self._parts:
             item.cursor.next_offset = item.next_offset
         return True

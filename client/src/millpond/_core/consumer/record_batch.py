@@ -1,7 +1,10 @@
 """Converts fetched batches to `RecordBatch`, with deserialized keys and values.
 
-A batch is processed as a whole. A record that cannot be deserialized is either delivered raw with its error,
-or it splits the batch into the records before it, the error, and the records after it.
+A batch is processed as a whole, column by column. A *bad* record, which cannot be deserialized, is either
+delivered raw with its error, or it splits the batch into the records before it, the error, and the records
+after it.
+
+`reader` calls `open_batch` for consumers. Workers, tables and the embedded queue use the same conversions.
 """
 
 from __future__ import annotations
@@ -99,6 +102,8 @@ class RecordBatch(Generic[K, V]):
 
     def records(self) -> list[Record[K, V]]:
         """Return the batch as a list of records. They are created in C."""
+        # No Python code runs for each record: `zip` makes its fields, and `tuple.__new__` makes the Record
+        # without calling the constructor.
         columns = zip(
             repeat(self.topic),
             repeat(self.partition),
@@ -128,7 +133,7 @@ class RecordBatch(Generic[K, V]):
         )
 
     def __arrow_c_array__(self, requested_schema: object = None) -> tuple[object, object]:
-        del requested_schema  # the interface makes it a wish: the caller converts what it gets
+        del requested_schema  # the interface lets us ignore it: the caller converts what it gets
         capsules: tuple[object, object] = struct_array(self._arrow_source()).__arrow_c_array__()
         return capsules
 
@@ -200,6 +205,7 @@ class Reading(NamedTuple):
     decode_key: Decode | None = None
     decode_value: Decode | None = None
     deliver_bad: bool = False
+    """Whether bad records are delivered raw with their error, instead of raising it."""
 
     @classmethod
     def of(
@@ -237,7 +243,7 @@ def open_batch(
     `is_lazy`: the batch is handed out as a whole, so the user may never need the objects of its records.
     """
     if item.batch.header.attributes & Attributes.CONTROL:
-        return []  # control batches are internal
+        return []  # such as a transaction's marker
     try:
         if item.unreadable is not None:
             raise item.unreadable
@@ -277,6 +283,7 @@ def decode_own_batch(
 def _undecodable_batch_result(
     item: FetchedBatch, error: MillpondError, reading: Reading
 ) -> RecordBatch[Any, Any] | Refused:
+    """Present a batch that cannot be decoded as one bad record, whose value is the batch's bytes."""
     header = item.batch.header
     key = item.cursor.key
     offset = max(header.base_offset, item.start)
@@ -296,6 +303,7 @@ def _marked(headers: Sequence[Headers] | None) -> list[Headers] | None:
 
 
 def _is_read_whole(item: FetchedBatch) -> bool:
+    """Whether neither the position nor the end of reading lies inside the batch."""
     header = item.batch.header
     return item.start <= header.base_offset and item.next_offset == header.next_offset
 
@@ -323,6 +331,7 @@ def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatc
 def _deserialize_batch(
     batch: RecordBatch[Any, Any], reading: Reading
 ) -> list[RecordBatch[Any, Any] | Refused]:
+    """Apply the deserializers. Returns one batch, or the pieces between the bad records and their errors."""
     if reading.decode_value is None and reading.decode_key is None:
         return [batch]
     failed: dict[int, tuple[str, Exception]] = {}
@@ -365,6 +374,7 @@ def _with_raw_bad_records(
     raw: Sequence[Record[Any, Any]],
     refusals: Mapping[int, DeserializationError],
 ) -> list[RecordBatch[Any, Any] | Refused]:
+    """Return the batch with the raw key and value of each bad record, and with their errors."""
     values = list(batch.values)
     keys = list(batch.keys)
     for index in refusals:
@@ -386,6 +396,7 @@ def _with_raw_bad_records(
 def _split_at_bad_records(
     batch: RecordBatch[Any, Any], refusals: Mapping[int, DeserializationError]
 ) -> list[RecordBatch[Any, Any] | Refused]:
+    """Return the runs of good records, with a `Refused` in place of each bad record."""
     pieces: list[RecordBatch[Any, Any] | Refused] = []
     start = 0
     for index, error in refusals.items():

@@ -1,8 +1,14 @@
 """A consumer's share of its group's partitions: which it reads, its progress, and when it releases them.
 
-A record is *in hand* from when it is handed out until the program asks for more. Then it counts as finished.
-A record is *pending* until a transaction or the program itself has committed it; an abort rewinds to the
-first pending record.
+A record is *in hand* from when it is handed out until the program asks for more. Then it is *finished*, and
+automatic commits may pass it. A record is *pending* from when it is handed out until a transaction or the
+program itself has committed it; an abort rewinds to the first pending record (rule 23). The invariants:
+
+- An automatic commit never passes a record in hand.
+- A revoked partition is not released while one of its records is in hand (rule G4).
+
+`millpond.group_consumer` reports what the program receives. In `_transport.consumer`, `binding` reports
+transactions, and `giving_up` releases the partitions.
 """
 
 from __future__ import annotations
@@ -40,7 +46,8 @@ class _Dropped(NamedTuple):
 class Share:
     """The partitions that a member reads, and the offsets to commit for them.
 
-    `interrupt` is called to make the program ask for its next record, even though decoded ones are waiting.
+    Iteration takes decoded records without asking anyone. `interrupt` ends that, so that the program's next
+    request for a record goes through the consumer's checks.
     """
 
     def __init__(
@@ -60,28 +67,41 @@ class Share:
         self.interrupt = interrupt
         self._in_hand = InHand.NOTHING
         self._touched: dict[Cursor, None] = {}
-        """Partitions with records that the program received since its last request."""
+        """The cursors of the partitions from which the program may have received records since its last
+        request.
+        """
         self._revoked_in_hand: list[Partition] = []
-        """Partitions that the group has revoked while one of their records is in hand."""
+        """Partitions that the group has revoked while one of their records is in hand. They become `free`
+        when the program asks for more.
+        """
         self._lowest_read: dict[Partition, int] = {}
         """The lowest offset from which this member has read each partition since it was assigned."""
         self._finished: dict[Partition, int] = {}
         """For each partition, the offset below which all records were processed."""
         self._uncommitted: dict[Partition, int] = {}
+        """The entries of `_finished` that have changed since they were last committed."""
         self._pending_from: dict[Partition, int] = {}
         """The offset of the first pending record of each partition. Automatic commits do not move it."""
         self._floating: set[Partition] = set()
         """Partitions whose pending records begin at the log start, wherever that is."""
         self._loaded_to: dict[Partition, int] = {}
-        """The offset after the latest records that were ready to be handed out. Markers may follow them."""
+        """For each partition, the offset after the latest records that were ready to be handed out. The
+        reader's position may be higher, past markers, which must not count as pending.
+        """
         self.has_forfeited = False
         """Whether a partition was given up with pending records, which another member will read again."""
         self._dropped: dict[Partition, _Dropped] = {}
-        """Partitions lost because the group dropped this member, and how far each was processed."""
+        """The partitions that were lost because the group dropped this member, until they are
+        assigned again.
+        """
         self._first_ids: dict[TopicPartition, bytes] = {}
-        """The topic id at the first read of each partition. Records and offsets do not carry the id."""
+        """The topic id at the first read of each partition. It shows when a topic was deleted and created
+        again, which the records and offsets that a program commits do not.
+        """
         self._missed: set[Partition] = set()
-        """Dropped partitions with uncommitted records, until those records are handed out again."""
+        """Dropped partitions with records that the program has received and not committed, until those
+        records are handed out again.
+        """
 
     # --- partitions ------------------------------------------------------------------------------------
 
@@ -95,7 +115,7 @@ class Share:
             self._floating.add(partition)
         self._missed.discard(partition)
         if self._first_ids.setdefault(cursor.key, cursor.topic_id) != cursor.topic_id:
-            cursor.times = range(0)
+            cursor.times = range(0)  # a new topic of this name: the reader now collects its timestamps
 
     def revoke(self, partitions: Iterable[Partition]) -> None:
         """Stop handing out records of partitions that the group has revoked."""
@@ -112,6 +132,8 @@ class Share:
     def lose(self, partitions: Sequence[Partition], *, is_fenced: bool = False) -> list[TopicPartition]:
         """Forget partitions that other members read now, or whose topic was deleted. Returns those that were
         being read here.
+
+        `is_fenced`: the group has dropped this member, so the progress is remembered for `take_dropped`.
         """
         lost = []
         for partition in partitions:
@@ -143,20 +165,22 @@ class Share:
         return any(self._is_in_hand(dropped.cursor) for dropped in self._dropped.values())
 
     def take_dropped(self, partition: Partition) -> Position | None:
-        """Return the offset up to which a partition was processed when the group dropped this member."""
+        """Return, only once, the position up to which a dropped partition was processed. None for others."""
         dropped = self._dropped.pop(partition, None)
         if dropped is None:
             return None
         return Position(dropped.finished, dropped.cursor.read_epoch)
 
     def take_missed(self) -> bool:
-        """Whether the program received records that can never be committed here. Returns True only once."""
+        """Whether the program has received records that it cannot commit, because the group has dropped this
+        member. Returns True only once.
+        """
         missed = self._missed
         self._missed = set()
         return bool(missed)
 
     def release(self, partitions: Sequence[Partition], on_result: CommitCallback | None = None) -> None:
-        """Release partitions to the group. With the callback `told`, first commit processed records."""
+        """Release partitions to the group. With `on_result`, first commit the finished records."""
         if on_result is not None:
             self.commit_finished(on_result, may_wait=False)
         else:
@@ -196,7 +220,7 @@ class Share:
     # --- what is handed out ------------------------------------------------------------------------------
 
     def touch(self) -> None:
-        """Note that the program received records from the reader."""
+        """Note that the program may receive records of the reader's current partition."""
         if self._record_reader.cursor is not None:
             self._touched[self._record_reader.cursor] = None
 
@@ -236,6 +260,7 @@ class Share:
     def _clear_in_hand(self) -> None:
         self._in_hand = InHand.NOTHING
         self._touched.clear()
+        # The program may go on with the rest of the current batch.
         self.touch()
         self._discard_rest_of_batch()
         self.free += self._revoked_in_hand
@@ -251,13 +276,15 @@ class Share:
         if self._in_hand is InHand.NOTHING:
             self.finish_all()
         elif self._in_hand is InHand.RECORD and (cursor := self._record_reader.cursor) is not None:
-            # With a synchronous client another thread may take the next record just now.
+            # The record in hand is the one before `at`. With a synchronous client, another thread may take
+            # the next record just now, so each field is read once and the index is checked.
             records = self._record_reader.records
             at = self._record_reader.at
             if 0 < at <= len(records):
                 self._finish(cursor, records[at - 1].offset)
 
     def _finish(self, cursor: Cursor, next_offset: int) -> None:
+        """Mark the records of a cursor below `next_offset` as finished, also if its partition was dropped."""
         partition = _partition_of(cursor)
         if self.reading.get(partition) is cursor:
             if next_offset > self._finished[partition]:
@@ -294,7 +321,7 @@ class Share:
         cursor = self.reading.get(partition)
         if cursor is None:
             return False
-        # The cursor of a revoked partition no longer advances.
+        # The cursor of a revoked partition no longer advances, so `_finished` may be ahead of it.
         position = max(self._record_reader.handed_out_to(cursor), self._finished[partition])
         return min(position, self._loaded_to.get(partition, 0)) > self._pending_from[partition]
 
@@ -304,7 +331,9 @@ class Share:
         return self.has_forfeited or any(map(self.is_pending, self._loaded_to))
 
     def rewind_offsets(self) -> dict[Partition, Position]:
-        """The offset of the first pending record, in partitions where automatic commits may be past it."""
+        """Return the first pending record's position in each partition where automatic commits may have
+        passed it.
+        """
         passed = (
             partition
             for partition, offset in self._finished.items()
@@ -313,7 +342,10 @@ class Share:
         return self._positions({partition: self._pending_from[partition] for partition in passed})
 
     def stage(self) -> dict[Partition, Position]:
-        """Return the offsets to commit in a transaction. Either `keep` or `rewind_pending` follows."""
+        """Finish all delivered records, and return the offsets to commit in a transaction.
+
+        `keep` follows if the transaction commits, and `rewind_pending` if it aborts.
+        """
         self.finish_all()
         return self.finished()
 
@@ -327,7 +359,9 @@ class Share:
         return self._positions(ahead | self._uncommitted)
 
     def keep(self, offsets: Mapping[Partition, Position]) -> None:
-        """Note that a transaction or the program has committed these offsets."""
+        """Note that a transaction or the program has committed these offsets: no earlier record is
+        pending.
+        """
         for partition, position in offsets.items():
             if partition in self.reading:
                 self._pending_from[partition] = position.next_offset
@@ -345,6 +379,7 @@ class Share:
         self.interrupt()
 
     def _rewind(self, partition: Partition, offset: int) -> None:
+        """Hand out the records of a partition again from `offset` on, and count them as not finished."""
         cursor = self.reading[partition]
         if self._fetcher.cursors.get(cursor.key) is cursor:
             floats = partition in self._floating and offset == self._pending_from[partition]
@@ -355,8 +390,10 @@ class Share:
         self.interrupt()
 
     def explicit_offsets(self, offsets: Mapping[TopicPartition, int]) -> dict[Partition, Position]:
-        """Return the offsets that the program chose to commit. Raises CommitFenced for partitions that are
-        not read here, and for offsets that may be those of a former topic with the same name.
+        """Return the positions for offsets that the program has chosen to commit.
+
+        Raises CommitFenced for a partition that is not read here. In a topic that was deleted and created
+        again, it also does for an offset that was not reached, since that may be one of the former topic.
         """
         partitions = {cursor.key: partition for partition, cursor in self.reading.items()}
         positions = {}
@@ -374,15 +411,20 @@ class Share:
                 raise CommitFenced(group=self._member.group)
             if is_read:
                 positions[partition] = Position(offset, cursor.read_epoch)
-            elif offset - 1 in cursor.lost:  # other records have those offsets now, and are still to be read
+            elif offset - 1 in cursor.lost:
+                # The log has lost the record before `offset`. Other records have the lost offsets now, and
+                # are still to be read.
                 positions[partition] = Position(cursor.lost.start, cursor.read_epoch)
             else:
                 positions[partition] = Position(offset)
         return positions
 
     def offset_after(self, record: Record[Any, Any]) -> dict[Partition, Position]:
-        """Return the offset after a record. Raises CommitFenced as `explicit_offsets` does, and also if
-        the partition was lost and then reassigned at a later offset: the commit would move the group back.
+        """Return the position after a record, to be committed. Raises CommitFenced as `explicit_offsets`
+        does.
+
+        It also does if the record is from a former topic of the same name, or if its partition was lost and
+        then reassigned at a later offset: that commit would move the group back.
         """
         positions = self.explicit_offsets({TopicPartition(record.topic, record.partition): record.offset + 1})
         (partition,) = positions
@@ -416,8 +458,9 @@ class Share:
         self._uncommitted[partition] = self._finished[partition]
 
     def moved(self, cursor: Cursor, *, keeps_pending: bool = False) -> None:
-        """Note a seek by the program. The new position is committed for the group as well. `keeps_pending`:
-        an abort still goes back to the pending records before that position.
+        """Note a seek, whose new position is to be committed for the group as well.
+
+        `keeps_pending`: after a seek forwards, an abort still goes back to the first pending record.
         """
         partition = _partition_of(cursor)
         if self.reading.get(partition) is cursor:

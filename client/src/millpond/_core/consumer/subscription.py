@@ -1,4 +1,8 @@
-"""Finds the partitions that match a consumer's subscription to topics or a pattern."""
+"""Finds the partitions that match a consumer's subscription to topics or a pattern.
+
+A consumer without a group reads what `assign` returns. A member of a group sends `subscribed` to its
+coordinator, which assigns the partitions.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,12 @@ def _partition_numbers(topic: TopicView, wanted: Sequence[int] | None) -> Sequen
 
 
 def subscribed(view: ClusterView, subscription: Subscription) -> Subscribed:
-    """The subscription in the form sent to the coordinator. Named topics are added to the pattern."""
+    """Return the subscription in the form that is sent to the coordinator.
+
+    The member evaluates a pattern itself, and sends the matching topics. The pattern's text only tells the
+    coordinator which members have the same subscription (rule G2), so it includes the flags and the named
+    topics.
+    """
     if subscription.pattern is None:
         return Subscribed(subscription.topics)
     matched = tuple(sorted(name for name in view.topics if subscription.matches(name)))

@@ -1,4 +1,9 @@
-"""Decides where a reader can stop without dividing a transaction (rule 61)."""
+"""Decides where a reader can stop without dividing a transaction (rule 61).
+
+A reader's *ends* are one offset in each partition. They *divide* a transaction that has records both before
+an end and behind one. `_transport.consumer.whole_ends` searches with `EndSearch`; `fetcher` and the readers
+of tables use the tests for compaction.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ _TRANSACTIONAL = int(Attributes.TRANSACTIONAL)
 
 
 def transaction_of(header: BatchHeader) -> Transaction | None:
-    """Return the transaction whose records a batch has; None also for a marker."""
+    """Return the transaction whose records a batch has. None for an ordinary batch, and for a marker."""
     is_part = header.attributes & _KINDS == _TRANSACTIONAL
     return (header.producer_id, header.producer_epoch) if is_part else None
 
@@ -38,7 +43,7 @@ def lacks_records(header: BatchHeader, expected: int, compacted_to: int) -> bool
 
 
 class EndSearch:
-    """Moves ends on until they divide no transaction. `see` gets each partition's batches in order."""
+    """Raises ends until they divide no transaction. `see` must get each partition's batches in order."""
 
     def __init__(self, ends: Mapping[TopicPartition, int]) -> None:
         self.ends = dict(ends)
@@ -46,6 +51,7 @@ class EndSearch:
         """What a reader has to leave out if it stops at the original ends."""
         self._original = ends
         self._parts: dict[Transaction, dict[TopicPartition, range]] = {}
+        """For each transaction, the offsets that it spans in each partition."""
 
     def see(self, key: TopicPartition, header: BatchHeader) -> None:
         """Note a batch."""
@@ -56,7 +62,10 @@ class EndSearch:
             parts[key] = range(start, header.next_offset)
 
     def extend(self) -> None:
-        """Raise `ends` as little as possible, so that no transaction lies on both sides."""
+        """Raise `ends` as little as possible, so that no transaction lies on both sides.
+
+        Passing one transaction can divide another, so this repeats until no end moves.
+        """
         ends = self.ends
         has_moved = True
         while has_moved:
@@ -80,16 +89,16 @@ class EndSearch:
 
 
 class LeftOut:
-    """The transactions that a consumer passes over, because its ends would divide them."""
+    """The transactions that a consumer skips, because its ends would divide them."""
 
     def __init__(
         self, transactions: frozenset[Transaction], whole_below: Mapping[TopicPartition, int]
     ) -> None:
-        """`whole_below`: compaction up to these offsets does not concern them."""
+        """`whole_below`: by partition, how far compaction can go without touching these transactions."""
         self.transactions = transactions
         self.whole_below = whole_below
         self.first: dict[TopicPartition, int] = {}
-        """The first offset that was passed over in each partition."""
+        """The first skipped offset in each partition."""
 
     def passes_over(self, key: TopicPartition, header: BatchHeader) -> bool:
         """Whether a batch is left out, which is then noted in `first`."""

@@ -1,7 +1,8 @@
 """Finds the offsets at which a group member starts to read its newly assigned partitions.
 
 These are the group's committed offsets. Without one, the consumer's `start` applies: the partition's leader
-resolves it to an offset, so that it can be committed (rule G10).
+resolves it to an offset, so that it can be committed (rule G10). `millpond.group_consumer` calls
+`Beginnings.find` for each assignment.
 """
 
 from __future__ import annotations
@@ -25,9 +26,13 @@ from millpond.wire.record import TopicPartition
 ATTEMPT_SECONDS: Final = 5.0
 """How long leaders are asked before the failure is logged."""
 PAUSE_SECONDS: Final = 0.5
+"""The pause after a failed search, and the longest wait for new metadata between two checks."""
 BOUNDS_SECONDS: Final = 2.0
-"""How long leaders are asked where logs begin. One that is away must not keep other partitions waiting."""
+"""How long leaders are asked where their logs begin. The time is short, so that an unreachable leader does
+not keep the other partitions waiting.
+"""
 AGAIN_SECONDS: Final = 0.1
+"""The pause between two such requests."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -38,9 +43,11 @@ class Beginning(NamedTuple):
     key: TopicPartition
     position: Position
     is_floating: bool
-    """Wherever the log begins, if that is after `position`."""
+    """Whether to start wherever the log begins, if that is after `position`; see `Cursor.floating`."""
     is_known: bool
-    """Whether `position` can be stored."""
+    """Whether `position` may be committed: it was committed before, or its leader has said that it is not
+    past the end of the log.
+    """
     is_compacted: bool
 
 
@@ -61,7 +68,7 @@ class Beginnings:
         fail: Callable[[MillpondError], None],
     ) -> None:
         self.partitions: dict[bytes, int] = {}
-        """How many partitions each topic had when the consumer was opened: `start` is for these."""
+        """By topic id, how many partitions each topic had when the consumer was opened."""
         self._connection = connection
         self._start = start
         self._trouble_timeout = trouble_timeout
@@ -76,7 +83,7 @@ class Beginnings:
             try:
                 return await self._find(committed)
             except UnknownTopic:
-                pass  # it was deleted just now, and the group will say so
+                pass  # a topic was deleted just now; the next attempt leaves it out
             except MillpondError as error:
                 if not is_logged:
                     _log.warning("%s; reading waits until this is resolved", error)
@@ -98,6 +105,8 @@ class Beginnings:
             if committed[partition] is None and self._existed_at_opening(partition)
         }
         answers = await self._list_start_offsets(view, from_start_option)
+        # The other partitions without a position can be read without their leader's answer. It is only needed
+        # to commit where they begin.
         others = {key for partition, key in keys.items() if committed[partition] is None} - answers.keys()
         answers |= await self._fetch_log_bounds(view, others)
         beginnings = {}
@@ -127,10 +136,11 @@ class Beginnings:
     async def _without_foreign_epochs(
         self, committed: Mapping[Partition, Position | None], keys: Mapping[Partition, TopicPartition]
     ) -> dict[Partition, Position | None]:
-        """Replace leader epochs that a partition has never had, as a Kafka client can commit them. Its leader
-        would refuse such a position for ever.
+        """Return the positions, with each leader epoch replaced that its partition has never had.
 
-        The client's view may only be behind, so the leader is asked, which confirms that it leads (rule 49).
+        A Kafka client can commit such an epoch, and the leader would refuse that position for ever. An epoch
+        may also look foreign only because the client's view is behind. So the leader is asked first, which
+        confirms that it still leads (rule 49), and the view is checked again.
         """
         positions = dict(committed)
         topics = self._connection.view.topics
@@ -194,13 +204,14 @@ class Beginnings:
                     for topic_id, number in partitions
                     if topic_id in names
                 }
-            with suppress(TimeoutError):  # the group may take them back without a change of the view
+            with suppress(TimeoutError):  # the member may lose the partitions while the view stays the same
                 async with asyncio.timeout(PAUSE_SECONDS):
                     await self._connection.changed()
 
     async def _list_start_offsets(
         self, view: ClusterView, partitions: Mapping[Partition, TopicPartition]
     ) -> dict[TopicPartition, OffsetAnswer]:
+        """Ask the leaders for the offsets that `start` means, if it is "end" or a time."""
         if self._start != "end" and not isinstance(self._start, datetime):
             return {}
         timestamp = milliseconds(self._start) if isinstance(self._start, datetime) else None

@@ -1,7 +1,16 @@
 """Commits a group consumer's offsets in the transactions of a producer (rule 23).
 
-`producer=` binds the consumer from the start. Otherwise the first `commit_offsets` binds it, and has to
-account for earlier automatic commits, aborts, and lost partitions.
+A consumer is *bound* once only transactions commit its offsets. `producer=` binds it from the start, which is
+called *declared*. Otherwise the first `commit_offsets` binds it, and has to account for earlier automatic
+commits, aborts, and lost partitions. The invariants of a bound consumer:
+
+- It gives up no partition with pending records (see `share`) while a transaction is open.
+- After an abort, it hands out the pending records again.
+- Output that derives from records which the group will read again is not committed. Such records are
+  *stranded*.
+
+`_transactions.offsets` reports each transaction's steps. `millpond.group_consumer` and `giving_up` ask
+whether to commit, and when to release.
 """
 
 from __future__ import annotations
@@ -26,8 +35,8 @@ if TYPE_CHECKING:
     from millpond._transport.producer.transactional import Transactional
 
 HOLD_SECONDS: Final = 10.0
-"""How long a partition that the group takes back waits for a transaction to begin. An open one is waited for,
-until the group drops the member after a minute.
+"""How long a revoked partition with pending records waits for a transaction to begin. An open transaction is
+waited for until it ends, or until the group drops the member after a minute.
 """
 HOLD_CHECK_SECONDS: Final = 0.05
 UNDECIDED_SECONDS: Final = 60.0
@@ -73,7 +82,9 @@ class Binding:
         """Whether the consumer commits automatically."""
         self.producer: Transactional | None = None
         self.is_declared = False
-        """Whether transactions commit the consumer's offsets without a call of `commit_offsets`."""
+        """Whether the consumer has `producer=`. Transactions then commit its offsets without
+        `commit_offsets`.
+        """
         self._member = member
         self._membership = membership
         self._share = share
@@ -81,24 +92,33 @@ class Binding:
         self._changed = changed
         self._may_transact = may_transact
         self._undecided_until: float | None = None
+        """Until when automatic commits wait for a first transaction; see `commits_by_itself`."""
         self._is_overtaken = False
         """Whether automatic commits may have passed pending records."""
         self._staged: dict[Partition, Position] = {}
+        """The offsets that were added to the transaction `_staged_in`."""
         self._staged_in: TransactionWrites | None = None
         self._must_poll = False
         """Whether the consumer has rewound while the program still holds the earlier records."""
         self._aborted: dict[str, bool] = {}
-        """Transactional ids with an abort since the program last asked for records, and whether to rewind
-        then. Until it asks, the program may redo its records in another transaction.
+        """For a consumer without `producer=`: the transactional ids with an abort since the program last
+        asked for records. The value says whether to rewind when it next asks. Until then, the program may
+        redo its records in another transaction.
         """
         self._passed_over: set[str] = set()
-        """Transactional ids with an abort after which the program has read on."""
+        """Transactional ids with an abort after which the program has read on without a rewind. Their
+        transactions cannot add offsets, which would skip the aborted records.
+        """
         self._is_closed = False
         self._revoking: ReaderScope | None = None
+        """The scope in which `on_revoke` runs, if it has stranded records; see `revoking`."""
 
     def commits_by_itself(self) -> bool:
-        """Whether finished records may be committed now. In a client with a transactional producer, they may
-        be waiting for a transaction. The first one that commits shows whether they were.
+        """Whether finished records may be committed automatically now.
+
+        If the client has a transactional producer, pending records may be waiting for a transaction that will
+        call `commit_offsets`. So automatic commits wait until a transaction has committed without them, or
+        for UNDECIDED_SECONDS.
         """
         if not self.is_auto:
             return False
@@ -110,7 +130,9 @@ class Binding:
         return now >= self._undecided_until or not self._may_transact()
 
     def ends(self, error: BaseException | None = None) -> None:
-        """Prepare for closing. After a failure, records may have waited for a transaction that never came."""
+        """Prepare for closing. If the program is failing while automatic commits still wait for a first
+        transaction, turn them off: the last records may belong to a transaction that never came.
+        """
         if self.is_auto and is_failing(error) and not self.commits_by_itself():
             self.is_auto = False
             _log.warning(
@@ -182,6 +204,7 @@ class Binding:
         if self._must_poll or producer.id in self._passed_over:
             reason = f"group {group!r} reads the records of an aborted transaction again; poll for them first"
             raise TransactionAborted(transactional_id=producer.id, reason=reason)
+        # A partition was lost with pending records, which another member reads again.
         if self._share.has_forfeited:
             raise CommitFenced(group=group)
         offsets = {
@@ -193,6 +216,7 @@ class Binding:
         await self._flush_earlier_commits(deadline)
         if offsets:
             await producer.commit_offsets(writes, group, self._member, offsets, deadline)
+        # `on_revoke` has added the offsets itself, so its records are no longer stranded.
         if self._revoking is not None and self._revoking.has_caller:
             self._revoking.is_open = False
 
@@ -208,6 +232,7 @@ class Binding:
     def on_committed(self, writes: TransactionWrites) -> None:
         """Note that a transaction was committed."""
         if self.is_auto and self._share.has_pending:
+            # A transaction has committed without the pending records, so they were not waiting for one.
             self._undecided_until = 0.0
         if self._staged_in is writes:
             self._share.keep(self._staged)
@@ -216,7 +241,11 @@ class Binding:
             self._changed()
 
     def on_aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
-        """Note that a transaction of any producer was aborted, or could not begin."""
+        """Note that a transaction of any producer was aborted, or could not begin.
+
+        If it had this consumer's offsets, or would have got them, the pending records are handed out again.
+        Otherwise the abort is remembered in `_aborted`.
+        """
         is_staged = writes is not None and self._staged_in is writes
         if is_staged or (self.is_declared and self.belongs_to(producer)):
             self._staged_in = None
@@ -228,7 +257,9 @@ class Binding:
             self._share.interrupt()
 
     def on_in_doubt(self, writes: TransactionWrites, error: MillpondError) -> None:
-        """Note that a commit's outcome is unknown. Only a new consumer can find out where to continue."""
+        """Note that a commit's outcome is unknown. If it had this consumer's offsets, fail the consumer: only
+        a new one can find out where the group continues.
+        """
         if self._staged_in is writes:
             self._member.failure = error
             self._member.alive_until = 0.0
@@ -261,8 +292,10 @@ class Binding:
             await asyncio.sleep(HOLD_CHECK_SECONDS)
 
     def revoking(self, partitions: Sequence[Partition], *, is_closing: bool = False) -> None:
-        """Prepare for `on_revoke`, which runs outside the reading task. Unless its transaction adds the
-        offsets explicitly, it must not commit output derived from pending records.
+        """Prepare the calling task for `on_revoke`, which runs outside the reading task.
+
+        A transaction in the callback does not get the offsets by itself. So the pending records count as
+        stranded there, and that transaction is refused unless it calls `commit_offsets`.
         """
         if not (self.is_declared and self.holds(partitions)):
             return
@@ -279,7 +312,7 @@ class Binding:
             return
         if not self.belongs_to(producer):
             return
-        with suppress(MillpondError):  # the records are stranded then
+        with suppress(MillpondError):  # `closed` then marks the records as stranded
             if (writes := producer.current()) is not None:
                 self._share.interrupt()
                 await self.stage(producer, writes, producer.deadline(timeout))

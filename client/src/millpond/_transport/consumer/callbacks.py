@@ -1,7 +1,10 @@
 """The rebalance callbacks of a group consumer: `on_assign`, `on_revoke` and `on_lost`.
 
-The reading task calls `on_assign` and `on_lost` before it gets more records, so they never run concurrently
-with it, and their exceptions reach it. `on_revoke` cannot wait for that task, since the group waits for it.
+The reading task calls `on_assign` and `on_lost` before it gets more records. So they never run concurrently
+with that task, and their exceptions reach it. `on_revoke` cannot wait until the task asks for records, since
+the group is waiting for the partitions.
+
+`millpond.group_consumer` reports assignments and losses, and `giving_up` calls `revoke` and `close`.
 """
 
 from __future__ import annotations
@@ -51,7 +54,9 @@ class Callbacks:
         self.assignments = 0
         """The number of assignments so far."""
         self._assigned: set[TopicPartition] = set()
+        """The partitions for which `on_assign` is due."""
         self._lost: set[TopicPartition] = set()
+        """The partitions for which `on_lost` is due."""
         self._scope = Scope()
 
     def stay_with_thread(self) -> None:
@@ -83,7 +88,9 @@ class Callbacks:
             self._lost.update(announced)
 
     def forget(self, keys: Iterable[TopicPartition]) -> list[TopicPartition]:
-        """Drop these partitions. Return those that were not still waiting for `on_assign`."""
+        """Cancel the `on_assign` that is due for any of these partitions. Return the other partitions: the
+        program knows only of those, and so gets `on_revoke` or `on_lost` only for them.
+        """
         leaving = set(keys)
         announced = sorted(leaving - self._assigned)
         self._assigned -= leaving
@@ -130,6 +137,9 @@ class Callbacks:
     async def _call_safely(
         self, name: str, function: OnPartitions, keys: list[TopicPartition], timeout: float | None
     ) -> None:
+        """Call a callback with a time limit, and log its failure. Only a cancellation of this task
+        is raised.
+        """
         seconds = REVOKE_SECONDS if timeout is None else min(timeout, REVOKE_SECONDS)
         task = asyncio.current_task()
         assert task is not None, "it runs as one"
@@ -139,7 +149,7 @@ class Callbacks:
         try:
             async with limit:
                 await _call_and_await(function, keys)
-        except (Exception, asyncio.CancelledError):  # the program's own
+        except (Exception, asyncio.CancelledError):  # the program's function may raise anything
             if task.cancelling() > cancelling:
                 raise
             if limit.expired():

@@ -1,4 +1,9 @@
-"""Releases revoked partitions: after their transaction, `on_revoke` and a last commit."""
+"""Releases the partitions that the group has revoked (rule G4).
+
+Once no record of a partition is in hand, the order is: wait for a transaction that has its records, call
+`on_revoke`, commit, and release. `millpond.group_consumer` calls `step` whenever a partition may have become
+free.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ class PartitionReleaser:
         self._committed = committed
         self._changed = changed
         self._in_callback: set[TopicPartition] = set()
-        """Partitions for which `on_revoke` runs now."""
+        """The partitions for which `on_revoke` is running. `close` does not call it for them again."""
 
     def step(self) -> None:
         """Release the revoked partitions whose records the program is no longer processing."""
@@ -60,7 +65,7 @@ class PartitionReleaser:
 
         await self._binding.wait_for_transaction(partitions)
         if self.is_closing:
-            return
+            return  # `close` makes the callback for all partitions
         keys = self._keys_of(still_held())
         self._in_callback.update(keys)
         self._binding.revoking(still_held())

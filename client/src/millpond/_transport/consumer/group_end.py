@@ -1,4 +1,9 @@
-"""Detects when a group has read up to the end offsets of a member with `stop` (rules 24 and 61)."""
+"""Detects when a group has read up to the end offsets of a member with `stop` (rules 24 and 61).
+
+A member finishes only when the whole group has. Once it has read its own partitions, it polls the group's
+committed offsets until the other partitions are read too. `millpond.group_consumer` calls `find` when it
+opens, and runs `watch`.
+"""
 
 from __future__ import annotations
 
@@ -50,9 +55,11 @@ class GroupEnd:
     ) -> None:
         self._is_reached = False
         self.stops: dict[Partition, int] = {}
-        """Where each partition ends that has something to read."""
+        """The offset at which reading stops, for each partition that has something to read."""
         self._ends_moved_at_search = 0
-        """How often compaction had moved an end when the search for `stops` began."""
+        """`Fetcher.ends_moved` when the search for `stops` began. If that has changed since, compaction has
+        moved an end, and the stops have to be found again.
+        """
         self._fetcher = fetcher
         self._ask = ask
         self._connection = connection
@@ -63,7 +70,7 @@ class GroupEnd:
         self._questions: dict[Partition, OffsetQuestion] = {}
         self._committed: Mapping[Partition, Position] | None = None
         self._empty: dict[Partition, _EmptyRange] = {}
-        """A committed offset, and up to where no record follows it."""
+        """By partition: how far no record is known to follow the group's committed offset."""
 
     @property
     def is_reached(self) -> bool:
@@ -71,7 +78,7 @@ class GroupEnd:
         return self._is_reached and self._ends_moved_at_search == self._fetcher.ends_moved
 
     async def find(self, stop: Stop, deadline: Deadline) -> None:
-        """Find where each partition stops, and let those that are being read go on to there. Raises as
+        """Find where each partition stops, and raise the limits of the cursors to there. Raises as
         `find_ends`.
         """
         ends_moved = self._fetcher.ends_moved
@@ -79,7 +86,9 @@ class GroupEnd:
         ends = whole_ends.to_resume_from()
         stops = await stop_offsets(self._connection, questions.values(), ends, stop, deadline)
         if self._fetcher.cursors and not self._record_reader.finished:
-            return  # batches fetched meanwhile are cut at the earlier end; `watch` comes back after them
+            # Batches that were fetched meanwhile are cut at the earlier stops. `watch` searches again once
+            # they are read.
+            return
         for key, offset in stops.items():
             if offset > ends[key].log_start:
                 partition = questions[key].topic.topic_id, key.partition
@@ -106,7 +115,9 @@ class GroupEnd:
         self._is_reached = False
 
     async def _move_on(self) -> None:
-        """Find later ends for all partitions: the one that compaction has moved may divide a transaction."""
+        """Find later ends for all partitions, since an end that compaction has moved may divide a
+        transaction.
+        """
         try:
             await self.find("end", self._connection.deadline(None))
         except MillpondError as error:
@@ -114,6 +125,7 @@ class GroupEnd:
         self._changed()
 
     async def _check_others(self) -> None:
+        """Set `is_reached` if the group has finished all partitions that this member does not read."""
         reading = self._share.reading
         others = [partition for partition in self.stops if partition not in reading]
         done = await self._fully_read_partitions(others) if others else set()

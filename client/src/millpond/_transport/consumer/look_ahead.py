@@ -1,4 +1,7 @@
-"""Finds out which transactions have written to parts of logs that a reader has not reached (rules 61, 62)."""
+"""Finds out which transactions have written to parts of logs that a reader has not reached (rules 61, 62).
+
+`whole_ends` needs that to choose a reader's ends, and `_table_reader` to show a transaction in one step.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,7 @@ class LookAhead:
         self._topics = {question.topic.name: question.topic for question in questions}
         self._see = see
         self._seen_to: dict[TopicPartition, int] = {}
+        """For each partition, the offset up to which headers were passed to `see`."""
 
     async def read(self, starts: Mapping[TopicPartition, int], ends: Mapping[TopicPartition, int]) -> None:
         """Read between these offsets. Raises errors that last longer than the client's timeout."""
@@ -77,4 +81,4 @@ class LookAhead:
                 if isinstance(error, Diverged) or error.log_start <= self._seen_to[key]:
                     self.is_invalidated = True
                     return
-                self._seen_to[key] = error.log_start  # no reader gets what was before
+                self._seen_to[key] = error.log_start  # the log was trimmed; no reader gets those records

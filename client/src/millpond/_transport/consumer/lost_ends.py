@@ -1,4 +1,7 @@
-"""Notices that a log has lost records up to which a reader was to read, and would wait for ever (rule 3)."""
+"""Notices that a log has lost records before a reader's end, for which it would wait for ever (rule 3).
+
+`FetchStreams.watch_ends` runs this for consumers with `stop`, and for tables while they load.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +19,16 @@ CHECK_SECONDS: Final = 1.0
 """The time between two checks of the cursors, and the time that a leader has to answer."""
 
 EndOf = Callable[[Cursor], int | None]
+"""Returns the offset up to which a cursor is to be read, if any."""
 OnLost = Callable[[Cursor, int], None]
+"""Called with a cursor, and the offset at which its log ends now."""
 
 
 async def watch_ends(connection: Connection, fetcher: Fetcher, end_of: EndOf, on_lost: OnLost) -> None:
     """Until cancelled, call `on_lost` with the new end of each log that ends before `end_of` its cursor.
 
-    A subscription only raises the doubt, since it may be at a leader that was replaced. Leaders confirm that
-    they still lead before they tell offsets (rule 49).
+    The high watermark from a subscription is only a hint, since it may come from a leader that was replaced.
+    So the leader is asked, and confirms that it still leads before it answers (rule 49).
     """
     while True:
         await asyncio.sleep(CHECK_SECONDS)

@@ -1,7 +1,8 @@
 """Runs a member of a consumer group: its stream to the coordinator, and the search for the coordinator.
 
-The member decides (`_core.consumer.member`); this connects, writes, reads and closes. The coordinator leads
-one partition of an internal topic, which the name of the group decides (rule G1).
+The member decides (`_core.consumer.member`); this module connects, writes, reads and closes. The coordinator
+leads one partition of an internal topic, which the name of the group decides (rule G1).
+`millpond.group_consumer` and the gateways' consumers each own a `Membership`.
 """
 
 from __future__ import annotations
@@ -45,10 +46,11 @@ GROUPS_TOPIC: Final = "__groups"
 
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 REFUSALS_PER_BROKER: Final = 2
-"""The number of consecutive refusals per broker beyond which the cluster counts as one without groups."""
-BLOCKED_SECONDS: Final = 2.0
-"""The event loop must be blocked for this long to cause a warning, because no heartbeats are sent meanwhile.
+"""How many UnsupportedFormat errors in a row, for each broker, show that the cluster is too old for groups. A
+single one does not: in a rolling upgrade, only some brokers are old.
 """
+BLOCKED_SECONDS: Final = 2.0
+"""An event loop that was blocked for this long causes a warning, because no heartbeats are sent meanwhile."""
 BLOCKED_AGAIN_SECONDS: Final = 60.0
 """The least time between two such warnings."""
 
@@ -82,12 +84,13 @@ class Membership:
         self._progress = progress
         self._tasks = Tasks("consumer")
         self._wake = asyncio.Event()
+        """Wakes the stream's task."""
         self._changed = asyncio.Event()
         """Set after each change of the member, to wake tasks that wait for one."""
         self._loop = asyncio.get_running_loop()
         self._warned_of_blocking_at = -BLOCKED_AGAIN_SECONDS
         self.last_error: MillpondError | None = None
-        """Why there is no coordinator now."""
+        """Why the last stream has ended, until the member hears from its coordinator again."""
 
     def start(self) -> None:
         """Begin to look for the coordinator, and join."""
@@ -122,6 +125,7 @@ class Membership:
             raise outcome[0]
 
     async def _wait_until(self, condition: Callable[[], bool], deadline: Deadline, what: str) -> None:
+        """Wait until `condition` holds. Raises the member's failure, and OperationTimeout at the deadline."""
         try:
             async with asyncio.timeout_at(deadline.at):
                 while not condition():
@@ -131,6 +135,7 @@ class Membership:
                     await self._changed.wait()
                     self._connection.check()
         except TimeoutError as error:
+            # The member's failure can be a TimeoutError too. It is passed on as it is.
             if isinstance(error, MillpondError):
                 raise
             raise caused(OperationTimeout(what=what, timeout=deadline.timeout), self.last_error)  # noqa: B904 - it has its cause
@@ -162,6 +167,7 @@ class Membership:
             raise
 
     async def _run(self) -> None:
+        """Open one stream to the coordinator after the other, until the member has left or failed."""
         member = self._member
         failures = 0
         named_leader: int | None = None
@@ -183,16 +189,18 @@ class Membership:
             if isinstance(error, Unauthenticated | Forbidden | QuotaExceeded):
                 member.failure = error
             if refusals > REFUSALS_PER_BROKER * len(self._connection.view.brokers):
-                member.failure = error  # in a rolling upgrade some brokers may be older
+                member.failure = error
             self._notify_change()
             failures = 1 if was_in_touch else failures + 1
             self._wake.clear()
             with suppress(TimeoutError):  # a change of the cluster may bring another coordinator
-                async with asyncio.timeout(RETRY.delay_s(failures, random.random())):  # noqa: S311 - likewise
+                async with asyncio.timeout(RETRY.delay_s(failures, random.random())):  # noqa: S311 - jitter
                     await self._wake.wait()
 
     def _should_end_stream(self, broker: int, now: float) -> bool:
-        """Whether the stream can no longer be used."""
+        """Whether the stream is no longer of use: the member is done, needs another, or the coordinator has
+        moved.
+        """
         member = self._member
         if member.has_left or member.failure is not None:
             return True
@@ -210,7 +218,7 @@ class Membership:
             reading = pump.reading
             self._member.connected()
             reading.add_done_callback(lambda _: self._wake.set())
-            with suppress(*WRITE_ERRORS, TimeoutError):  # the reader says why
+            with suppress(*WRITE_ERRORS, TimeoutError):  # `pump.result` returns the reason
                 while not reading.done() and not self._should_end_stream(broker, self._loop.time()):
                     self._wake.clear()
                     for request_id, request in self._member.take(self._loop.time()):
@@ -223,6 +231,7 @@ class Membership:
             return self._member.is_joined, error
 
     async def _sleep_until_request_due(self) -> None:
+        """Sleep until the member has something to do, and warn if the event loop was blocked meanwhile."""
         now = self._loop.time()
         due_at = self._member.wake_at(now)
         with suppress(TimeoutError):
@@ -242,6 +251,7 @@ class Membership:
             )
 
     def _receive(self, response: groups_pb2.MemberResponse) -> None:
+        # A message without a request id is no answer, but a change that the coordinator pushes.
         if response.request_id:
             self._member.answered(response.request_id, _decode_answer(response), self._loop.time())
         elif response.HasField("change"):

@@ -1,4 +1,9 @@
-"""Keeps transactions whole at the end of a consumer with `stop="end"` and no group (rule 61)."""
+"""Keeps transactions whole at the end of a consumer with `stop="end"` and no group (rule 61).
+
+`whole_ends` finds the ends. If they still divide transactions, this skips those whole. If compaction passes
+the ends during the read, it finds later ones. `millpond.consumer` is the caller; `group_end` is the
+counterpart for groups.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ class _LaterEnds(NamedTuple):
 
 
 class OwnEnd:
-    """Finds the end, leaves out transactions that it divides, and finds another if compaction passes it."""
+    """The ends of one consumer, and the transactions that it leaves out. `ask` names its partitions."""
 
     def __init__(self, connection: Connection, fetcher: Fetcher, ask: Ask) -> None:
         self._connection = connection
@@ -38,6 +43,7 @@ class OwnEnd:
         self._ask = ask
         self._ends = WholeEnds({})
         self._ends_moved_at_search = 0
+        """`Fetcher.ends_moved` when the ends were found. If that has changed since, they are not final."""
         self._is_resumed = False
         self.tasks: Final = Tasks("consumer")
         self._search: asyncio.Task[_LaterEnds | MillpondError] | None = None
@@ -55,7 +61,10 @@ class OwnEnd:
         return self._ends.logs
 
     def resumes(self) -> None:
-        """Note that the program keeps offsets itself. Its next run would miss what this one leaves out."""
+        """Leave nothing out from now on, because the program starts or seeks at offsets that it keeps itself.
+
+        Its next run continues where this one stops, and so would never get what this one leaves out.
+        """
         if self._has_left_out:
             return  # too late: `position` has to keep pointing at the records that were left out
         self._is_resumed = True
@@ -101,14 +110,17 @@ class OwnEnd:
         return not any(map(self._is_compacted, self._fetcher.cursors))
 
     def _is_compacted(self, key: TopicPartition) -> bool:
+        """Whether compaction in this partition may have reached the transactions that are left out."""
         left_out = self._ends.left_out
         if left_out is None:
             return False
         return self._fetcher.cursors[key].seen_compacted_to > left_out.whole_below[key]
 
     def move_on(self, wake: Callable[[], None]) -> bool:
-        """Move on from ends that were reached and are not final. Return False while a task searches for later
-        ones, which then calls `wake`. Raises BrokerNotReady, and as `find`.
+        """Replace ends that were reached, and are not final, by later ones. Returns whether that is done.
+
+        While a task searches for them, this returns False; the task then calls `wake`, and the caller calls
+        again. Raises BrokerNotReady if records were left out already, and as `find`.
         """
         if self._has_left_out:
             raise BrokerNotReady(

@@ -1,4 +1,8 @@
-"""Tracks which task reads from a group consumer, and so is processing the delivered records."""
+"""Tracks which task reads from a group consumer, and so is processing the delivered records.
+
+`millpond.group_consumer` needs that to deliver the records again if their task fails, and `binding` to add
+their offsets only to that task's transactions.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ class ReaderScope(Scope):
     """The scope of the task or thread that processes the records which a consumer delivered last."""
 
     stranded: Stranded | None = None
-    """Producer and group of a bound consumer that gives those records up before they were committed."""
+    """Set if the records are stranded: no transaction of that producer may commit in this scope."""
 
 
 def stranded_scopes(producer: object) -> list[tuple[ReaderScope, str]]:
@@ -49,10 +53,14 @@ class ReadingTask:
         self._interrupt = interrupt
         self._task: asyncio.Task[Any] | None = None
         self._is_known = True
+        """False if the last request came from a helper task, so that the task with the records is
+        not known.
+        """
         self._scope = ReaderScope()
         self._is_thread = False
         self._has_left = False
         self._is_claimed = False
+        """Whether the consumer registers its callers with `claims`, before any helper task starts."""
 
     def stay_with_thread(self) -> None:
         """Track the calling thread instead of tasks, because the consumer is synchronous."""

@@ -1,7 +1,8 @@
-"""Runs a fetcher: opens a stream to each leader that it needs, writes its requests and reads the answers.
+"""Runs a fetcher: opens a stream to each broker that it reads from, writes requests and reads the answers.
 
 The fetcher makes all decisions. One supervisor task follows the cluster's metadata; each stream has a task of
-its own.
+its own. `millpond.consumer` owns a `FetchStreams`, and so does the gateways' reader
+(`_transport.gateways.reading`).
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class FetchStreams:
         self._wake = asyncio.Event()
         """Wakes the supervisor after a seek, or when a stream has ended."""
         self._streams: dict[int, MessageWriter] = {}
-        """By session."""
+        """The writer of each stream, by the id of its session."""
         self._loop = asyncio.get_running_loop()
         self._closing = False
 
@@ -70,7 +71,7 @@ class FetchStreams:
         self._tasks.keep(self._supervise, "fetch")
 
     def watch_ends(self, end_of: EndOf, on_lost: OnLost) -> asyncio.Task[None]:
-        """Look for ends that the logs have lost, until the task is cancelled or this is closed."""
+        """Start a task that notices when a log has lost records before a cursor's end; see `lost_ends`."""
         return self._tasks.start(watch_ends(self._connection, self._fetcher, end_of, on_lost), "fetch-ends")
 
     def moved(self) -> None:
@@ -152,6 +153,7 @@ class FetchStreams:
         self._wake.set()
 
     async def _stream(self, link: Link, session: FetcherSession) -> MillpondError | None:
+        """Run a session's stream, with pings while it is silent. Returns the error that ended it, if any."""
         async with StreamPump(self._tasks, link, FETCH, "Fetch", partial(self._receive, session)) as pump:
             pump.start_writer(self._streams[session.id])
             excused_ping = 0

@@ -1,4 +1,8 @@
-"""Finds ends that divide no transaction, for `stop="end"` (rule 61)."""
+"""Finds ends that divide no transaction, for `stop="end"` (rule 61).
+
+This module takes the readings of the offsets, and `_core.consumer.whole` decides. The callers are `own_end`,
+`group_end`, and `_transport.worker.queue_end`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ from millpond.wire.errors import OperationTimeout
 from millpond.wire.record import TopicPartition
 
 SEARCH_SECONDS: Final = 5.0
-"""How long to look for offsets between transactions. Where those always overlap, there are none."""
+"""How long to search for ends between transactions. If transactions always overlap, there are none."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -40,7 +44,9 @@ class WholeEnds(NamedTuple):
     logs: Logs
     left_out: LeftOut | None = None
     is_divided: bool = False
-    """Whether the search has failed. Otherwise `left_out` has only transactions that seem to be open."""
+    """Whether the search has failed, so that the ends divide transactions. Otherwise `left_out` has only
+    transactions that seem to be open.
+    """
 
     def to_resume_from(self) -> Logs:
         """Return the ends for a reader that leaves nothing out, since its next run begins where it stops."""
@@ -54,13 +60,16 @@ class WholeEnds(NamedTuple):
 async def find_whole_ends(
     connection: Connection, ask: Ask, deadline: Deadline
 ) -> tuple[Questions, WholeEnds]:
-    """Like `find_ends`, but move the ends past the transactions that they would divide. Also return the
-    partitions, with those that were added meanwhile: a transaction before the ends may have written to them.
+    """Like `find_ends`, but move the ends past the transactions that they would divide.
+
+    Also returns the partitions. The search is repeated if some were added meanwhile, since a transaction
+    before the ends may have written to them.
     """
     while True:
         questions = ask()
         asked = list(questions.values())
         if all(question.uncommitted for question in asked):
+            # A reader of uncommitted records sees parts of transactions anyway.
             return questions, WholeEnds(await find_ends(connection, asked, deadline))
         ends = await _search(connection, asked, deadline)
         if ends is not None:
@@ -78,7 +87,12 @@ async def find_whole_ends(
 async def _search(
     connection: Connection, asked: Sequence[OffsetQuestion], deadline: Deadline
 ) -> WholeEnds | None:
-    """Return None if the logs were compacted or cut meanwhile."""
+    """Search once for ends that divide no transaction. Returns None if compaction or a loss of records may
+    have hidden one.
+
+    Each round takes a new reading of the written ends, reads the headers up to them, and raises the ends past
+    the transactions found. The search is over when the ends were stable at the reading before.
+    """
     at_start = await written_ends(connection, asked, deadline)
     first_ends = earlier = await find_ends(connection, asked, deadline)
     starts = {key: log.stable_end for key, log in at_start.items()}
@@ -89,6 +103,7 @@ async def _search(
     while True:
         # Whatever was committed at the earlier reading lies wholly before the ends of this one.
         later = await written_ends(connection, asked, with_time_for_one_attempt(connection, deadline))
+        # Nothing was written behind the first ends, so they divide nothing.
         if _ends_of(later) == _ends_of(first_ends):
             return WholeEnds(first_ends)
         await ahead.read(starts, _ends_of(later))
@@ -97,7 +112,8 @@ async def _search(
         search.extend()
         if all(end <= earlier[key].stable_end for key, end in search.ends.items()):
             logs = {key: log._replace(high_watermark=search.ends[key]) for key, log in earlier.items()}
-            # One that stays open here may be committed, and lack only this partition's marker.
+            # A transaction that stays open behind an end may be committed already, and lack only that
+            # partition's marker. It is left out everywhere.
             stuck = search.stuck_below(_ends_of(at_start))
             if not stuck:
                 return WholeEnds(logs)

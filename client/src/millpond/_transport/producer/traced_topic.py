@@ -1,5 +1,6 @@
-"""A `BoundTopic` that traces its records. `Producer` uses it only if the client has a tracer, so that other
-producers pay nothing for tracing.
+"""A `BoundTopic` that traces its records.
+
+`Producer` uses it only if the client has a tracer, so that other producers pay nothing for tracing.
 """
 
 from __future__ import annotations
