@@ -1,7 +1,9 @@
 """The part of the metadata about access: tokens, users and their rights.
 
-It is empty by default. Empty parts are left out of snapshots, which thus equal those from before feature
-level 5. This matters because brokers compare digests of their snapshots.
+This part is empty by default. Snapshots leave out whatever is empty, and so equal those of versions from
+before feature level 5. That matters because brokers compare digests of their snapshots.
+
+The handlers in `credentials` and `rights` change this part, and `snapshot` calls the conversions.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ class AccessImage:
     rights: Rights = NO_RIGHTS
     """Stays the same object until a command changes the rights."""
     has_withdrawals: bool = False
-    """Whether a token, user, rule or member was ever removed."""
+    """Whether a token, user, rule or member was ever removed. A restore must not undo such a removal."""
 
 
 NO_ACCESS: Final = AccessImage()

@@ -1,10 +1,17 @@
 """The cluster's metadata as a deterministic state machine, which only `apply` changes.
 
-All voters apply the same commands in the same order, and must get the same image with every version of this
-program that can read them. Therefore `apply` uses no clock, no randomness and no unordered iteration, and it
-never fails for a command that could be decoded: a refusal is a result, the same on all voters. An exception
-here is a bug, and ends the process before images diverge. If the effect of a command that may exist in a log
-has to change, a new feature level is needed.
+All brokers apply the same commands in the same order, and must get the same image with every version of this
+program that can read those commands. Therefore:
+
+- `apply` uses no clock, no randomness and no unordered iteration.
+- It never raises for a command. A refusal is a result, the same on all brokers. An exception here is a bug,
+  and ends the process before images diverge.
+- Refusals are stored in the image. So their texts, and the order of the checks that raise them, never change
+  in this module or in those that it imports (see `tests/architecture/test_refusals.py`).
+- Changing the effect of a command that may exist in a log takes a new feature level.
+
+`metadata.raft.voter`, `metadata.single_voter` and `metadata.observer` call `apply` for each committed
+command.
 """
 
 from __future__ import annotations
@@ -115,12 +122,14 @@ __all__ = [
 ]
 
 PROPOSERS_MAX: Final = 64
-"""The number of proposers whose results are remembered. Each incarnation of a broker is a proposer, and a
-second one if its log proposes barriers. Larger clusters remember more: see `proposers_max`.
+"""The number of proposers whose results are remembered. Larger clusters remember more: see `proposers_max`.
+
+Each incarnation of a broker is a proposer. If its voter proposes barriers, it does so as a second proposer.
 """
 RESULTS_REMEMBERED: Final = 256
-"""The number of results remembered for each proposer: as many as it has in progress at once, so that each of
-them can be retried."""
+"""The number of results remembered for each proposer. It equals the number of proposals that a proposer may
+have in progress at once, so that each of them can be retried.
+"""
 PROPOSAL_TOO_OLD: Final = "this proposal is too old for its outcome to be known"
 
 _WITHOUT_EPOCH_CHECK: Final = (InitCluster, ClaimController, Barrier, AddVoter, RemoveVoter)
@@ -203,13 +212,16 @@ HANDLERS: Final[dict[type, _Handler]] = {
     SetBalancing: balancing.set_balancing,
     Undecodable: _refuse_undecodable,
 }
-"""The effect of each command. A handler raises a MillpondError to refuse a command, without having changed
-anything."""
+"""The effect of each command. A handler takes the image, the command's index in the log and the command, and
+returns the changed image with its result. To refuse the command, it raises a MillpondError.
+"""
 
 
 def apply(image: MetadataImage, index: int, envelope: Envelope) -> tuple[MetadataImage, CommandResult]:
-    """Return the next image, whose version is `index`, and the result of the command. Indexes increase, but
-    not always by one, because some entries of the log contain no command.
+    """Return the next image, whose version is `index`, and the result of the command.
+
+    Indexes increase, but not always by one, because some entries of the log contain no command. A repeated
+    proposal changes only the version, and gets the result of its first application (rule 12).
     """
     assert index > image.version, "commands are applied once, in order"
     envelope = _undecodable_if_above_level(image, envelope)
@@ -227,7 +239,7 @@ def _undecodable_if_above_level(image: MetadataImage, envelope: Envelope) -> Env
     command = envelope.command
     if image.feature_level >= level_of(command):
         return envelope
-    # The text must equal that of the decoder. These results are returned, but never remembered.
+    # The text must equal the one in `metadata.command_codec.decode`, with which older versions refuse it.
     return replace(
         envelope, command=Undecodable("a command, or a field of one, that this version does not know")
     )
@@ -262,6 +274,7 @@ def _should_not_remember(image: MetadataImage, command: Command | Undecodable, r
 
 
 def _execute(image: MetadataImage, index: int, envelope: Envelope) -> tuple[MetadataImage, CommandResult]:
+    """Run the command's handler. After a refusal, return the image unchanged."""
     command = envelope.command
     try:
         _check_envelope(image, envelope)
@@ -271,6 +284,7 @@ def _execute(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Meta
 
 
 def _check_envelope(image: MetadataImage, envelope: Envelope) -> None:
+    """Refuse a proposal that is malformed, too early, or from another controller's epoch (rule 12)."""
     command = envelope.command
     epoch = envelope.controller_epoch
     if isinstance(command, Undecodable):
@@ -293,7 +307,11 @@ def _check_envelope(image: MetadataImage, envelope: Envelope) -> None:
 
 
 def earlier_result(image: MetadataImage, envelope: Envelope) -> CommandResult | None:
-    """Return the earlier result of the same proposal, or None if it is new."""
+    """Return the result of an earlier application of the same proposal, or None if the proposal is new.
+
+    If the proposal is older than all remembered results of its proposer, it may or may not have been applied.
+    The result is then a refusal.
+    """
     proposer = image.proposers.get(envelope.proposer)
     if proposer is None or isinstance(envelope.command, Undecodable):
         return None
@@ -308,9 +326,11 @@ def proposers_max(image: MetadataImage) -> int:
 
 
 def may_have_forgotten(image: MetadataImage, since: int) -> bool:
-    """Whether a proposal that was applied after version `since` may have been forgotten with its proposer.
-    All those that were remembered at that moment had proposed later, and so have their successors. The bound
-    may have been lower then.
+    """Whether the result of a proposal that was applied after version `since` may have been dropped.
+
+    A proposer is dropped only when the table is full, and only if all others have proposed later. So after
+    such a drop, every remembered proposer has a `last_index` beyond `since`. The size is compared with the
+    lowest bound, `PROPOSERS_MAX`, because the cluster may have grown since the drop.
     """
     proposers = image.proposers.values()
     return len(proposers) >= PROPOSERS_MAX and all(each.last_index > since for each in proposers)
@@ -319,6 +339,7 @@ def may_have_forgotten(image: MetadataImage, since: int) -> bool:
 def _proposers_with_result(
     image: MetadataImage, index: int, envelope: Envelope, result: CommandResult
 ) -> dict[bytes, ProposerImage]:
+    """Return the table of proposers with one more result. The oldest result or proposer may give way."""
     proposers = dict(image.proposers)
     if len(envelope.proposer) != ID_BYTES or envelope.sequence < 1:
         return proposers

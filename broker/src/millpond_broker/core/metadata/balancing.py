@@ -1,4 +1,8 @@
-"""The cluster's settings for automatic balancing, and the command that changes them (rule 55)."""
+"""The command that changes the settings of automatic balancing, and the throttle of its moves (rule 55).
+
+`apply` calls the handler, `core.cluster.balancer` asks whether moves are running, and
+`replication.replica_manager` asks for their rate.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +15,16 @@ from millpond_broker.core.metadata.image import MOVES_AT_ONCE, MetadataImage
 from millpond_broker.core.metadata.results import Applied
 
 REPLACE_AFTER_MS_MIN: Final = 10_000
-"""A broker that only restarts must not lose its replicas."""
+"""The shortest `replace_after_ms`. A broker that only restarts must not lose its replicas."""
 RATE_MIN: Final = 64 << 10
+"""The lowest throttle, in bytes a second."""
 STATUS_CHARACTERS_MAX: Final = 500
 FINISHING: Final = "off, and finishing the moves that have begun"
+"""The status after balancing was turned off during moves. It keeps `Balancing.guards_moves` true."""
 
 
 def set_balancing(image: MetadataImage, _index: int, command: SetBalancing) -> tuple[MetadataImage, Applied]:
-    """Change the settings that the command has. The controller's status ends with any such change."""
+    """Change the settings that are not None in the command. A command without a status clears the status."""
     given: dict[str, Any] = {"status": ""}
     given |= {name: value for name, value in asdict(command).items() if value is not None}
     changed = replace(image.balancing, **given)
@@ -38,8 +44,11 @@ def has_moves(image: MetadataImage) -> bool:
 
 
 def rate_of_each_move(image: MetadataImage) -> int:
-    """Return the bytes a second of each throttled move: an equal share, so a lone one gets all. Moves by hand
-    beyond `MOVES_AT_ONCE` do not lower it.
+    """Return the bytes a second that each throttled move may copy.
+
+    The moves share the cluster's rate equally, so a single move gets all of it. The rate is divided by at
+    most `MOVES_AT_ONCE`: further moves, which an administrator has started, do not lower the share. Moves of
+    partitions that refuse writes are not throttled, and take no share.
     """
     copies = 0
     for topic in image.topics.values():

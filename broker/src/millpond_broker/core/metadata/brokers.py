@@ -1,7 +1,8 @@
-"""The effects of commands about the cluster and its brokers. Called only by `apply`.
+"""The handlers of commands about the cluster and its brokers: voters, registration, fencing, feature levels,
+the controller and producer ids.
 
-A handler takes (image, index, command) and returns the changed image with its result, or refuses the command
-by raising a MillpondError.
+Only `apply` calls the handlers: see `apply.HANDLERS`. The `why_not_…` functions let `metadata.raft.proposals`
+and `core.cluster.planner` check a command before it enters the log.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ PRODUCER_IDS_MAX: Final = 1 << 20
 _PRODUCER_ID_END: Final = 1 << 62
 """A limit that is never reached, within the 64 bits of a batch header."""
 _TERM_END: Final = 1 << 62
+"""The same kind of limit for the controller's epoch, which is a Raft term."""
 
 
 def init_cluster(image: MetadataImage, _index: int, command: InitCluster) -> tuple[MetadataImage, Applied]:
@@ -116,7 +118,7 @@ def why_not_change_voters(image: MetadataImage, command: AddVoter | RemoveVoter)
 
 
 def add_voter(image: MetadataImage, _index: int, command: AddVoter) -> tuple[MetadataImage, Applied]:
-    """Record the new voter. The voters themselves have counted it since the entry was appended."""
+    """Record a new voter. Raft has counted it since the entry was appended, so nothing is checked here."""
     voters = {**image.voters, command.voter.broker_id: command.voter}
     if (broker := image.brokers.get(command.voter.broker_id)) is not None and broker.regains_vote:
         image = with_broker(image, replace(broker, regains_vote=False))
@@ -124,7 +126,7 @@ def add_voter(image: MetadataImage, _index: int, command: AddVoter) -> tuple[Met
 
 
 def remove_voter(image: MetadataImage, _index: int, command: RemoveVoter) -> tuple[MetadataImage, Applied]:
-    """Record a voter's removal. The voters themselves have applied it since the entry was appended."""
+    """Record a voter's removal. It has held since the entry was appended, so nothing is checked here."""
     voters = {key: voter for key, voter in image.voters.items() if key != command.broker_id}
     return replace(image, voters=frozen(voters)), Applied()
 
@@ -132,12 +134,13 @@ def remove_voter(image: MetadataImage, _index: int, command: RemoveVoter) -> tup
 def register_broker(
     image: MetadataImage, index: int, command: RegisterBroker
 ) -> tuple[MetadataImage, Applied]:
-    """Register a new incarnation of a broker. The index of its registration becomes its broker epoch (rule
-    12).
+    """Register a new incarnation of a broker. The index of this command becomes its broker epoch (rule 12).
 
-    Up to feature level 1, it is running at once and replaces the previous incarnation, which is thereby
-    fenced. From level 2 on, the previous one must have been fenced before, and the new one stays fenced until
-    it has caught up. The losses that it reports take effect now (rule 15).
+    At feature level 1, the new incarnation runs at once, and the previous one loses its leaderships. From
+    level 2 on, the previous incarnation must have been fenced before, and the new one stays fenced until it
+    has caught up with the metadata. The losses that it reports take effect now (rule 15).
+
+    An incarnation that registers a second time keeps its epoch and its state.
     """
     texts = [command.directory_id, command.address, command.peer_address, command.rack, command.version]
     _check_broker_fields(command.broker_id, texts)
@@ -195,7 +198,9 @@ def _check_new_incarnation(image: MetadataImage, command: RegisterBroker, before
 def _with_reported_losses(
     image: MetadataImage, command: RegisterBroker, before: BrokerImage
 ) -> MetadataImage:
-    """Apply rules 15 and 50 to all partitions that have the newly registered broker in their ISR or ELR."""
+    """Apply rules 15 and 50 to the partitions of a broker that has just registered. `before` is its previous
+    incarnation.
+    """
     reports = {(cut.topic_id, cut.partition): cut for cut in command.cuts}
     was_clean = command.previous_epoch == before.epoch
     can_compare = image.feature_level >= COMPARISON_LEVEL
@@ -248,8 +253,9 @@ def unfence_broker(image: MetadataImage, index: int, command: UnfenceBroker) -> 
 
 
 def stop_broker(image: MetadataImage, index: int, command: StopBroker) -> tuple[MetadataImage, Applied]:
-    """Begin a controlled stop (rule 12). If repeated, it also hands over partitions for which others are in
-    sync by now.
+    """Begin a controlled stop: the broker leaves every ISR that has another running member (rule 12).
+
+    The controller repeats the command when a running replica has joined one of the remaining ISRs.
     """
     broker = current_incarnation(image, command.broker_id, command.broker_epoch)
     if broker.state is BrokerState.FENCED:
@@ -260,6 +266,9 @@ def stop_broker(image: MetadataImage, index: int, command: StopBroker) -> tuple[
 
 
 def _without_broker(image: MetadataImage, broker_id: int, *, keep_last: bool) -> MetadataImage:
+    """Remove a broker from its ISRs, and elect new leaders. With `keep_last`, the broker stays in each ISR
+    that has no running member.
+    """
     alive = running(image)
 
     def change(topic: TopicImage, _number: int, old: PartitionImage) -> PartitionImage:
@@ -342,7 +351,7 @@ def _check_broker_fields(broker_id: int, texts: Iterable[str]) -> None:
 
 
 def _remove_previous_incarnation(image: MetadataImage, broker_id: int) -> MetadataImage:
-    """Remove a previous incarnation of a broker as leader and from all ISRs in a single step (rule 12)."""
+    """Remove a broker's previous incarnation as leader and from all ISRs, at feature level 1 (rule 12)."""
     changed = {}
     for topic_id, topic in image.topics.items():
         partitions = tuple(
@@ -355,8 +364,10 @@ def _remove_previous_incarnation(image: MetadataImage, broker_id: int) -> Metada
 
 
 def after_fencing(partition: PartitionImage, broker_id: int, min_insync: int) -> PartitionImage:
-    """Return the partition without this broker as leader and in the ISR. The last member stays in the ISR,
-    because no other replica has all acknowledged records. `min_insync` is the effective one (rule 13).
+    """Return the partition without this broker as leader and in the ISR, at feature level 1.
+
+    The last member stays in the ISR, because no other replica has all acknowledged records. `min_insync` is
+    the effective minimum (rule 13).
     """
     if broker_id not in partition.isr:
         return partition

@@ -1,7 +1,11 @@
 """The commands that change the cluster's metadata, one frozen dataclass each, and their envelope.
 
 A command is only data: `apply` defines its effect, and `metadata.command_codec` its encoding. Each command
-contains the epochs of the state on which it was decided, so that an outdated one changes nothing (rule 12).
+contains the epochs of the state on which it was decided, so that an outdated command changes nothing
+(rule 12).
+
+The names of these classes and of their fields are stored names: `metadata.mapper` matches them with the
+protobuf messages. This module also has the feature levels, which most of the broker imports.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ next one. What each level adds:
 - 14: a partition records a power loss that left it without a replica in sync; delegated transactions store
   the leader epochs of their partitions.
 - 15: the leaders of an app's state topic own its jobs.
-- 16: those owners list and count jobs, and pack small journals.
+- 16: those owners list and count jobs, and pack small histories of jobs.
 - 17: they store the types and the order of steps, and have channels, new runs and graceful cancellations.
 - 18: delayed messages and the retries of queues are stored with the time at which they began to wait.
 - 19: a backup of a queue has that time too.
@@ -157,17 +161,23 @@ BALANCING_LEVEL: Final = 11
 VIEW_LEVEL: Final = 11
 """The feature level from which rules can allow `view`."""
 LOSSES_LEVEL: Final = 12
-"""From this level on, leaders and the coordinators of queues tell each other about lost records."""
+"""The feature level from which leaders and the coordinators of queues tell each other about lost records."""
 LEADERSHIP_LEVEL: Final = 13
-"""From this level on, coordinators store their leader epoch beside the numbers that they give out."""
+"""The feature level from which coordinators store their leader epoch with the numbers they give out."""
 POWER_LOSS_LEVEL: Final = 14
-"""From this level on, partitions have an `unverified_epoch`, and delegated transactions store epochs."""
+"""The feature level from which partitions have an `unverified_epoch`, and delegated transactions store leader
+epochs.
+"""
 WAITS_LEVEL: Final = 18
-"""Waits are stored with their start, so that a clock that was ahead does not prolong them (rule S5)."""
+"""The feature level from which a wait is stored with its start, so that a clock that was ahead does not
+prolong it (rule S5).
+"""
 SAVED_WAITS_LEVEL: Final = 19
-"""The state of a queue is read with the time at which its latest wait began (rule S5)."""
+"""The feature level from which the state of a queue is read with the time at which its latest wait began
+(rule S5).
+"""
 DEBEZIUM_LEVEL: Final = 20
-"""From this level on, the names of Debezium's heartbeats are not reserved (rule H1)."""
+"""The feature level from which the names of Debezium's heartbeat topics are not reserved (rule H1)."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.
@@ -208,8 +218,10 @@ class InitCluster:
 
 @dataclass(frozen=True, slots=True)
 class TruncationReport:
-    """Reports that a replica's recovery removed records that may have been acknowledged. It contains the new
-    end of the log: the epoch of the last batch, or None, and the exclusive end offset (rule 15).
+    """Reports that a replica's recovery removed records that may have been acknowledged (rule 15).
+
+    `last_epoch` and `end` describe what is left: the leader epoch of the last batch (None for an empty log),
+    and the exclusive end offset.
     """
 
     topic_id: bytes
@@ -262,7 +274,7 @@ class CreateTopic:
     config: Pairs
     assignments: tuple[Assignment, ...]
     owner_id: bytes = b""
-    """Of a companion: its topic, which must still exist (rule Q8)."""
+    """For a companion topic, the id of the topic that it belongs to, which must still exist (rule Q8)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,9 +295,10 @@ class AddPartitions:
 
 @dataclass(frozen=True, slots=True)
 class SetTopicConfig:
-    """Changes settings, or resets them to their defaults. `min_insync` and `replicas` None leave them
-    unchanged. `replicas` is the number that new partitions get, and the limit of `min_insync`; existing
-    partitions keep theirs.
+    """Changes the settings in `set`, and resets those in `unset` to their defaults.
+
+    `min_insync` and `replicas` stay unchanged if they are None. `replicas` is the number of replicas that new
+    partitions get, and the limit of `min_insync`. Existing partitions keep their replicas.
     """
 
     topic_id: bytes
@@ -338,13 +351,16 @@ class Barrier:
 class AddVoter:
     """Adds a voter whose data directory has never been used for voting.
 
-    The voters use a change from its entry on, before it is committed (Raft §6), so it cannot be refused when
-    it is applied. It is checked before it is appended. The same holds for RemoveVoter.
+    Raft uses a change of voters as soon as its entry is appended, before it is committed (Raft §6). So the
+    command cannot be refused when it is applied, and `metadata.raft.proposals` checks it before the append.
+    The same holds for `RemoveVoter`.
     """
 
     voter: Voter
     decided_on: tuple[int, ...] = ()
-    """The voters for which a majority was verified (rule 12). Empty means any."""
+    """The voters among which the proposer has verified a majority. If the voters differ by now, the command
+    is not appended (rule 12). Empty means any voters.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -441,9 +457,11 @@ class AlterPartitions:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """A replica's request to stop serving a partition. With `leaves` False, the leader resigns but keeps its
-    log (rule 40). With `leaves` True, the replica has damaged records and leaves ISR and ELR; if it is the
-    last member, it stays and the partition goes offline (rule 15).
+    """A replica's request to stop serving a partition.
+
+    With `leaves` False, the leader resigns but keeps its log (rule 40). With `leaves` True, the replica has
+    damaged records, and leaves the ISR and ELR. If it is their last member, it stays in the ELR and the
+    partition goes offline (rule 15).
     """
 
     topic_id: bytes
@@ -473,13 +491,15 @@ class ElectionKind(enum.IntEnum):
     UNCLEAN = 4
     """Any running replica, because the topic allows it or an administrator has requested it."""
     RELIEVING = 5
-    """The current leader should not lead, because its clock is wrong or its followers cannot reach it, and
-    this replica has all acknowledged records (rules 45 and 51).
+    """The current leader should not lead, and this replica has all acknowledged records. The leader's clock
+    is wrong, its followers cannot reach it, or its disk is slow (rules 45, 51 and 54).
     """
     COMPARED = 6
     """Members of the ELR have stopped uncleanly, and this replica has the longest log (rule 50)."""
     COMPARED_IN_DOUBT = 7
-    """Likewise, but a replica was absent or all may have lost bytes, so the epoch is marked as recovering."""
+    """As COMPARED, but a replica was absent or all may have lost records. The new leader epoch is marked as
+    recovering.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -558,8 +578,9 @@ class DeleteQueue:
 
 @dataclass(frozen=True, slots=True)
 class SetQueueDefaults:
-    """The initial settings of queues that register later, on topics whose names match the pattern. In
-    it, `*` stands for any text. Without settings, the pattern is removed.
+    """Sets the initial settings of queues that register later, on topics whose names match the pattern.
+
+    In the pattern, `*` stands for any text. A command without settings removes the pattern.
     """
 
     pattern: str
@@ -589,7 +610,9 @@ class RevokeToken:
 
 @dataclass(frozen=True, slots=True)
 class SetUser:
-    """Adds a user, or changes the password of one. The middle fields are its `Verifier`."""
+    """Adds a user, or changes a user's password. `salt`, `iterations`, `stored_key` and `server_key` make up
+    the password's `Verifier`.
+    """
 
     name: str
     salt: bytes

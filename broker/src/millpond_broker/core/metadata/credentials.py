@@ -1,4 +1,4 @@
-"""The effects of commands about tokens and users. Called only by `apply`; handlers work as in `topics`."""
+"""The handlers of commands about tokens and users. Only `apply` calls them: see `apply.HANDLERS`."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ from millpond_broker.core.metadata.results import Applied
 TOKENS_MAX: Final = 20_000
 """The maximum number of tokens, and also of users. Every image holds all of them."""
 OLDER_TOKENS_MAX: Final = 10_000
-"""That maximum below DEVICES_LEVEL."""
+"""The maximum number of tokens, and also of users, below DEVICES_LEVEL."""
 OTHER_KEYS_MAX: Final = 3
-"""A password has two forms and two hash functions, and its verifier has the first pair of keys."""
+"""A password has four pairs of keys: two forms, by two hash functions. The verifier has the first pair."""
 FORGOTTEN_MS: Final = 30 * 24 * 3_600_000
 """Creating a token removes the tokens that expired at least this long ago."""
 

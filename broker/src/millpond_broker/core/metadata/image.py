@@ -1,7 +1,7 @@
 """The cluster's metadata after one command: immutable, and passed to readers by reference.
 
 `apply` creates the next image, which shares all unchanged parts with the previous one, so readers can detect
-changes by identity. All mappings are read-only.
+changes by identity. All mappings are read-only. Most parts of the broker read images.
 """
 
 from __future__ import annotations
@@ -96,12 +96,18 @@ class PartitionImage:
     """All replicas, including those being added, followed by those being removed. The first is the preferred
     leader."""
     isr: tuple[int, ...]
+    """The in-sync replicas. The high watermark waits for each of them (rule 6)."""
     elr: tuple[int, ...] = ()
+    """The eligible leader replicas. They have left an ISR that was too small to commit anything, and so still
+    have every acknowledged record, unless they are in `cuts` or `unverified` (rule 13).
+    """
     last_leader: int | None = None
     """The last leader, while there is none (rule 14)."""
     recovering_epoch: int | None = None
     """The latest leader epoch whose leader may have lacked acknowledged records, because it was elected as
-    RECOVERING, UNCLEAN or COMPARED_IN_DOUBT. A replica keeps a copy of what it truncates then (rule 5)."""
+    RECOVERING, UNCLEAN or COMPARED_IN_DOUBT. After such an election in doubt, a replica sets aside a copy of
+    what it truncates (rule 5).
+    """
     adding: tuple[int, ...] = ()
     """New replicas that a reassignment is adding."""
     removing: tuple[int, ...] = ()
@@ -111,12 +117,15 @@ class PartitionImage:
     appears, or all members have reported.
     """
     floors: tuple[tuple[int, int], ...] = ()
-    """Pairs of (broker, partition epoch). A replica that has deleted its log, or is new, may join the ISR
-    only with a position that it reported after it knew this epoch. Earlier reports describe a log that no
-    longer exists.
+    """For replicas that are new or have deleted their log: pairs of (broker id, lowest partition epoch).
+
+    Such a replica may join the ISR only with a position that it reported when it knew at least this partition
+    epoch. Earlier reports describe a log that no longer exists (rule 11).
     """
     is_offline: bool = False
-    """The last member of ISR and ELR has damaged records, and keeps its log (rule 15)."""
+    """Whether the last member of the ISR and ELR has damaged records. It keeps its log, and stays in the ELR
+    (rule 15).
+    """
     unverified: tuple[int, ...] = ()
     """Members of the ELR that have stopped uncleanly since they were in sync. They lead only after their logs
     were compared with others (rule 50).
@@ -235,6 +244,7 @@ class TopicSummary:
     """Cached counts and recent changes of the topics, which save scans. Only `topic_changes` reads it."""
 
     topics: Mapping[bytes, TopicImage]
+    """The topics that this summary describes. It is valid only for an image that has this very object."""
     tally: Tally
     held: Mapping[bytes, Mapping[int, Sequence[int]]]
     """By topic and broker, the numbers of the partitions with a replica there."""
@@ -245,8 +255,9 @@ class TopicSummary:
 
 
 MOVES_AT_ONCE: Final = 4
-"""How many partitions balancing copies at the same time. They share its rate. As many that refuse writes
-may be copied beside them."""
+"""How many partitions balancing copies at the same time. These moves share its rate. Partitions that refuse
+writes do not wait for them: up to as many again may be copied beside them.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,15 +266,20 @@ class Balancing:
 
     is_on: bool = False
     replace_after_ms: int = 1_800_000
-    """How long a broker must be away before its replicas are made anew elsewhere."""
+    """How long a broker must be away before other brokers get new replicas in place of its own."""
     rate: int = 20 << 20
     """Bytes a second for all moves together."""
     status: str = ""
-    """What the controller does or waits for, in its words. Empty until it has said so."""
+    """What the controller is doing or waiting for, as a text for operators. Empty until it has reported."""
 
     @property
     def guards_moves(self) -> bool:
-        """Whether moves are throttled and keep their copies: also while the last ones end after a pause."""
+        """Whether moves are throttled, and drop an in-sync replica only once all remaining replicas are in
+        sync.
+
+        That holds while balancing is on. After it was turned off, it holds until the last moves have ended
+        and the controller has cleared the status.
+        """
         return self.is_on or bool(self.status)
 
 

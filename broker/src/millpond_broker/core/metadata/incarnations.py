@@ -1,7 +1,10 @@
 """The incarnation of a broker: the id of one of its starts.
 
-Its first half names the boot of the machine, and its second half is random. So the metadata can tell a
-process that has crashed, whose writes the page cache has kept, from a machine that has (rule 50).
+The first half of an incarnation names the boot of the machine, and the second half is random. So the metadata
+can tell two kinds of crash apart (rule 50). After a crash of the process, the page cache still has its
+writes. After a crash of the machine, writes may be lost.
+
+`broker` creates the incarnation, and `core.metadata.brokers` compares it at a registration.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The effects of commands about brokers that leave the cluster, or have lost their disk (rule 46)."""
+"""The handlers of commands about brokers that leave the cluster, or have lost their disk (rule 46).
+
+Only `apply` calls them: see `apply.HANDLERS`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,9 @@ def set_leaving(image: MetadataImage, _index: int, command: SetLeaving) -> tuple
 
 
 def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> tuple[MetadataImage, Applied]:
-    """Abandon a broker's data directory. It can never register again, as another may have replaced it."""
+    """Abandon a broker's data directory. That directory can never register again, since another may have
+    replaced it.
+    """
     broker_id = command.broker_id
     successor = command.successor
     broker = image.brokers.get(broker_id)
@@ -50,6 +55,9 @@ def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> t
 
 
 def _check_nothing_is_lost(image: MetadataImage, command: ForgetBroker) -> None:
+    """Raise InvalidRequest if the directory may have the only copy of records, or has no successor to take
+    over its replicas and its vote.
+    """
     broker_id = command.broker_id
     last = sorted(
         f"{topic.name}-{number}"

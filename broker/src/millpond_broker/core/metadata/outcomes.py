@@ -1,4 +1,7 @@
-"""The outcomes of a proposed metadata command."""
+"""The outcomes of a proposed metadata command, as a `metadata.log.MetadataLog` returns them.
+
+An outcome says whether the command reached the log. What applying it returned is a result: see `results`.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,18 @@
 """The changes of one partition when brokers join, fail, fall behind or lose records (rules 11 and 13 to 15).
 
-These are pure functions from one `PartitionImage` to the next, which the command handlers use from feature
-level 2 on. They maintain an invariant: all members of the ISR and the ELR have all acknowledged records,
-unless a loss is recorded for them or they are unverified. A new leader has the whole log of such a member, or
-its epoch is marked as recovering. An unchanged partition is returned as the same object, by which callers and
-readers detect changes.
+These are pure functions from one `PartitionImage` to the next. They maintain these invariants:
+
+- All members of the ISR and the ELR have all acknowledged records, unless a loss is recorded for them
+  (`cuts`) or they are `unverified`.
+- A new leader has the whole log of such a member, or its epoch is marked as recovering.
+- An unchanged partition is returned as the same object, by which callers and readers detect changes.
+
+A replica's *seat* is its place in the ISR or ELR, and an *unseated* replica is in neither. Parameters named
+`alive` have the ids of the running brokers, and `min_insync` is the effective minimum of the partition
+(rule 6).
+
+The handlers in `brokers`, `leaving`, `replicas` and `topics` call these functions from feature level 2 on.
+`core.cluster.planner` uses some of them to decide what to propose.
 """
 
 from __future__ import annotations
@@ -21,9 +29,10 @@ Members = tuple[int, ...]
 
 
 def next_leader(old: PartitionImage, alive: Container[int], *, but: int | None = None) -> int | None:
-    """Return the next leader of a clean election by rule 14: from the ISR in the order of assignment, or
-    without an ISR, from the trusted members of the ELR. `but` is excluded. None if no such replica is
-    running.
+    """Return the leader that a clean election would choose, or None if no suitable replica runs (rule 14).
+
+    It is the first running member of the ISR, in the order of the replicas. Without an ISR, it is the first
+    running trusted member of the ELR. The broker `but` is never chosen.
     """
     if old.is_offline:
         return None
@@ -45,6 +54,7 @@ def _unverified_of(old: PartitionImage, elr: Members) -> Members:
 
 
 def _untruncated_members(old: PartitionImage, members: Members) -> Members:
+    """Return those of the members that have reported no loss."""
     if not old.cuts:
         return members
     cut = [cut.broker_id for cut in old.cuts]
@@ -128,7 +138,8 @@ def after_resignation(
     """
     assert old.leader == broker_id, "who resigns leads"
     if next_leader(old, alive, but=broker_id) is not None:
-        # Remove it from the ISR as well until its disk works again; otherwise it would be preferred at once.
+        # It leaves the ISR too, until its disk works again. As the preferred leader, it would otherwise get
+        # the partition back at once.
         return without_isr_member(old, broker_id, alive, min_insync)
     if broker_id in alive:
         return with_clean_leader(old, broker_id, min_insync)
@@ -220,7 +231,7 @@ def without_isr_member(
 
 
 def _with_floors(old: PartitionImage, members: Members) -> tuple[tuple[int, int], ...]:
-    """Invalidate the positions that these members reported before the next partition epoch."""
+    """Return floors that invalidate the position reports of these members, up to this partition epoch."""
     floors = dict(old.floors) | dict.fromkeys(members, old.partition_epoch + 1)
     return tuple(sorted(floors.items()))
 
@@ -314,9 +325,12 @@ def after_registration(
     *,
     lost_seat: bool,
 ) -> PartitionImage:
-    """Apply the registration of a fenced broker, which `brokers` already contains. `lost_seat` means that its
-    last stop was unclean and the topic has flush=interval. `report` has the losses of its recovery; an
-    earlier report stays until it is settled.
+    """Return the partition after a fenced broker has registered again. `brokers` already has the new
+    incarnation.
+
+    With `lost_seat`, the broker leaves the ELR: the topic has flush=interval, and its last stop was unclean.
+    `report` has the losses that its recovery has found. It replaces an earlier report of the broker; without
+    it, an earlier report stays until it is settled.
     """
     if broker_id not in old.elr:
         return old

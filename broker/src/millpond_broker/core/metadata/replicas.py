@@ -1,9 +1,11 @@
-"""The effects of commands about replicas, leaders and ISRs, from feature level 2 on. Called only by `apply`.
+"""The handlers of commands about replicas, leaders and ISRs, from feature level 2 on.
 
-A handler takes (image, index, command) and returns the changed image with its result, or refuses the command
-by raising a MillpondError. If a command concerns several partitions, each item is checked and applied on its
-own, in order, based on the results of the earlier ones (rules 11 and 12). `partition_transitions` determines
-the new state of each partition.
+These commands have an item for each partition. The items are checked and applied one by one, in order, and
+each sees the effect of the earlier ones (rules 11 and 12). A refused item does not affect the others. This
+module checks, and `partition_transitions` determines the new state of each partition.
+
+Only `apply` calls the handlers: see `apply.HANDLERS`. The controller also uses `running`, `members`,
+`leaving` and `recovery_candidates`.
 """
 
 from __future__ import annotations
@@ -157,6 +159,8 @@ def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> t
         if leader not in old.replicas:
             raise InvalidRequest(reason=f"leader {leader} of replicas {old.replicas}")
         _check_eligible(image, leader, None)
+        # Below its feature level, a kind falls through to `_why_not_elected`, and is refused as in older
+        # versions.
         if item.kind == ElectionKind.RELIEVING and image.feature_level >= CLOCKS_LEVEL:
             eligible = trusted_members(old, old.elr) if can_compare else ()
             if old.leader in (None, leader) or leader not in (*old.isr, *eligible):
@@ -291,8 +295,9 @@ def current_incarnation(image: MetadataImage, broker_id: int, broker_epoch: int)
 def map_partitions(
     image: MetadataImage, broker_id: int, change: Callable[[TopicImage, int, PartitionImage], PartitionImage]
 ) -> MetadataImage:
-    """Return the image with `change` applied to each partition, with its number, that has a replica on the
-    broker. Unchanged topics stay the same objects.
+    """Return the image with `change` applied to each partition that has a replica on the broker.
+
+    `change` takes the topic, the partition's number and its state. Unchanged topics stay the same objects.
     """
     changed = {
         topic.topic_id: {number: change(topic, number, topic.partitions[number]) for number in numbers}
@@ -314,6 +319,7 @@ def _check_eligible(image: MetadataImage, broker_id: int, broker_epoch: int | No
 
 
 def _check_position_not_stale(old: PartitionImage, member: InSyncMember) -> None:
+    """Refuse a new member of the ISR whose position report predates the loss of its log (rule 11)."""
     for broker_id, floor in old.floors:
         if broker_id == member.broker_id and member.stated_in < floor:
             reason = f"it stated its position in partition epoch {member.stated_in}, and has another log"
@@ -360,6 +366,9 @@ def _apply_each(
 def _with_partition_states(
     image: MetadataImage, changed: dict[bytes, dict[int, PartitionImage]]
 ) -> MetadataImage:
+    """Return the image with new states of partitions, given by topic id and number. A topic whose states are
+    all the old objects stays the same object.
+    """
     topics = {}
     for topic_id, states in changed.items():
         there = image.topics[topic_id]

@@ -1,4 +1,7 @@
-"""The results of commands. They are plain values, so that they can be stored and returned to retries."""
+"""The results that `apply` returns for commands: applied, or refused.
+
+They are plain values, so that they can be stored in the image and returned to retries.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +50,7 @@ class RefusedItem:
     """An item of a command that was refused. The other items were applied."""
 
     position: int
+    """The index of the item in the command."""
     refused: Refused
 
 

@@ -1,4 +1,7 @@
-"""The effects of commands about rights. Called only by `apply`; handlers work as in `topics`."""
+"""The handlers of commands about rules, roles, tenants and quotas. `core.access.changes` has the checks.
+
+`apply` calls the handlers: see `apply.HANDLERS`.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 Plain values are dicts with text keys, lists, texts, integers and None, which any encoding supports; bytes are
 written in hex. Derived values are omitted, such as effective settings and ids by name.
+
+Brokers of different versions compare digests, so equal images must give equal values in every version. A
+field that a later feature level adds is therefore left out while it has its default.
+
+`metadata.command_codec` encodes the values as JSON, and `metadata.room` measures topics.
 """
 
 from __future__ import annotations

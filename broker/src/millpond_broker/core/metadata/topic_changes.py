@@ -2,6 +2,9 @@
 
 `with_topics` carries a `TopicSummary` from image to image. An image whose topics were built another way, such
 as from a snapshot, has no matching summary; the same answers are then found by a scan.
+
+The handlers of commands change topics only through `with_topics`. Everything that follows the metadata may
+use `tally`, `held_by` and `changed_topics`.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ STEPS_MAX: Final = 32
 """How many changes a summary remembers. A reader that is further behind compares all topics."""
 
 _PLACEMENT: Final = attrgetter("replicas", "removing")
+"""The fields of a partition on which `Tally.preferred` and `Tally.held` depend."""
 _NO_TOPICS: Final = TopicSummary({}, Tally(0, 0, frozen({}), frozen({})), {}, object(), ())
 
 K = TypeVar("K")
@@ -40,8 +44,10 @@ def with_topics(
     *,
     touched: Mapping[bytes, Iterable[int]] | None = None,
 ) -> MetadataImage:
-    """Return the image with these topics added or replaced, and without those removed. `touched` saves a
-    search: for each of the topics, the numbers of all partitions that may have changed.
+    """Return the image with the topics in `put` added or replaced, and without those in `removed`.
+
+    `touched` saves a search: for each of the topics, it has the numbers of all partitions that may have
+    changed.
     """
     new = {topic.topic_id: topic for topic in put}
     ids = (*new, *removed)
@@ -92,6 +98,7 @@ def changed_topics(before: MetadataImage, after: MetadataImage) -> list[bytes]:
 
 
 def _possibly_changed_ids(before: MetadataImage, after: MetadataImage) -> Iterable[bytes]:
+    """Return the ids in the steps from `before` to `after`, or all ids if those steps are not remembered."""
     old = _matching_summary(before)
     new = _matching_summary(after)
     if old is not None and new is not None:
@@ -102,6 +109,7 @@ def _possibly_changed_ids(before: MetadataImage, after: MetadataImage) -> Iterab
 
 
 def _matching_summary(image: MetadataImage) -> TopicSummary | None:
+    """Return the image's summary, unless the topics were replaced without `with_topics`."""
     summary = image.summary
     return summary if summary is not None and summary.topics is image.topics else None
 
@@ -147,6 +155,7 @@ def _are_placed_alike(old: Iterable[PartitionImage], new: Iterable[PartitionImag
 
 
 def _updated_tally(base: Tally, taken: Sequence[PartitionImage], added: Sequence[PartitionImage]) -> Tally:
+    """Return the counts after the partition states in `taken` were replaced by those in `added`."""
     partitions = base.partitions + len(added) - len(taken)
     unsettled = base.unsettled + _count_unsettled(added) - _count_unsettled(taken)
     if _are_placed_alike(taken, added):  # as after most changes
@@ -159,10 +168,12 @@ def _updated_tally(base: Tally, taken: Sequence[PartitionImage], added: Sequence
                 preferred[member] += sign
             for member in state.replicas:
                 held[member] += sign
+    # Unary plus drops the counts of zero.
     return Tally(partitions, unsettled, frozen(+preferred), frozen(+held))
 
 
 def _count_unsettled(states: Iterable[PartitionImage]) -> int:
+    """Count the partitions that are not led by their first replica, or are being reassigned."""
     return sum(1 for state in states if state.leader != state.replicas[0] or state.adding or state.removing)
 
 

@@ -2,6 +2,8 @@
 
 Refusals are part of the replicated metadata. Below a key's feature level, the key is therefore refused with
 exactly the text that versions without the key use.
+
+The docstrings of `TopicConfig`'s fields are shown to users, in the manual and through `rpc.admin`.
 """
 
 from __future__ import annotations
@@ -208,7 +210,7 @@ _RESERVED: Final = MappingProxyType(
         "timestamp_type": "log-append time",
     }
 )
-"""Keys that were refused with the name of their feature below TOPIC_SETTINGS_LEVEL."""
+"""The keys that are refused with the name of their feature below TOPIC_SETTINGS_LEVEL."""
 
 
 def needs_level(settings: Mapping[str, str | int]) -> int:
@@ -224,6 +226,7 @@ def texts_of(config: TopicConfig, level: int) -> dict[str, str]:
 
 @cache
 def _keys_at(level: int) -> tuple[str, ...]:
+    """Return the keys that exist at a feature level. `cleanup_policy` exists at every level."""
     return tuple(key for key in _FIELDS if key == "cleanup_policy" or level >= _FIELDS[key].metadata["level"])
 
 

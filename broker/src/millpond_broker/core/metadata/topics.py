@@ -1,7 +1,9 @@
-"""The effects of commands about topics and partitions. Called only by `apply`.
+"""The handlers of commands that create, delete, grow and configure topics.
 
-A handler takes (image, index, command) and returns the changed image with its result, or refuses the command
-by raising a MillpondError.
+This module also has `change_partitions`, which sets leaders and ISRs at feature level 1. From level 2 on, the
+handlers in `replicas` do that.
+
+`apply` calls the handlers: see `apply.HANDLERS`.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ def create_topic(image: MetadataImage, _index: int, command: CreateTopic) -> tup
     """Create a topic. Each partition is led at once by the first of its replicas that is running."""
     check_topic_name(command.name, allows_heartbeats=image.feature_level >= DEBEZIUM_LEVEL)
     if command.owner_id:
-        _topic(image, command.owner_id)
+        _topic(image, command.owner_id)  # raises if the topic of this companion is gone (rule Q8)
     if command.name in image.topic_ids:
         raise TopicExists(topic=command.name)
     if len(command.topic_id) != ID_BYTES or command.topic_id in image.topics:
@@ -126,8 +128,10 @@ def check_may_grow(topic: TopicImage) -> None:
 def set_topic_config(
     image: MetadataImage, _index: int, command: SetTopicConfig
 ) -> tuple[MetadataImage, Applied]:
-    """Change settings, all or none; `flush` cannot be changed. Another `key_hash` moves keys as growth does,
-    unless the command says otherwise.
+    """Change settings, all or none. `flush` cannot be changed.
+
+    Another `key_hash` moves keys to other partitions, as growth does. So it sets `has_grown`, unless the
+    command itself sets or resets that.
     """
     topic = _topic(image, command.topic_id)
     config_set = _merge_settings(image, topic.config_set, command.set, command.unset)
@@ -237,9 +241,7 @@ def _checked_partition_change(
 
 
 def _check_leader_epoch(old: PartitionImage, change: PartitionChange) -> None:
-    """Check the leader epoch: an election uses exactly the next one; without an election, it stays the
-    same.
-    """
+    """Check that an election uses exactly the next leader epoch, and any other change the current one."""
     if change.leader_epoch < old.leader_epoch:
         raise FencedEpoch(epoch=change.leader_epoch, current=old.leader_epoch)
     stays = change.leader is None or change.leader == old.leader
@@ -253,9 +255,10 @@ def _check_leader_epoch(old: PartitionImage, change: PartitionChange) -> None:
 
 
 def _check_isr_and_elr(image: MetadataImage, old: PartitionImage, change: PartitionChange) -> None:
-    """Check that all members of the new ISR and ELR have the acknowledged records: only a leader that stays
-    may add members to its ISR (rule 10), and only members of either are eligible (rule 13) or can be elected
-    (rule 14).
+    """Check that all members of the new ISR and ELR have the acknowledged records.
+
+    Only a leader that stays may add members to its ISR (rule 10). Only members of the old ISR or ELR can be
+    in the new ELR (rule 13), or be elected (rule 14).
     """
     isr = set(change.isr)
     elr = set(change.elr)
