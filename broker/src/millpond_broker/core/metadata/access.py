@@ -44,8 +44,8 @@ def to_values(access: AccessImage) -> dict[str, Any]:
         "rights": stored.to_values(access.rights),
         "withdrawals": access.has_withdrawals,
     }
-    found = {name: part for name, part in parts.items() if part}
-    return {"access": found} if found else {}
+    non_empty = {name: part for name, part in parts.items() if part}
+    return {"access": non_empty} if non_empty else {}
 
 
 def from_values(values: Mapping[str, Any]) -> AccessImage:
@@ -72,12 +72,12 @@ def _to_token(values: list[Any]) -> Token:
 
 def _user_values(user: User) -> list[Any]:
     salt, iterations, stored_key, server_key = user.verifier
-    others = ([key.hex() for key in keys] for keys in user.other_keys)
-    return [salt.hex(), iterations, stored_key.hex(), server_key.hex(), *others]
+    other_keys = ([key.hex() for key in pair] for pair in user.other_keys)
+    return [salt.hex(), iterations, stored_key.hex(), server_key.hex(), *other_keys]
 
 
 def _to_user(values: list[Any]) -> User:
-    salt, iterations, stored_key, server_key, *others = values
-    keys = bytes.fromhex(stored_key), bytes.fromhex(server_key)
-    other_keys = tuple(ScramKeys(*map(bytes.fromhex, pair)) for pair in others)
-    return User(Verifier(bytes.fromhex(salt), iterations, *keys), other_keys)
+    salt, iterations, stored_key, server_key, *other_pairs = values
+    verifier = Verifier(bytes.fromhex(salt), iterations, bytes.fromhex(stored_key), bytes.fromhex(server_key))
+    other_keys = tuple(ScramKeys(*map(bytes.fromhex, pair)) for pair in other_pairs)
+    return User(verifier, other_keys)

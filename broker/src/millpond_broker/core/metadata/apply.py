@@ -225,11 +225,11 @@ def apply(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Metadat
     """
     assert index > image.version, "commands are applied once, in order"
     envelope = _undecodable_if_above_level(image, envelope)
-    known = earlier_result(image, envelope)
-    if known is not None:
-        return replace(image, version=index), known
+    earlier = earlier_result(image, envelope)
+    if earlier is not None:
+        return replace(image, version=index), earlier
     changed, result = _execute(image, index, envelope)
-    if not _should_not_remember(image, envelope.command, result):
+    if _should_remember(image, envelope.command, result):
         changed = replace(changed, proposers=frozen(_proposers_with_result(image, index, envelope, result)))
     return replace(changed, version=index), result
 
@@ -264,13 +264,14 @@ def level_of(command: Command | Undecodable) -> int:
             return LEVEL_OF.get(type(command), 0)
 
 
-def _should_not_remember(image: MetadataImage, command: Command | Undecodable, result: CommandResult) -> bool:
-    """Whether a proposal's result must not be stored for retries. That holds for undecodable commands, whose
-    proposer id may be damaged too, and at level 1 for a refused `RaiseFeatureLevel`, which other voters may
-    not be able to read.
-    """
-    is_refused_level = isinstance(command, RaiseFeatureLevel) and isinstance(result, Refused)
-    return isinstance(command, Undecodable) or (is_refused_level and image.feature_level < REPLICATION_LEVEL)
+def _should_remember(image: MetadataImage, command: Command | Undecodable, result: CommandResult) -> bool:
+    """Whether a proposal's result is stored in the image, for retries."""
+    if isinstance(command, Undecodable):
+        return False  # its proposer id may be damaged too
+    if isinstance(command, RaiseFeatureLevel) and isinstance(result, Refused):
+        # At level 1, other voters may be unable to decode this command, and then store nothing for it.
+        return image.feature_level >= REPLICATION_LEVEL
+    return True
 
 
 def _execute(image: MetadataImage, index: int, envelope: Envelope) -> tuple[MetadataImage, CommandResult]:
@@ -322,7 +323,9 @@ def earlier_result(image: MetadataImage, envelope: Envelope) -> CommandResult | 
 
 def proposers_max(image: MetadataImage) -> int:
     """Return how many proposers are remembered: enough for every broker to start again during one retry."""
-    return max(PROPOSERS_MAX, 2 * len(image.brokers) if image.feature_level >= PROPOSERS_LEVEL else 0)
+    if image.feature_level < PROPOSERS_LEVEL:
+        return PROPOSERS_MAX
+    return max(PROPOSERS_MAX, 2 * len(image.brokers))
 
 
 def may_have_forgotten(image: MetadataImage, since: int) -> bool:
@@ -333,7 +336,7 @@ def may_have_forgotten(image: MetadataImage, since: int) -> bool:
     lowest bound, `PROPOSERS_MAX`, because the cluster may have grown since the drop.
     """
     proposers = image.proposers.values()
-    return len(proposers) >= PROPOSERS_MAX and all(each.last_index > since for each in proposers)
+    return len(proposers) >= PROPOSERS_MAX and all(proposer.last_index > since for proposer in proposers)
 
 
 def _proposers_with_result(
@@ -342,13 +345,20 @@ def _proposers_with_result(
     """Return the table of proposers with one more result. The oldest result or proposer may give way."""
     proposers = dict(image.proposers)
     if len(envelope.proposer) != ID_BYTES or envelope.sequence < 1:
-        return proposers
+        return proposers  # a malformed proposal has no name to be remembered by
+    results: list[tuple[int, CommandResult]] = []
+    forgotten_below = 0
     known = proposers.get(envelope.proposer)
-    results = [*(known.results if known else ()), (envelope.sequence, result)]
-    results.sort(key=lambda entry: entry[0])
+    if known is not None:
+        results.extend(known.results)
+        forgotten_below = known.forgotten_below
+    results.append((envelope.sequence, result))
+    results.sort(key=lambda entry: entry[0])  # by sequence: proposals may be applied out of order
     dropped = results[:-RESULTS_REMEMBERED]
     kept = results[-RESULTS_REMEMBERED:]
-    forgotten_below = dropped[-1][0] + 1 if dropped else known.forgotten_below if known else 0
+    if dropped:
+        last_dropped_sequence, _ = dropped[-1]
+        forgotten_below = last_dropped_sequence + 1
     proposers[envelope.proposer] = ProposerImage(index, forgotten_below, tuple(kept))
     if len(proposers) > proposers_max(image):
         # Indexes are distinct, so all voters drop the same proposer.

@@ -32,15 +32,18 @@ def set_balancing(image: MetadataImage, _index: int, command: SetBalancing) -> t
         raise InvalidConfig(key="replace_after", reason=f"must be at least {REPLACE_AFTER_MS_MIN // 1000} s")
     if changed.rate < RATE_MIN:
         raise InvalidConfig(key="throttle", reason=f"must be at least {RATE_MIN} bytes a second")
-    status = changed.status[:STATUS_CHARACTERS_MAX]
-    if not changed.is_on:
-        status = FINISHING if image.balancing.guards_moves and has_moves(image) else ""
+    if changed.is_on:
+        status = changed.status[:STATUS_CHARACTERS_MAX]
+    elif image.balancing.guards_moves and has_moves(image):
+        status = FINISHING
+    else:
+        status = ""
     return replace(image, balancing=replace(changed, status=status)), Applied()
 
 
 def has_moves(image: MetadataImage) -> bool:
     """Whether any partition is getting a new replica."""
-    return any(each.adding for topic in image.topics.values() for each in topic.partitions)
+    return any(partition.adding for topic in image.topics.values() for partition in topic.partitions)
 
 
 def rate_of_each_move(image: MetadataImage) -> int:

@@ -99,7 +99,9 @@ def why_not_change_voters(image: MetadataImage, command: AddVoter | RemoveVoter)
     if isinstance(command, RemoveVoter):
         if command.broker_id not in image.voters:
             return f"broker {command.broker_id} is no voter"
-        return "the last voter stays" if len(image.voters) == 1 else None
+        if len(image.voters) == 1:
+            return "the last voter stays"
+        return None
     voter = command.voter
     known = image.brokers.get(voter.broker_id)
     if not 1 <= voter.broker_id <= BROKER_ID_MAX:
@@ -114,13 +116,16 @@ def why_not_change_voters(image: MetadataImage, command: AddVoter | RemoveVoter)
         return f"broker id {voter.broker_id} belongs to data directory {known.directory_id}"
     if any(voter.directory_id == other.directory_id for other in image.voters.values()):
         return f"data directory {voter.directory_id} is a voter's already"
-    return f"there are {VOTERS_MAX} voters already" if len(image.voters) >= VOTERS_MAX else None
+    if len(image.voters) >= VOTERS_MAX:
+        return f"there are {VOTERS_MAX} voters already"
+    return None
 
 
 def add_voter(image: MetadataImage, _index: int, command: AddVoter) -> tuple[MetadataImage, Applied]:
     """Record a new voter. Raft has counted it since the entry was appended, so nothing is checked here."""
     voters = {**image.voters, command.voter.broker_id: command.voter}
-    if (broker := image.brokers.get(command.voter.broker_id)) is not None and broker.regains_vote:
+    broker = image.brokers.get(command.voter.broker_id)
+    if broker is not None and broker.regains_vote:
         image = with_broker(image, replace(broker, regains_vote=False))
     return replace(image, voters=frozen(dict(sorted(voters.items())))), Applied()
 
@@ -149,17 +154,22 @@ def register_broker(
     known = image.brokers.get(command.broker_id)
     if known is None and len(image.brokers) >= BROKERS_MAX:
         raise InvalidRequest(reason=f"there are {BROKERS_MAX} brokers already")
-    voter = image.voters.get(command.broker_id)
-    disk = known.directory_id if known else voter.directory_id if voter else command.directory_id
-    if disk != command.directory_id:
+    directory_id = bound_directory_id(image, command.broker_id)
+    if directory_id is not None and directory_id != command.directory_id:
         raise InvalidRequest(
-            reason=f"broker id {command.broker_id} belongs to data directory {disk}, not"
+            reason=f"broker id {command.broker_id} belongs to data directory {directory_id}, not"
             f" {command.directory_id}; a broker with a new disk needs a new id"
         )
-    same = known if known is not None and known.incarnation == command.incarnation else None
+    same: BrokerImage | None = None  # this incarnation, if it has registered before
+    previous: BrokerImage | None = None  # the incarnation that this one replaces
+    if known is not None and known.incarnation == command.incarnation:
+        same = known
+    else:
+        previous = known
     is_replicated = image.feature_level >= REPLICATION_LEVEL
     if is_replicated:
-        _check_new_incarnation(image, command, None if same is not None else known)
+        _check_new_incarnation(image, command, previous)
+
     broker = BrokerImage(
         broker_id=command.broker_id,
         epoch=index if same is None else same.epoch,
@@ -174,14 +184,26 @@ def register_broker(
         regains_vote=known is not None and known.regains_vote,
     )
     if is_replicated:
-        state, since = (BrokerState.FENCED, index) if same is None else (same.state, same.since)
-        broker = replace(broker, state=state, since=since, feature_level=command.feature_level)
+        broker = replace(broker, feature_level=command.feature_level)
+        if same is None:
+            broker = replace(broker, state=BrokerState.FENCED, since=index)
+        else:
+            broker = replace(broker, since=same.since)
     elif same is None:
         image = _remove_previous_incarnation(image, command.broker_id)
     changed = with_broker(image, broker)
-    if is_replicated and same is None and known is not None:
-        changed = _with_reported_losses(changed, command, known)
+    if is_replicated and previous is not None:
+        changed = _with_reported_losses(changed, command, previous)
     return changed, Applied(broker.epoch)
+
+
+def bound_directory_id(image: MetadataImage, broker_id: int) -> str | None:
+    """Return the data directory to which a broker id is bound (rule 12), or None if the id is unknown."""
+    broker = image.brokers.get(broker_id)
+    if broker is not None:
+        return broker.directory_id
+    voter = image.voters.get(broker_id)
+    return None if voter is None else voter.directory_id
 
 
 def _check_new_incarnation(image: MetadataImage, command: RegisterBroker, before: BrokerImage | None) -> None:
@@ -211,10 +233,15 @@ def _with_reported_losses(
     def change(topic: TopicImage, number: int, old: PartitionImage) -> PartitionImage:
         report = reports.get((topic.topic_id, number))
         is_unclean = report is not None or not was_clean
-        new = after_unclean_stop(old, broker_id) if is_unclean and can_compare else old
+        new = old
+        if is_unclean and can_compare:
+            new = after_unclean_stop(new, broker_id)
         if records_power_loss:
             new = after_power_loss(new, broker_id)
-        lost_seat = topic.config.flush == "interval" and is_unclean and broker_id not in new.unverified
+        # With flush=interval, an unclean stop may lose records without a trace. The replica then leaves the
+        # ELR, unless it is unverified, so that its log will be compared.
+        may_lack_records = topic.config.flush == "interval" and is_unclean
+        lost_seat = may_lack_records and broker_id not in new.unverified
         new = after_registration(new, broker_id, report, image.brokers, lost_seat=lost_seat)
         return as_one_change(old, new)
 
@@ -243,7 +270,9 @@ def unfence_broker(image: MetadataImage, index: int, command: UnfenceBroker) -> 
     broker_id = broker.broker_id
 
     def change(topic: TopicImage, _number: int, old: PartitionImage) -> PartitionImage:
-        if old.leader is not None or (broker_id not in old.isr and broker_id not in old.elr):
+        if old.leader is not None:
+            return old
+        if broker_id not in old.isr and broker_id not in old.elr:
             return old
         after = with_losses_settled(old, brokers)
         after = with_leader_if_possible(after, alive, topic.min_insync_of(len(old.replicas)))
@@ -272,7 +301,9 @@ def _without_broker(image: MetadataImage, broker_id: int, *, keep_last: bool) ->
     alive = running(image)
 
     def change(topic: TopicImage, _number: int, old: PartitionImage) -> PartitionImage:
-        if broker_id not in old.isr or (keep_last and not any(member in alive for member in old.isr)):
+        if broker_id not in old.isr:
+            return old
+        if keep_last and not any(member in alive for member in old.isr):
             return old
         return without_isr_member(old, broker_id, alive, topic.min_insync_of(len(old.replicas)))
 
@@ -281,7 +312,8 @@ def _without_broker(image: MetadataImage, broker_id: int, *, keep_last: bool) ->
 
 def with_broker(image: MetadataImage, broker: BrokerImage) -> MetadataImage:
     """Return the image with this broker added or replaced."""
-    return replace(image, brokers=frozen(dict(sorted({**image.brokers, broker.broker_id: broker}.items()))))
+    brokers = {**image.brokers, broker.broker_id: broker}
+    return replace(image, brokers=frozen(dict(sorted(brokers.items()))))
 
 
 def raise_feature_level(
@@ -292,10 +324,10 @@ def raise_feature_level(
         return image, Applied()
     if command.level != image.feature_level + 1 or command.level > FEATURE_LEVEL:
         raise UnsupportedFormat(what=f"feature level {command.level} after {image.feature_level}")
-    if why := why_not_raise(image, command):
+    if reason := why_not_raise(image, command):
         if command.level > REPLICATION_LEVEL:  # the same refusal as from versions that do not know the level
             raise UnsupportedFormat(what=f"feature level {command.level} after {image.feature_level}")
-        raise InvalidRequest(reason=why)
+        raise InvalidRequest(reason=reason)
     brokers = {
         key: replace(broker, feature_level=max(broker.feature_level, command.level))
         for key, broker in image.brokers.items()
@@ -310,7 +342,8 @@ def why_not_raise(image: MetadataImage, command: RaiseFeatureLevel) -> str | Non
         broker = image.brokers.get(broker_id)
         if broker is not None and broker.feature_level >= command.level:
             continue
-        if reported.get(broker_id) != (0 if broker is None else broker.epoch):
+        epoch = 0 if broker is None else broker.epoch  # a voter may never have registered
+        if reported.get(broker_id) != epoch:
             return f"broker {broker_id} has not reported to know feature level {command.level}"
     return None
 
@@ -375,7 +408,9 @@ def after_fencing(partition: PartitionImage, broker_id: int, min_insync: int) ->
     leader = None if partition.leader == broker_id else partition.leader
     if isr == partition.isr and leader == partition.leader:
         return partition
-    eligible = {*partition.isr, *partition.elr} - set(isr) if len(isr) < min_insync else set()
+    eligible: set[int] = set()
+    if len(isr) < min_insync:
+        eligible = {*partition.isr, *partition.elr} - set(isr)
     return replace(
         partition,
         leader=leader,

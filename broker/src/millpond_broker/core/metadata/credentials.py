@@ -50,19 +50,23 @@ def set_token(image: MetadataImage, _index: int, command: SetToken) -> tuple[Met
         if not _is_expired_at(token, command.created_ms - FORGOTTEN_MS)
     }
     tokens[command.token_id] = Token(command.name, command.token_hash, command.created_ms, command.expires_ms)
-    ended = [(its.expires_ms, key) for key, its in tokens.items() if _is_expired_at(its, command.created_ms)]
-    most = credentials_max(image)
-    for _, key in sorted(ended)[: max(0, len(tokens) - most)]:
-        del tokens[key]  # no room to keep this expired token
-    _require(len(tokens) <= most, f"the cluster has {most} tokens, the most allowed")
+    # Tokens that expired more recently stay while there is room. The oldest give way first.
+    expired = sorted(
+        (token.expires_ms, key) for key, token in tokens.items() if _is_expired_at(token, command.created_ms)
+    )
+    tokens_max = credentials_max(image)
+    excess = max(0, len(tokens) - tokens_max)
+    for _, key in expired[:excess]:
+        del tokens[key]
+    _require(len(tokens) <= tokens_max, f"the cluster has {tokens_max} tokens, the most allowed")
     return _with_access(image, tokens=tokens), Applied()
 
 
 def revoke_token(image: MetadataImage, _index: int, command: RevokeToken) -> tuple[MetadataImage, Applied]:
     """Remove a token."""
     _require(command.token_id in image.access.tokens, f"there is no token {command.token_id!r}")
-    left = {key: token for key, token in image.access.tokens.items() if key != command.token_id}
-    return with_withdrawal_recorded(_with_access(image, tokens=left)), Applied()
+    remaining = {key: token for key, token in image.access.tokens.items() if key != command.token_id}
+    return with_withdrawal_recorded(_with_access(image, tokens=remaining)), Applied()
 
 
 def set_user(image: MetadataImage, _index: int, command: SetUser) -> tuple[MetadataImage, Applied]:
@@ -76,22 +80,23 @@ def set_user(image: MetadataImage, _index: int, command: SetUser) -> tuple[Metad
     )
     keys = verifier.stored_key, verifier.server_key
     _require(all(len(key) == KEY_BYTES for key in keys), f"the keys of a verifier have {KEY_BYTES} bytes")
+    # Both keys of a pair have the length of a known hash function's digest.
+    are_pairs_valid = all(len(stored) == len(server) in HASHES for stored, server in command.other_keys)
     _require(
-        len(command.other_keys) <= OTHER_KEYS_MAX
-        and all(len(stored) == len(server) in HASHES for stored, server in command.other_keys),
+        len(command.other_keys) <= OTHER_KEYS_MAX and are_pairs_valid,
         f"a password has up to {OTHER_KEYS_MAX} other pairs of keys, of SHA-256 or SHA-512",
     )
     users = {**image.access.users, command.name: User(verifier, command.other_keys)}
-    most = credentials_max(image)
-    _require(len(users) <= most, f"the cluster has {most} users, the most allowed")
+    users_max = credentials_max(image)
+    _require(len(users) <= users_max, f"the cluster has {users_max} users, the most allowed")
     return _with_access(image, users=users), Applied()
 
 
 def delete_user(image: MetadataImage, _index: int, command: DeleteUser) -> tuple[MetadataImage, Applied]:
     """Remove a user."""
     _require(command.name in image.access.users, f"there is no user {command.name!r}")
-    left = {name: user for name, user in image.access.users.items() if name != command.name}
-    return with_withdrawal_recorded(_with_access(image, users=left)), Applied()
+    remaining = {name: user for name, user in image.access.users.items() if name != command.name}
+    return with_withdrawal_recorded(_with_access(image, users=remaining)), Applied()
 
 
 def with_withdrawal_recorded(image: MetadataImage) -> MetadataImage:
@@ -103,7 +108,9 @@ def with_withdrawal_recorded(image: MetadataImage) -> MetadataImage:
 
 def credentials_max(image: MetadataImage) -> int:
     """Return how many tokens, and how many users, the cluster may have."""
-    return TOKENS_MAX if image.feature_level >= DEVICES_LEVEL else min(TOKENS_MAX, OLDER_TOKENS_MAX)
+    if image.feature_level >= DEVICES_LEVEL:
+        return TOKENS_MAX
+    return min(TOKENS_MAX, OLDER_TOKENS_MAX)
 
 
 def _is_expired_at(token: Token, time_ms: int) -> bool:

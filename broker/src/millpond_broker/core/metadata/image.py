@@ -76,8 +76,11 @@ class Truncation:
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Greater ranks mean more records. Logs with the same last (epoch, end) are equal."""
-        return -1 if self.last_epoch is None else self.last_epoch, self.end
+        """The key by which logs are compared: the last leader epoch (-1 for an empty log), then the end. A
+        greater rank means more records, and logs of the same rank are equal.
+        """
+        epoch = -1 if self.last_epoch is None else self.last_epoch
+        return epoch, self.end
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,19 +195,22 @@ class TopicImage:
         return len(partition.isr) < self.min_insync_of(len(partition.replicas))
 
     def changed_since(self, before: TopicImage | None) -> Iterator[tuple[int, PartitionImage]]:
-        """Yield the partitions that have changed, by number; all of them if the topic's settings have
-        changed.
+        """Yield the number and state of each partition that has changed since an earlier image of this topic.
+
+        All partitions count as changed if `before` is None, or if the topic's settings have changed.
         """
-        alike = before is not None and (before.config, before.min_insync) == (self.config, self.min_insync)
-        known = before.partitions if before is not None and alike else ()
+        known: tuple[PartitionImage, ...] = ()
+        if before is not None and (before.config, before.min_insync) == (self.config, self.min_insync):
+            known = before.partitions
         return ((number, self.partitions[number]) for number in differing(self.partitions, known))
 
 
 def differing(partitions: Sequence[PartitionImage], others: Sequence[PartitionImage]) -> Iterator[int]:
-    """Yield the numbers of the partitions that `others` lacks, or has as another object. Every broker asks
-    this at every change, so no Python code runs for those that are the same.
-    """
-    return chain(compress(count(), map(is_not, partitions, others)), range(len(others), len(partitions)))
+    """Yield the numbers of the partitions that `others` lacks, or has as another object."""
+    # Every broker asks this at every change. With `itertools`, no Python code runs for unchanged partitions.
+    replaced = compress(count(), map(is_not, partitions, others))
+    added = range(len(others), len(partitions))
+    return chain(replaced, added)
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,18 +37,22 @@ def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> t
     broker_id = command.broker_id
     successor = command.successor
     broker = image.brokers.get(broker_id)
-    if broker is not None and successor and broker.directory_id == successor:
+    is_repetition = broker is not None and broker.directory_id == successor
+    if successor and is_repetition:
         return image, Applied()
-    if broker is None or broker.directory_id != command.directory_id or len(successor) > TEXT_CHARACTERS_MAX:
+    is_successor_too_long = len(successor) > TEXT_CHARACTERS_MAX
+    if broker is None or broker.directory_id != command.directory_id or is_successor_too_long:
         raise InvalidRequest(reason=f"broker {broker_id} does not have this data directory")
     if not broker.is_lost:
         raise InvalidRequest(reason=f"broker {broker_id} is still running")
     if not successor and broker_id not in members(image):
+        # The broker has neither replicas nor a vote, so it can be removed altogether.
         others = {key: other for key, other in image.brokers.items() if key != broker_id}
         return replace(image, brokers=frozen(others)), Applied()
     if not command.loses_records:
         _check_nothing_is_lost(image, command)
-    regains_vote = bool(successor) and (broker_id in image.voters or broker.regains_vote)
+    had_vote = broker_id in image.voters or broker.regains_vote
+    regains_vote = bool(successor) and had_vote
     image = with_broker(image, replace(broker, directory_id=successor, regains_vote=regains_vote))
     image = map_partitions(image, broker_id, lambda _topic, _number, old: after_disk_loss(old, broker_id))
     return image, Applied()
@@ -59,14 +63,16 @@ def _check_nothing_is_lost(image: MetadataImage, command: ForgetBroker) -> None:
     over its replicas and its vote.
     """
     broker_id = command.broker_id
-    last = sorted(
+    endangered = sorted(
         f"{topic.name}-{number}"
         for topic in image.topics.values()
         for number, partition in enumerate(topic.partitions)
         if has_last_copy(partition, broker_id)
     )
-    if last:
-        names = ", ".join(last[:NAMED_MAX]) + (" and more" if len(last) > NAMED_MAX else "")
+    if endangered:
+        names = ", ".join(endangered[:NAMED_MAX])
+        if len(endangered) > NAMED_MAX:
+            names += " and more"
         raise InvalidRequest(
             reason=f"the data directory of broker {broker_id} has the only copy of records in {names}; put it"
             f" back, or give them up: millpond cluster forget {broker_id} --lose-records"

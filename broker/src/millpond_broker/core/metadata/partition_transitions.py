@@ -45,27 +45,41 @@ def trusted_members(old: PartitionImage, members: Members) -> Members:
 
 
 def are_logs_wanted(partition: PartitionImage, min_insync: int) -> bool:
-    """Whether replicas report their logs. Nothing is committed while they do (rule 6)."""
-    return bool(partition.unverified) or partition.is_offline or 0 < len(partition.isr) < min_insync
+    """Whether the replicas are to report their logs to the controller, for a comparison (rules 50 and 51).
+    Nothing is committed while they do (rule 6).
+    """
+    if partition.unverified or partition.is_offline:
+        return True
+    return 0 < len(partition.isr) < min_insync
 
 
 def _unverified_of(old: PartitionImage, elr: Members) -> Members:
-    return old.unverified and tuple(member for member in old.unverified if member in elr)
+    """Return the unverified members that are still in the new ELR."""
+    if not old.unverified:
+        return ()
+    return tuple(member for member in old.unverified if member in elr)
+
+
+def _latest_leader(old: PartitionImage) -> int | None:
+    """Return the current leader, or the last one if there is none."""
+    return old.last_leader if old.leader is None else old.leader
 
 
 def _untruncated_members(old: PartitionImage, members: Members) -> Members:
     """Return those of the members that have reported no loss."""
     if not old.cuts:
         return members
-    cut = [cut.broker_id for cut in old.cuts]
-    return tuple(member for member in members if member not in cut)
+    truncated = [cut.broker_id for cut in old.cuts]
+    return tuple(member for member in members if member not in truncated)
 
 
 def _first_live_candidate(
     old: PartitionImage, candidates: Members, alive: Container[int], but: int | None = None
 ) -> int | None:
     for member in old.replicas:
-        if member in candidates and member in alive and member != but:
+        if member == but:
+            continue
+        if member in candidates and member in alive:
             return member
     return None
 
@@ -126,8 +140,12 @@ def with_recovering_leader(old: PartitionImage, leader: int) -> PartitionImage:
 
 def with_leader_if_possible(old: PartitionImage, alive: Container[int], min_insync: int) -> PartitionImage:
     """Return the partition with a leader if it has none and one can be elected."""
-    leader = next_leader(old, alive) if old.leader is None else None
-    return old if leader is None else with_clean_leader(old, leader, min_insync)
+    if old.leader is not None:
+        return old
+    leader = next_leader(old, alive)
+    if leader is None:
+        return old
+    return with_clean_leader(old, leader, min_insync)
 
 
 def after_resignation(
@@ -150,18 +168,16 @@ def after_resignation(
 
 
 def _next_elr(old: PartitionImage, isr: Members, min_insync: int, unseated: Members = ()) -> Members:
-    """Return the new ELR (rule 13): empty if enough members are in sync, otherwise all other members of the
-    old ISR and ELR.
+    """Return the ELR that goes with a new ISR (rule 13).
+
+    It is empty if enough members are in sync. Otherwise it has the members of the old ISR and ELR that are
+    neither in the new ISR nor `unseated`.
     """
     if len(isr) >= min_insync:
         return ()
-    return tuple(
-        [
-            member
-            for member in old.replicas
-            if (member in old.isr or member in old.elr) and member not in isr and member not in unseated
-        ]
-    )
+    seated = (*old.isr, *old.elr)
+    excluded = (*isr, *unseated)
+    return tuple([member for member in old.replicas if member in seated and member not in excluded])
 
 
 def with_isr(old: PartitionImage, isr: Members, unseated: Members, min_insync: int) -> PartitionImage:
@@ -170,6 +186,9 @@ def with_isr(old: PartitionImage, isr: Members, unseated: Members, min_insync: i
     """
     ordered = tuple([member for member in old.replicas if member in isr])
     elr = _next_elr(old, ordered, min_insync, unseated)
+    floors = old.floors
+    if floors:  # a replica that has joined the ISR needs no floor
+        floors = tuple((member, epoch) for member, epoch in floors if member not in ordered)
     return PartitionImage(
         leader=old.leader,
         leader_epoch=old.leader_epoch,
@@ -182,51 +201,67 @@ def with_isr(old: PartitionImage, isr: Members, unseated: Members, min_insync: i
         unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
-        floors=old.floors and tuple(floor for floor in old.floors if floor[0] not in ordered),
+        floors=floors,
     )
 
 
 def without_isr_member(
     old: PartitionImage, broker_id: int, alive: Container[int], min_insync: int, *, unseated: bool = False
 ) -> PartitionImage:
-    """Remove a broker from the ISR, and elect another leader if it led. It stays eligible by rule 13. If it
-    is `unseated`, it leaves the ELR as well; if it is the last member of both, the partition goes offline
-    instead (rule 15). Unseating a replica that is in neither also counts as a change, because a request of
-    its leader to add it, based on its previous log, may be in progress.
+    """Remove a broker from the ISR, and elect another leader if it led. It stays eligible by rule 13.
+
+    An `unseated` broker leaves the ELR as well. If it is the last member of both, the partition goes offline
+    instead (rule 15). Unseating a replica that is in neither also counts as a change: its leader may be
+    asking to add it to the ISR, based on its previous log.
     """
-    if broker_id not in old.isr and not (unseated and broker_id in old.replicas and (old.isr or old.elr)):
-        return old
+    if broker_id not in old.isr:
+        can_be_unseated = broker_id in old.replicas and bool(old.isr or old.elr)
+        if not (unseated and can_be_unseated):
+            return old
     isr = tuple([member for member in old.isr if member != broker_id])
     elr = _next_elr(old, isr, min_insync, (broker_id,) if unseated else ())
-    if not isr and not elr and (broker_id in old.isr or broker_id in old.elr):
-        return _taken_offline(old, broker_id)
+    if not isr and not elr:
+        was_last_member = broker_id in old.isr or broker_id in old.elr
+        if was_last_member:
+            return _taken_offline(old, broker_id)
+
     leader = old.leader
-    epoch = old.leader_epoch
-    last = old.last_leader
+    leader_epoch = old.leader_epoch
+    last_leader = old.last_leader
     if leader is None or leader == broker_id:
-        last = last if leader is None else leader
+        last_leader = _latest_leader(old)
         leader = _first_live_candidate(old, isr or trusted_members(old, elr), alive)
-    if leader is not None and leader != old.leader:
-        epoch = epoch + 1
-        last = None
-        if not isr:
+    if leader is not None and leader != old.leader:  # an election
+        leader_epoch += 1
+        last_leader = None
+        if not isr:  # the leader comes from the ELR, and becomes the ISR
             isr = (leader,)
-            elr = () if min_insync <= 1 else tuple([member for member in elr if member != leader])
+            if min_insync <= 1:
+                elr = ()
+            else:
+                elr = tuple([member for member in elr if member != leader])
+
+    floors = old.floors
+    if unseated:
+        floors = _with_floors(old, (broker_id,))
+    cuts: tuple[Truncation, ...] = ()
+    if leader is None:  # a leader's log settles all reported losses
+        cuts = _truncations_of(old, elr)
     return PartitionImage(
         leader=leader,
-        leader_epoch=epoch,
+        leader_epoch=leader_epoch,
         partition_epoch=old.partition_epoch + 1,
         replicas=old.replicas,
         isr=isr,
         elr=elr,
         unverified=_unverified_of(old, elr),
-        last_leader=last,
+        last_leader=last_leader,
         recovering_epoch=old.recovering_epoch,
         unverified_epoch=old.unverified_epoch,
         adding=old.adding,
         removing=old.removing,
-        floors=_with_floors(old, (broker_id,)) if unseated else old.floors,
-        cuts=_truncations_of(old, elr) if leader is None else (),
+        floors=floors,
+        cuts=cuts,
     )
 
 
@@ -247,7 +282,7 @@ def _taken_offline(old: PartitionImage, broker_id: int) -> PartitionImage:
         replicas=old.replicas,
         isr=(),
         elr=(broker_id,),
-        last_leader=old.last_leader if old.leader is None else old.leader,
+        last_leader=_latest_leader(old),
         recovering_epoch=old.recovering_epoch,
         unverified_epoch=old.unverified_epoch,
         adding=old.adding,
@@ -273,7 +308,10 @@ def with_cleared_elr(old: PartitionImage) -> PartitionImage:
 
 
 def _truncations_of(old: PartitionImage, elr: Members) -> tuple[Truncation, ...]:
-    return old.cuts and tuple(cut for cut in old.cuts if cut.broker_id in elr)
+    """Return the reported losses of the members that are still in the new ELR."""
+    if not old.cuts:
+        return ()
+    return tuple(cut for cut in old.cuts if cut.broker_id in elr)
 
 
 def _remove_from_elr(old: PartitionImage, members: Container[int]) -> PartitionImage:
@@ -281,15 +319,16 @@ def _remove_from_elr(old: PartitionImage, members: Container[int]) -> PartitionI
     elr = tuple(member for member in old.elr if member not in members)
     if elr == old.elr:
         return old
-    last = old.last_leader
-    if not elr and not old.isr and last not in old.replicas:
-        last = old.elr[0]
+    last_leader = old.last_leader
+    is_nobody_left = not elr and not old.isr
+    if is_nobody_left and last_leader not in old.replicas:
+        last_leader = old.elr[0]
     return replace(
         old,
         elr=elr,
         cuts=_truncations_of(old, elr),
         unverified=_unverified_of(old, elr),
-        last_leader=last,
+        last_leader=last_leader,
         is_offline=False,
         partition_epoch=old.partition_epoch + 1,
     )
@@ -297,7 +336,9 @@ def _remove_from_elr(old: PartitionImage, members: Container[int]) -> PartitionI
 
 def after_unclean_stop(old: PartitionImage, broker_id: int) -> PartitionImage:
     """Mark a member of the ELR as unverified, unless there is no other log to compare with (rule 50)."""
-    if broker_id not in old.elr or broker_id in old.unverified or len(old.replicas) == 1:
+    if broker_id not in old.elr or broker_id in old.unverified:
+        return old
+    if len(old.replicas) == 1:
         return old
     unverified = tuple(sorted((*old.unverified, broker_id)))
     return replace(old, unverified=unverified, partition_epoch=old.partition_epoch + 1)
@@ -306,15 +347,19 @@ def after_unclean_stop(old: PartitionImage, broker_id: int) -> PartitionImage:
 def after_power_loss(old: PartitionImage, broker_id: int) -> PartitionImage:
     """Record that a member of the ELR has lost its power while no replica stayed in sync (rule 50)."""
     next_epoch = old.leader_epoch + 1
-    if old.isr or broker_id not in old.elr or old.unverified_epoch == next_epoch:
+    if old.isr or broker_id not in old.elr:
         return old
+    if old.unverified_epoch == next_epoch:
+        return old  # recorded already
     return replace(old, unverified_epoch=next_epoch, partition_epoch=old.partition_epoch + 1)
 
 
 def as_one_change(old: PartitionImage, new: PartitionImage) -> PartitionImage:
     """Count several steps from `old` to `new` as one partition epoch."""
     epoch = old.partition_epoch + 1
-    return replace(new, partition_epoch=epoch) if new.partition_epoch > epoch else new
+    if new.partition_epoch > epoch:
+        return replace(new, partition_epoch=epoch)
+    return new
 
 
 def after_registration(
@@ -338,13 +383,13 @@ def after_registration(
         return _remove_from_elr(old, (broker_id,))
     cuts = old.cuts
     if report is not None:
-        mine = Truncation(broker_id, report.last_epoch, report.end)
-        cuts = (mine,)
-        if old.cuts:
-            others = [cut for cut in old.cuts if cut.broker_id != broker_id]
-            cuts = tuple(sorted([*others, mine], key=lambda cut: cut.broker_id))
-    if cuts and (old.isr or _has_registered_intact_member(old, cuts, brokers)):
-        return _remove_from_elr(old, [cut.broker_id for cut in cuts])
+        other_cuts = [cut for cut in old.cuts if cut.broker_id != broker_id]
+        new_cut = Truncation(broker_id, report.last_epoch, report.end)
+        cuts = tuple(sorted([*other_cuts, new_cut], key=lambda cut: cut.broker_id))
+    if cuts:
+        has_intact_copy = bool(old.isr) or _has_registered_intact_member(old, cuts, brokers)
+        if has_intact_copy:
+            return _remove_from_elr(old, [cut.broker_id for cut in cuts])
     if cuts == old.cuts and not old.is_offline:
         return old
     return PartitionImage(
@@ -370,9 +415,12 @@ def _has_registered_intact_member(
     old: PartitionImage, cuts: tuple[Truncation, ...], brokers: Mapping[int, BrokerImage]
 ) -> bool:
     """Whether a trusted ELR member has registered, and was not fenced since."""
-    doubted = [*(entry.broker_id for entry in cuts), *old.unverified]
+    doubted = [*(cut.broker_id for cut in cuts), *old.unverified]
     for member in old.elr:
-        if member not in doubted and (broker := brokers.get(member)) is not None and not broker.is_lost:
+        if member in doubted:
+            continue
+        broker = brokers.get(member)
+        if broker is not None and not broker.is_lost:
             return True
     return False
 
@@ -389,9 +437,13 @@ def with_losses_settled(old: PartitionImage, brokers: Mapping[int, BrokerImage])
 
 def _waits_for_broker(old: PartitionImage, broker_id: int) -> bool:
     """Whether the partition has no leader, and needs this fenced broker to return with its records."""
-    if old.isr or broker_id not in old.replicas or Truncation(broker_id, None, 0) in old.cuts:
+    if old.isr or broker_id not in old.replicas:
         return False
-    return broker_id in old.elr if old.elr else old.last_leader == broker_id
+    if Truncation(broker_id, None, 0) in old.cuts:
+        return False  # its log is known to be empty
+    if old.elr:
+        return broker_id in old.elr
+    return old.last_leader == broker_id
 
 
 def has_last_copy(old: PartitionImage, broker_id: int) -> bool:
@@ -400,18 +452,23 @@ def has_last_copy(old: PartitionImage, broker_id: int) -> bool:
 
 
 def after_disk_loss(old: PartitionImage, broker_id: int) -> PartitionImage:
-    """Return the partition after a fenced broker has lost its disk. The broker leaves the ELR. As the last
-    member, it stays with a log that is known to be empty, so that any other replica is elected first.
+    """Return the partition after a fenced broker has lost its disk.
+
+    The broker leaves the ELR. If it is the last member, it stays with a log that is recorded as empty, so
+    that any other replica is elected first.
     """
-    if not _waits_for_broker(old, broker_id) or set(old.elr) - {broker_id}:
-        return _remove_from_elr(old, (broker_id,)) if old.isr or len(old.elr) > 1 else old
-    return replace(
-        old,
-        elr=(broker_id,),
-        cuts=(Truncation(broker_id, None, 0),),
-        is_offline=False,
-        partition_epoch=old.partition_epoch + 1,
-    )
+    other_members = set(old.elr) - {broker_id}
+    if _waits_for_broker(old, broker_id) and not other_members:
+        return replace(
+            old,
+            elr=(broker_id,),
+            cuts=(Truncation(broker_id, None, 0),),
+            is_offline=False,
+            partition_epoch=old.partition_epoch + 1,
+        )
+    if old.isr or len(old.elr) > 1:
+        return _remove_from_elr(old, (broker_id,))
+    return old
 
 
 # --- reassignment ----------------------------------------------------------------------------------------
@@ -424,26 +481,26 @@ def with_reassignment_started(old: PartitionImage, target: Assignment, *, keeps_
     Members of the ELR stay replicas, so the ISR stays below the effective minimum, and they still have all
     acknowledged records (rule 13). `keeps_elr` is false at the feature levels that clear the ELR anyway.
     """
-    base = [member for member in old.replicas if member not in old.adding]
-    leaving = tuple(
-        member
-        for member in old.replicas
-        if member not in target
-        and (member in base or member in old.isr or member in old.elr or member == old.last_leader)
-    )
-    adding = tuple(member for member in target if member not in base)
-    replicas = (*target, *leaving)
-    if (replicas, adding, leaving) == (old.replicas, old.adding, old.removing):
+    original = [member for member in old.replicas if member not in old.adding]
+    needed = {*original, *old.isr, *old.elr, old.last_leader}
+    removing = tuple(member for member in old.replicas if member not in target and member in needed)
+    adding = tuple(member for member in target if member not in original)
+    replicas = (*target, *removing)
+    if (replicas, adding, removing) == (old.replicas, old.adding, old.removing):
         return old
-    added = tuple(member for member in target if member not in old.replicas)
-    clears = not keeps_elr and len(replicas) != len(old.replicas) and old.isr
+    elr = old.elr
+    may_clear_elr = not keeps_elr and bool(old.isr)
+    if may_clear_elr and len(replicas) != len(old.replicas):
+        elr = ()
+    newcomers = tuple(member for member in target if member not in old.replicas)
+    floors = _with_floors(old, newcomers)
     return replace(
         old,
         replicas=replicas,
-        elr=() if clears else old.elr,
+        elr=elr,
         adding=adding,
-        removing=leaving,
-        floors=tuple(floor for floor in _with_floors(old, added) if floor[0] in replicas),
+        removing=removing,
+        floors=tuple((member, epoch) for member, epoch in floors if member in replicas),
         partition_epoch=old.partition_epoch + 1,
     )
 
@@ -467,19 +524,26 @@ def with_reassignment_finished(old: PartitionImage, alive: Container[int], min_i
     assert why_not_finish_reassignment(old, min_insync) is None, "asked before"
     target = old.target
     isr = tuple(member for member in target if member in old.isr)
-    stays = old.leader if old.leader in isr else None
+    does_leader_stay = old.leader in isr
+    leader = old.leader
+    last_leader = None
+    if not does_leader_stay:
+        leader = None
+        last_leader = _latest_leader(old)
     changed = PartitionImage(
-        leader=stays,
+        leader=leader,
         leader_epoch=old.leader_epoch,
         partition_epoch=old.partition_epoch + 1,
         replicas=target,
         isr=isr,
-        last_leader=None if stays is not None else old.last_leader if old.leader is None else old.leader,
+        last_leader=last_leader,
         recovering_epoch=old.recovering_epoch,
         unverified_epoch=old.unverified_epoch,
-        floors=tuple(floor for floor in old.floors if floor[0] in target),
+        floors=tuple((member, epoch) for member, epoch in old.floors if member in target),
     )
-    leader = next_leader(changed, alive) if stays is None else None
-    return (
-        changed if leader is None else _with_new_leader(changed, leader, min_insync, changed.partition_epoch)
-    )
+    if does_leader_stay:
+        return changed
+    successor = next_leader(changed, alive)
+    if successor is None:
+        return changed
+    return _with_new_leader(changed, successor, min_insync, changed.partition_epoch)

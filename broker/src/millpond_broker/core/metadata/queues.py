@@ -55,13 +55,16 @@ def set_queue(image: MetadataImage, index: int, command: SetQueue) -> tuple[Meta
 
 def check_not_compacted(image: MetadataImage, topic: TopicImage, group: str) -> None:
     """Raise InvalidRequest if a new queue would read a compacted topic, which may drop unhandled messages."""
-    named = (image.topic_ids.get(f"{topic.name}.{priority}") for priority in PRIORITIES)
-    others = (image.topics[each] for each in named if each and queue_topic(image, each, group) is topic)
-    for read in (topic, *others):
-        if read.config.cleanup_policy != "delete":
+    priority_topics = []
+    for priority in PRIORITIES:
+        topic_id = image.topic_ids.get(f"{topic.name}.{priority}")
+        if topic_id and queue_topic(image, topic_id, group) is topic:
+            priority_topics.append(image.topics[topic_id])
+    for read_topic in (topic, *priority_topics):
+        if read_topic.config.cleanup_policy != "delete":
             raise InvalidRequest(
-                reason=f"{read.name} is compacted: a later message with the same key would remove one that"
-                " nobody has handled"
+                reason=f"{read_topic.name} is compacted: a later message with the same key would remove one"
+                " that nobody has handled"
             )
 
 
@@ -69,12 +72,12 @@ def check_no_queue(image: MetadataImage, topic: TopicImage, config: TopicConfig)
     """Raise InvalidConfig if `config` would begin to compact a topic that a queue reads (rule 34)."""
     if topic.config.cleanup_policy != "delete" or config.cleanup_policy == "delete":
         return
-    main = queue_topic(image, topic.topic_id, "")  # priorities belong to the queues of their topic
-    assert main is not None, "the topic exists"
-    if main.queues:
+    owner = queue_topic(image, topic.topic_id, "")  # a priority topic is read by the queues of its owner
+    assert owner is not None, "the topic exists"
+    if owner.queues:
         raise InvalidConfig(
             key="cleanup_policy",
-            reason=f"{main.name!r} has the work queue {next(iter(main.queues))!r}, and a later message with"
+            reason=f"{owner.name!r} has the work queue {next(iter(owner.queues))!r}, and a later message with"
             " the same key would remove one that nobody has handled; delete the queue first",
         )
 
@@ -84,8 +87,8 @@ def delete_queue(image: MetadataImage, _index: int, command: DeleteQueue) -> tup
     topic = _topic(image, command.topic_id)
     if command.group not in topic.queues:
         raise UnknownGroup(group=command.group)
-    left = {group: settings for group, settings in topic.queues.items() if group != command.group}
-    return _with_queues(image, topic, left), Applied()
+    remaining = {group: settings for group, settings in topic.queues.items() if group != command.group}
+    return _with_queues(image, topic, remaining), Applied()
 
 
 def set_queue_defaults(

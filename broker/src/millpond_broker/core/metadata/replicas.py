@@ -116,7 +116,8 @@ def _checked_isr(
     _check_partition_epoch(old, item)
     isr = tuple([member.broker_id for member in item.isr])
     members = set(isr)
-    if len(members) != len(isr) or not members.issubset(old.replicas) or sender.broker_id not in members:
+    has_distinct_replicas = len(members) == len(isr) and members.issubset(old.replicas)
+    if not has_distinct_replicas or sender.broker_id not in members:
         raise InvalidRequest(reason=f"ISR {isr[:REPLICAS_MAX]} of replicas {old.replicas} under {old.leader}")
     if item.unseated and not members.isdisjoint(item.unseated):
         raise InvalidRequest(reason="who is unseated leaves the ISR")
@@ -162,8 +163,11 @@ def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> t
         # Below its feature level, a kind falls through to `_why_not_elected`, and is refused as in older
         # versions.
         if item.kind == ElectionKind.RELIEVING and image.feature_level >= CLOCKS_LEVEL:
-            eligible = trusted_members(old, old.elr) if can_compare else ()
-            if old.leader in (None, leader) or leader not in (*old.isr, *eligible):
+            trusted = old.isr
+            if can_compare:
+                trusted = (*trusted, *trusted_members(old, old.elr))
+            has_other_leader = old.leader not in (None, leader)
+            if not has_other_leader or leader not in trusted:
                 raise InvalidRequest(reason=f"broker {leader} cannot relieve {old.leader}")
             return with_clean_leader(old, leader, min_insync)
         if item.kind in (ElectionKind.COMPARED, ElectionKind.COMPARED_IN_DOUBT) and can_compare:
@@ -172,8 +176,8 @@ def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> t
             if item.kind == ElectionKind.COMPARED_IN_DOUBT:
                 return with_recovering_leader(old, leader)
             return with_compared_leader(old, leader, min_insync)
-        if why := _why_not_elected(alive, topic, old, item):
-            raise InvalidRequest(reason=why)
+        if reason := _why_not_elected(alive, topic, old, item):
+            raise InvalidRequest(reason=reason)
         if item.kind in (ElectionKind.CLEAN, ElectionKind.PREFERRED):
             return with_clean_leader(old, leader, min_insync)
         return with_recovering_leader(old, leader)
@@ -187,25 +191,27 @@ def _why_not_elected(
     """Return the reason against electing a running broker, or None."""
     leader = item.leader
     if item.kind == ElectionKind.PREFERRED:
-        is_better = old.leader is not None and leader == old.target[0] != old.leader and leader in old.isr
-        return None if is_better else f"broker {leader} is not preferred to {old.leader}"
+        has_other_leader = old.leader not in (None, leader)
+        is_preferred_and_in_sync = leader == old.target[0] and leader in old.isr
+        if has_other_leader and is_preferred_and_in_sync:
+            return None
+        return f"broker {leader} is not preferred to {old.leader}"
     if old.leader is not None:
         return f"broker {old.leader} leads"
-    clean = next_leader(old, alive)
+    clean_leader = next_leader(old, alive)
     match item.kind:
         case ElectionKind.CLEAN:
-            # It need not be the first by assignment, which is only a preference. Safety matters.
+            # Any safe candidate may lead: the order of the replicas is only a preference. So ask who would be
+            # elected if this broker alone were running.
             if next_leader(old, (leader,)) != leader:
                 return f"broker {leader} may lack what was acknowledged"
             return None
-        case ElectionKind.RECOVERING | ElectionKind.UNCLEAN if clean is not None:
-            return f"broker {clean} has what was acknowledged"
+        case ElectionKind.RECOVERING | ElectionKind.UNCLEAN if clean_leader is not None:
+            return f"broker {clean_leader} has what was acknowledged"
         case ElectionKind.RECOVERING:
-            return (
-                None
-                if leader in recovery_candidates(topic, old)
-                else f"broker {leader} is not the one to recover"
-            )
+            if leader not in recovery_candidates(topic, old):
+                return f"broker {leader} is not the one to recover"
+            return None
         case ElectionKind.UNCLEAN:
             return None
         case _:
@@ -213,19 +219,25 @@ def _why_not_elected(
 
 
 def recovery_candidates(topic: TopicImage, old: PartitionImage) -> tuple[int, ...]:
-    """Return the replicas that may lead in recovery. Without ISR and ELR, that is the last leader (rule 14).
-    If all reachable members of the ELR have losses, those with the most records qualify, once as many have
-    reported as the minimum ISR requires (rule 15). The controller decides whether to wait for more reports.
+    """Return the replicas that may be elected as RECOVERING, in the order of the replicas.
+
+    Without ISR and ELR, only the last leader may (rule 14). If members of the ELR have reported losses, those
+    of them with the most records may, once all members or the effective minimum have reported (rule 15). The
+    controller decides whether to wait for more reports.
     """
-    if old.leader is not None or old.isr or old.is_offline:
+    if old.leader is not None or old.is_offline:
+        return ()
+    if old.isr:
         return ()
     if not old.elr:
-        return () if old.last_leader not in old.replicas else (old.last_leader,)
-    is_enough = len(old.cuts) >= min(topic.min_insync_of(len(old.replicas)), len(old.elr))
-    if not old.cuts or not is_enough:
+        if old.last_leader not in old.replicas:
+            return ()
+        return (old.last_leader,)
+    reports_needed = min(topic.min_insync_of(len(old.replicas)), len(old.elr))
+    if not old.cuts or len(old.cuts) < reports_needed:
         return ()
-    most = max(cut.rank for cut in old.cuts)
-    holders = {cut.broker_id for cut in old.cuts if cut.rank == most}
+    best_rank = max(cut.rank for cut in old.cuts)
+    holders = {cut.broker_id for cut in old.cuts if cut.rank == best_rank}
     return tuple(member for member in old.replicas if member in holders)
 
 
@@ -371,12 +383,12 @@ def _with_partition_states(
     """
     topics = {}
     for topic_id, states in changed.items():
-        there = image.topics[topic_id]
-        if any(state is not there.partitions[number] for number, state in states.items()):
-            partitions = list(there.partitions)
+        topic = image.topics[topic_id]
+        if any(state is not topic.partitions[number] for number, state in states.items()):
+            partitions = list(topic.partitions)
             for number, state in states.items():
                 partitions[number] = state
-            topics[topic_id] = replace(there, partitions=tuple(partitions))
+            topics[topic_id] = replace(topic, partitions=tuple(partitions))
     return with_topics(image, topics.values(), touched=changed)
 
 

@@ -35,7 +35,9 @@ class Refused:
     @property
     def error(self) -> MillpondError:
         """The error to raise. It is created each time, because an exception remembers where it was raised."""
-        facts = {name: Outcome(str(value)) if name == "outcome" else value for name, value in self.facts}
+        facts: dict[str, Fact | Outcome] = dict(self.facts)
+        if "outcome" in facts:  # an enum, which was stored as its text
+            facts["outcome"] = Outcome(str(facts["outcome"]))
         return ERRORS[self.code](**facts)
 
 

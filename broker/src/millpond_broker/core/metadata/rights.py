@@ -39,18 +39,21 @@ def change_rules(image: MetadataImage, _index: int, command: ChangeRules) -> tup
 def change_members(
     image: MetadataImage, _index: int, command: ChangeMembers
 ) -> tuple[MetadataImage, Applied]:
-    """Add and remove members of a role or tenant, all or none. Leaving a tenant ends all of a principal's
-    own rights, and is refused while the principal can sign in and would gain rights by it.
+    """Add and remove members of a role or tenant, all or none.
+
+    A principal that leaves a tenant loses all of its own rights. The command is refused while such a
+    principal can sign in, and would gain rights by leaving.
     """
     access = image.access
     rights = changes.with_members(access.rights, command.party, command.added, command.removed)
-    left = set(command.removed) - set(command.added)
-    if left and command.party.startswith(TENANT) and image.feature_level >= OWN_RIGHTS_LEVEL:
-        with_credentials = left & {*access.users, *(token.name for token in access.tokens.values())}
+    leavers = set(command.removed) - set(command.added)
+    ends_own_rights = command.party.startswith(TENANT) and image.feature_level >= OWN_RIGHTS_LEVEL
+    if leavers and ends_own_rights:
+        with_credentials = leavers & {*access.users, *(token.name for token in access.tokens.values())}
         if with_credentials:
             changes.check_may_leave_tenant(access.rights, min(with_credentials))
-        rights = changes.without_grants(rights, left)
-    return _with_rights(image, rights, removes=bool(left)), Applied()
+        rights = changes.without_grants(rights, leavers)
+    return _with_rights(image, rights, removes=bool(leavers)), Applied()
 
 
 def change_quota(image: MetadataImage, _index: int, command: ChangeQuota) -> tuple[MetadataImage, Applied]:

@@ -57,10 +57,12 @@ def topic_bytes(topic: TopicImage) -> int:
 def to_snapshot(image: MetadataImage) -> dict[str, Any]:
     """Convert an image to plain values."""
     # Optional parts are left out when empty, so that the snapshot equals that of older versions.
-    later = _queue_values("queue_defaults", image.queue_defaults) | access.to_values(image.access)
-    later |= {"agreed_at_ms": image.agreed_at_ms} if image.agreed_at_ms else {}
-    later |= {"balancing": asdict(image.balancing)} if image.balancing != Balancing() else {}
-    return later | {
+    optional = _queue_values("queue_defaults", image.queue_defaults) | access.to_values(image.access)
+    if image.agreed_at_ms:
+        optional["agreed_at_ms"] = image.agreed_at_ms
+    if image.balancing != Balancing():
+        optional["balancing"] = asdict(image.balancing)
+    return optional | {
         "format": FORMAT if _is_replicated(image) else 1,
         "version": image.version,
         "cluster_id": None if image.cluster_id is None else image.cluster_id.hex(),
@@ -108,8 +110,9 @@ def from_snapshot(values: Mapping[str, Any]) -> MetadataImage:
 
 
 def _to_voter(broker_id: int, values: Any) -> Voter:
-    # Snapshots of a single voter used to contain only its directory id.
-    directory_id, address = (values, "") if isinstance(values, str) else values
+    if isinstance(values, str):  # older snapshots of a single voter have only its directory id
+        return Voter(broker_id, values, "")
+    directory_id, address = values
     return Voter(broker_id, directory_id, address)
 
 
@@ -118,9 +121,15 @@ def _is_replicated(image: MetadataImage) -> bool:
 
 
 def _broker_values(broker: BrokerImage, is_replicated: bool) -> dict[str, Any]:
-    later = {"feature_level": broker.feature_level, "since": broker.since} if is_replicated else {}
-    later |= {name: True for name in ("is_leaving", "regains_vote") if getattr(broker, name)}
-    return later | {
+    optional: dict[str, Any] = {}
+    if is_replicated:
+        optional["feature_level"] = broker.feature_level
+        optional["since"] = broker.since
+    if broker.is_leaving:
+        optional["is_leaving"] = True
+    if broker.regains_vote:
+        optional["regains_vote"] = True
+    return optional | {
         "epoch": broker.epoch,
         "incarnation": broker.incarnation.hex(),
         "directory_id": broker.directory_id,
@@ -133,18 +142,20 @@ def _broker_values(broker: BrokerImage, is_replicated: bool) -> dict[str, Any]:
 
 
 def _to_broker(broker_id: int, values: Mapping[str, Any]) -> BrokerImage:
-    rest = {key: value for key, value in values.items() if key not in ("incarnation", "state")}
+    plain_fields = {key: value for key, value in values.items() if key not in ("incarnation", "state")}
     return BrokerImage(
         broker_id=broker_id,
         incarnation=bytes.fromhex(values["incarnation"]),
         state=BrokerState(values["state"]),
-        **rest,
+        **plain_fields,
     )
 
 
 def _queue_values(key: str, queues: Mapping[str, QueueSettings]) -> dict[str, Any]:
     """Return the queues under `key`, or an empty dict if there are none, as before level 4."""
-    return {key: {name: dict(to_pairs(settings)) for name, settings in queues.items()}} if queues else {}
+    if not queues:
+        return {}
+    return {key: {name: dict(to_pairs(settings)) for name, settings in queues.items()}}
 
 
 def _to_queues(values: Mapping[str, Mapping[str, str]]) -> Mapping[str, QueueSettings]:
@@ -157,15 +168,23 @@ def _topic_values(topic: TopicImage) -> dict[str, Any]:
         "replicas": topic.replicas,
         "min_insync": topic.min_insync,
         "config": dict(topic.config_set),
-        "partitions": [
-            [
-                *(state.leader, state.leader_epoch, state.partition_epoch),
-                *(list(state.replicas), list(state.isr), list(state.elr)),
-                *([rare] if (rare := _rarely_set_fields(state)) else []),
-            ]
-            for state in topic.partitions
-        ],
+        "partitions": [_partition_values(state) for state in topic.partitions],
     }
+
+
+def _partition_values(state: PartitionImage) -> list[Any]:
+    """Return a partition as a list of six values, followed by a dict if any rarely set field is set."""
+    values: list[Any] = [
+        state.leader,
+        state.leader_epoch,
+        state.partition_epoch,
+        list(state.replicas),
+        list(state.isr),
+        list(state.elr),
+    ]
+    if rare := _rarely_set_fields(state):
+        values.append(rare)
+    return values
 
 
 def _rarely_set_fields(state: PartitionImage) -> dict[str, Any]:
@@ -233,11 +252,15 @@ def _to_proposer(values: Mapping[str, Any]) -> ProposerImage:
 
 
 def _result_values(result: CommandResult) -> dict[str, Any]:
-    return {"applied": _plain_value(result.value)} if isinstance(result, Applied) else _refusal_fields(result)
+    if isinstance(result, Applied):
+        return {"applied": _plain_value(result.value)}
+    return _refusal_fields(result)
 
 
 def _to_result(values: Mapping[str, Any]) -> CommandResult:
-    return Applied(_to_value(values["applied"])) if "applied" in values else _to_refused(values)
+    if "applied" in values:
+        return Applied(_to_value(values["applied"]))
+    return _to_refused(values)
 
 
 def _refusal_fields(refused: Refused) -> dict[str, Any]:

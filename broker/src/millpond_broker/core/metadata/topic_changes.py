@@ -49,25 +49,26 @@ def with_topics(
     `touched` saves a search: for each of the topics, it has the numbers of all partitions that may have
     changed.
     """
-    new = {topic.topic_id: topic for topic in put}
-    ids = (*new, *removed)
-    if not ids:
+    put_by_id = {topic.topic_id: topic for topic in put}
+    changed_ids = (*put_by_id, *removed)
+    if not changed_ids:
         return image
     topics = _copy(image.topics)
     topic_ids = image.topic_ids
-    if removed or any(key not in topics for key in new):
+    if removed or any(key not in topics for key in put_by_id):
         by_name = _copy(topic_ids)
         for key in removed:
             del by_name[topics.pop(key).name]
-        by_name.update((topic.name, key) for key, topic in new.items())
+        by_name.update((topic.name, key) for key, topic in put_by_id.items())
         topic_ids = frozen(by_name)
-    topics.update(new)
+    topics.update(put_by_id)
     before = _matching_summary(image)
     if before is None:
         summary = _updated(_NO_TOPICS, frozen(topics), topics)
     else:
-        summary = _updated(before, frozen(topics), ids, touched)
-        summary = replace(summary, steps=(*before.steps, (before.mark, ids))[-STEPS_MAX:])
+        summary = _updated(before, frozen(topics), changed_ids, touched)
+        steps = (*before.steps, (before.mark, changed_ids))
+        summary = replace(summary, steps=steps[-STEPS_MAX:])
     return replace(image, topics=summary.topics, topic_ids=topic_ids, summary=summary)
 
 
@@ -76,14 +77,18 @@ def tally(image: MetadataImage) -> Tally:
     summary = _matching_summary(image)
     if summary is not None:
         return summary.tally
-    return _updated_tally(_NO_TOPICS.tally, (), [p for its in image.topics.values() for p in its.partitions])
+    partitions = [partition for topic in image.topics.values() for partition in topic.partitions]
+    return _updated_tally(_NO_TOPICS.tally, (), partitions)
 
 
 def held_by(image: MetadataImage, broker_id: int) -> Iterator[tuple[TopicImage, Sequence[int]]]:
     """Yield the topics that have replicas on a broker, with the numbers of those partitions."""
     summary = _matching_summary(image)
     for topic_id, topic in image.topics.items():
-        held = _numbers_by_broker(topic) if summary is None else summary.held[topic_id]
+        if summary is None:
+            held: Mapping[int, Sequence[int]] = _numbers_by_broker(topic)
+        else:
+            held = summary.held[topic_id]
         if broker_id in held:
             yield topic, held[broker_id]
 
@@ -102,9 +107,10 @@ def _possibly_changed_ids(before: MetadataImage, after: MetadataImage) -> Iterab
     old = _matching_summary(before)
     new = _matching_summary(after)
     if old is not None and new is not None:
-        for at in reversed(range(len(new.steps))):
-            if new.steps[at][0] is old.mark:
-                return dict.fromkeys(key for _mark, ids in new.steps[at:] for key in ids)
+        for position in reversed(range(len(new.steps))):
+            mark_before_step, _ = new.steps[position]
+            if mark_before_step is old.mark:
+                return dict.fromkeys(key for _mark, ids in new.steps[position:] for key in ids)
     return _copy(after.topics) | _copy(before.topics)
 
 
@@ -121,13 +127,18 @@ def _updated(
     touched: Mapping[bytes, Iterable[int]] | None = None,
 ) -> TopicSummary:
     """Return the summary, without steps, of topics that differ from those of `base` only in `ids`."""
-    taken: list[PartitionImage] = []
-    added: list[PartitionImage] = []
-    moved = []
+    taken: list[PartitionImage] = []  # the states that the change replaces or removes
+    added: list[PartitionImage] = []  # the states that it puts in their place, or adds
+    moved = []  # the topics whose entry in `held` must be rebuilt
     for key in ids:
-        before, after = (each[key].partitions if key in each else () for each in (base.topics, topics))
-        numbers = list(differing(after, before) if touched is None else touched[key])
-        old = [*(before[number] for number in numbers if number < len(before)), *before[len(after) :]]
+        before = _partitions_of(base.topics, key)
+        after = _partitions_of(topics, key)
+        if touched is None:
+            numbers = list(differing(after, before))
+        else:
+            numbers = list(touched[key])
+        old = [before[number] for number in numbers if number < len(before)]
+        old += before[len(after) :]  # the partitions of a deleted topic
         new = [after[number] for number in numbers]
         if key not in base.held or not _are_placed_alike(old, new):
             moved.append(key)
@@ -139,7 +150,11 @@ def _updated(
         for key in moved:
             if key not in topics:
                 del held[key]
-    return TopicSummary(topics, _updated_tally(base.tally, taken, added), held, object(), ())
+    return TopicSummary(topics, _updated_tally(base.tally, taken, added), held, mark=object(), steps=())
+
+
+def _partitions_of(topics: Mapping[bytes, TopicImage], topic_id: bytes) -> tuple[PartitionImage, ...]:
+    return topics[topic_id].partitions if topic_id in topics else ()
 
 
 def _numbers_by_broker(topic: TopicImage) -> dict[int, list[int]]:

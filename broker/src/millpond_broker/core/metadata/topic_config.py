@@ -166,7 +166,9 @@ class TopicConfig:
         Raises InvalidConfig, which names the key, if a key is unknown, a value is invalid, or the feature of
         a key does not exist at this level. No setting is silently ignored.
         """
-        notes = _checked_notes(settings) if level >= KEY_HASH_LEVEL else ()
+        notes: list[str] = []
+        if level >= KEY_HASH_LEVEL:
+            notes = _checked_notes(settings)
         values: dict[str, Any] = {
             key: _parse_setting(key, value, level) for key, value in settings.items() if key not in notes
         }
@@ -246,13 +248,15 @@ def _level_of_setting(key: str, value: str | int) -> int:
     if key.startswith(NOTE):
         return KEY_HASH_LEVEL
     # `cleanup_policy` existed before its values other than "delete" did.
-    is_known = key == "cleanup_policy" and value == "delete"
-    return 0 if is_known else int(_FIELDS[key].metadata["level"])
+    if key == "cleanup_policy" and value == "delete":
+        return 0
+    return int(_FIELDS[key].metadata["level"])
 
 
 def _parse_setting(key: str, value: str | int, level: int) -> object:
-    is_before = level < TOPIC_SETTINGS_LEVEL
-    if is_before and key in _RESERVED:
+    """Return the value of one setting. Raises InvalidConfig."""
+    is_early_level = level < TOPIC_SETTINGS_LEVEL
+    if is_early_level and key in _RESERVED:
         raise InvalidConfig(key=key, reason=f"belongs to {_RESERVED[key]}, which this version does not have")
     known = _keys_at(level)
     if key not in known:
@@ -261,8 +265,8 @@ def _parse_setting(key: str, value: str | int, level: int) -> object:
         raise InvalidConfig(key=key, reason=f"unknown setting{guess}")
     metadata = _FIELDS[key].metadata
     if choices := metadata.get("choices"):
-        if is_before and metadata["level"]:
-            choices = choices[:1]
+        if is_early_level and metadata["level"]:
+            choices = choices[:1]  # only `cleanup_policy` gets here, and then has only its default
         else:
             value = metadata["aliases"].get(value, value)
         if value not in choices:

@@ -98,14 +98,14 @@ def add_partitions(
 ) -> tuple[MetadataImage, Applied]:
     """Add partitions after the existing ones."""
     topic = _topic(image, command.topic_id)
-    there = len(topic.partitions)
-    if command.first_partition != there:
+    existing = len(topic.partitions)
+    if command.first_partition != existing:
         raise InvalidRequest(
-            reason=f"{topic.name!r} has {there} partitions now, not {command.first_partition}"
+            reason=f"{topic.name!r} has {existing} partitions now, not {command.first_partition}"
         )
-    if not 1 <= len(command.assignments) <= PARTITIONS_MAX - there:
+    if not 1 <= len(command.assignments) <= PARTITIONS_MAX - existing:
         raise InvalidRequest(
-            reason=f"{there + len(command.assignments)} partitions; up to {PARTITIONS_MAX} can be had"
+            reason=f"{existing + len(command.assignments)} partitions; up to {PARTITIONS_MAX} can be had"
         )
     _check_partition_total(image, len(command.assignments))
     added = _new_partitions(image, command.assignments, topic.replicas)
@@ -136,15 +136,18 @@ def set_topic_config(
     topic = _topic(image, command.topic_id)
     config_set = _merge_settings(image, topic.config_set, command.set, command.unset)
     config = TopicConfig.parse(dict(config_set), level=image.feature_level)
-    is_stated = "has_grown" in (*dict(command.set), *command.unset)
-    if config.key_hash != topic.config.key_hash and len(topic.partitions) > 1 and not is_stated:
+    changes_key_hash = config.key_hash != topic.config.key_hash
+    moves_keys = changes_key_hash and len(topic.partitions) > 1
+    names_has_grown = "has_grown" in (*dict(command.set), *command.unset)
+    if moves_keys and not names_has_grown:
         config_set = _merge_settings(image, config_set, (("has_grown", "true"),), ())
         config = replace(config, has_grown="true")
     if config.flush != topic.config.flush:
         raise InvalidConfig(key="flush", reason="is fixed when the topic is created")
-    if config.key_hash != topic.config.key_hash and config.key_index == topic.config.key_index == "true":
+    keeps_key_index = config.key_index == "true" and topic.config.key_index == "true"
+    if changes_key_hash and keeps_key_index:
         raise InvalidConfig(key="key_hash", reason="cannot change while the topic has a key index")
-    if config.cleanup_policy == "delete" != topic.config.cleanup_policy:
+    if config.cleanup_policy == "delete" and topic.config.cleanup_policy != "delete":
         raise InvalidConfig(key="cleanup_policy", reason="cannot go back to 'delete' once it was another")
     config.check_together()
     if image.feature_level >= COMPACTION_GUARDS_LEVEL:
@@ -173,19 +176,17 @@ def change_partitions(
     for position, change in enumerate(command.changes):
         try:
             topic = _topic(image, change.topic_id)
-            old = changed.get(change.topic_id, {}).get(change.partition) or _partition(
-                topic, change.partition
-            )
-            changed.setdefault(change.topic_id, {})[change.partition] = _checked_partition_change(
-                image, old, change
-            )
+            changed_earlier = changed.get(change.topic_id, {}).get(change.partition)
+            old = changed_earlier or _partition(topic, change.partition)
+            new = _checked_partition_change(image, old, change)
+            changed.setdefault(change.topic_id, {})[change.partition] = new
         except MillpondError as error:
             refused.append(RefusedItem(position, Refused.of(error)))
     topics = []
     for topic_id, states in changed.items():
-        there = image.topics[topic_id]
-        partitions = tuple(states.get(number, state) for number, state in enumerate(there.partitions))
-        topics.append(replace(there, partitions=partitions))
+        topic = image.topics[topic_id]
+        partitions = tuple(states.get(number, state) for number, state in enumerate(topic.partitions))
+        topics.append(replace(topic, partitions=partitions))
     return with_topics(image, topics), Applied(tuple(refused))
 
 
@@ -262,19 +263,25 @@ def _check_isr_and_elr(image: MetadataImage, old: PartitionImage, change: Partit
     """
     isr = set(change.isr)
     elr = set(change.elr)
-    if len(isr) != len(change.isr) or len(elr) != len(change.elr) or isr & elr or not isr | elr:
+    members = isr | elr
+    has_duplicates = len(members) != len(change.isr) + len(change.elr)
+    if has_duplicates or not members:
         raise InvalidRequest(reason="the ISR and ELR of a partition have each member once, and at least one")
-    if not isr | elr <= set(old.replicas):
+    if not members <= set(old.replicas):
         raise InvalidRequest(reason=f"ISR {change.isr} and ELR {change.elr} of replicas {old.replicas}")
     if not elr <= {*old.isr, *old.elr}:
         raise InvalidRequest(reason=f"ELR {change.elr} of ISR {old.isr} and ELR {old.elr}")
     if change.leader is not None and change.leader not in isr:
         raise InvalidRequest(reason=f"leader {change.leader} is not in the ISR {change.isr}")
-    if change.leader is not None and change.leader_epoch == old.leader_epoch:
-        if joining := sorted(member for member in isr - set(old.isr) if not _is_running(image, member)):
-            raise InvalidRequest(reason=f"broker {joining[0]} does not run, and cannot join the ISR")
+    does_leader_stay = change.leader is not None and change.leader_epoch == old.leader_epoch
+    if does_leader_stay:
+        if stopped := sorted(member for member in isr - set(old.isr) if not _is_running(image, member)):
+            raise InvalidRequest(reason=f"broker {stopped[0]} does not run, and cannot join the ISR")
         return
-    if not isr <= set(old.isr) and not (not old.isr and isr == {change.leader} and isr <= set(old.elr)):
+    # Otherwise the ISR cannot gain a member, except that a leader from the ELR replaces an empty ISR.
+    is_leader_from_elr = isr == {change.leader} and isr <= set(old.elr)
+    replaces_empty_isr = not old.isr and is_leader_from_elr
+    if not isr <= set(old.isr) and not replaces_empty_isr:
         raise InvalidRequest(reason=f"ISR {change.isr} without a leader that let it in, of {old.isr}")
     if change.leader is not None and not _is_running(image, change.leader):
         raise InvalidRequest(reason=f"broker {change.leader} does not run, and cannot lead")
@@ -296,16 +303,16 @@ def _is_running(image: MetadataImage, broker_id: int) -> bool:
 
 
 def _check_partition_total(image: MetadataImage, added: int) -> None:
-    there = tally(image).partitions
-    if there + added > PARTITIONS_TOTAL_MAX:
+    existing = tally(image).partitions
+    if existing + added > PARTITIONS_TOTAL_MAX:
         raise InvalidRequest(
-            reason=f"{there} partitions there and {added} more; a cluster has up to {PARTITIONS_TOTAL_MAX}"
+            reason=f"{existing} partitions there and {added} more; a cluster has up to {PARTITIONS_TOTAL_MAX}"
         )
 
 
-def _merge_settings(image: MetadataImage, there: Pairs, put: Pairs, unset: Sequence[str]) -> Pairs:
-    """Return the explicit settings by key. Raises InvalidConfig for a repeated key, and for an unknown key to
-    reset.
+def _merge_settings(image: MetadataImage, current: Pairs, put: Pairs, unset: Sequence[str]) -> Pairs:
+    """Return the explicit settings after a change, sorted by key. Raises InvalidConfig for a repeated key,
+    and for an unknown key to reset.
     """
     named: set[str] = set()
     for key in (*(key for key, _ in put), *unset):
@@ -313,11 +320,15 @@ def _merge_settings(image: MetadataImage, there: Pairs, put: Pairs, unset: Seque
             raise InvalidConfig(key=key, reason="is given twice")
         named.add(key)
     TopicConfig.parse(_default_values_of(unset), level=image.feature_level)
-    values = {key: value for key, value in there if key not in named} | dict(put)
+    values = {key: value for key, value in current if key not in named} | dict(put)
     return tuple(sorted(values.items()))
 
 
 def _default_values_of(keys: Sequence[str]) -> Mapping[str, str]:
     """Return each key with a valid value, so that only unknown keys are refused."""
     defaults = vars(TopicConfig())
-    return {key: "-1" if defaults.get(key, 0) is None else str(defaults.get(key)) for key in keys}
+    values = {}
+    for key in keys:
+        is_unlimited = key in defaults and defaults[key] is None
+        values[key] = "-1" if is_unlimited else str(defaults.get(key))
+    return values
