@@ -1,8 +1,10 @@
-"""Converts administrative requests to commands: validates them, and places replicas. Pure functions of the
-image.
+"""Converts administrative requests to commands: validates them, and places replicas.
 
-An invalid request is refused at once. The commands are accepted by `metadata.apply` as long as the image has
-not changed, and refused otherwise.
+These are pure functions of the image. An invalid request is refused at once, with words that may change
+between versions. `core.metadata.apply` accepts the commands as long as the image has not changed, and checks
+them again otherwise.
+
+The main callers are `serving.admin_topics` and `serving.admin_replicas`.
 """
 
 from __future__ import annotations
@@ -40,8 +42,9 @@ from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.metadata.topics import PARTITIONS_MAX, check_may_grow
 
 REPLICAS_DEFAULT_MAX: Final = 3
-"""The default number of replicas for a topic, if there are as many brokers. One replica may be lost while
-another is down for maintenance."""
+"""The default number of replicas for a topic, if there are as many brokers. With three, one replica may be
+lost while another is down for maintenance.
+"""
 
 
 def new_topic(
@@ -183,9 +186,10 @@ def unclean_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]])
 
 
 def without_preference(image: MetadataImage, broker_id: int) -> list[ReassignPartitions]:
-    """Return commands that demote a broker: wherever it leads or is the preferred leader, another running
-    in-sync replica becomes preferred. Only the order of replicas changes: this broker comes last, and the
-    least often preferred one comes first.
+    """Return commands that demote a broker wherever it leads or is the preferred leader.
+
+    Only the order of the replicas changes. This broker comes last. Of the other running replicas in the ISR,
+    the one that is preferred least often comes first.
 
     Moving only the leadership would not last, because the controller would give it back.
     """
@@ -234,10 +238,11 @@ def _partition(image: MetadataImage, topic_id: bytes, number: int) -> tuple[Topi
 
 
 def _candidate_racks(image: MetadataImage, replicas: int) -> dict[int, str]:
-    """Return the racks of the brokers that may hold this many replicas: all running ones, and if they are too
-    few, those that stopped last. So every partition has a running replica, and a topic that is created while
-    a broker restarts has the replicas that it would have had a moment later. Brokers that are leaving get
-    none.
+    """Return the brokers on which partitions with this many replicas may be placed, each with its rack.
+
+    These are all running brokers, and if those are too few, the brokers that stopped last. So every partition
+    has a running replica, and a topic that is created while a broker restarts has the replicas that it would
+    have had a moment later. Brokers that are leaving are left out.
 
     Raises NotEnoughBrokers.
     """

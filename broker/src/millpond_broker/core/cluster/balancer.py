@@ -1,7 +1,9 @@
 """Decides which replicas the controller moves next, while balancing is on (rule 55).
 
-Unlike `cluster rebalance`, it plans only a few moves at a time, from the metadata as they are. So a new
-controller simply goes on, and each step takes one pass over the partitions.
+Unlike `millpond cluster rebalance`, the balancer plans only a few moves at a time, from the current metadata.
+So a new controller needs no state to go on, and each step takes one pass over the partitions.
+
+`cluster.controller` calls `Balancer.plan` whenever it has no more urgent command to propose.
 """
 
 from __future__ import annotations
@@ -25,16 +27,19 @@ from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.topic_changes import tally
 
 SETTLE_MS: Final = 30_000
-"""How long all brokers must have run, and been well, before anything moves. A rolling restart has shorter
-pauses."""
+"""How long all brokers must have run without health problems before anything moves. The pauses of a rolling
+restart are shorter.
+"""
 IDLE_PASS_MS: Final = 5000
-"""The time between two passes that nothing has called for."""
+"""The time between two passes while no topic changes."""
 PASS_MS_MIN: Final = 200
+"""The time between two passes after a topic has changed."""
 REORDERED_MAX: Final = 100
 """How many partitions get another preferred leader in one step."""
 CHOICES_MAX: Final = 8
 """How many brokers of each rack are tried for a replica."""
 BALANCED: Final = "balanced"
+"""The status when nothing is left to do."""
 
 
 class Balancer:

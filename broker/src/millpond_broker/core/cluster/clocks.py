@@ -3,6 +3,12 @@
 Each heartbeat has the broker's wall clock. The controller takes the median if a majority is near it, and
 answers with that time. A broker whose clock is far from it adds a correction, so that everything which
 depends on the time of day uses the cluster's time without knowing of this module.
+
+The *floor* is an agreed time that the controller stores in the metadata (`MetadataImage.agreed_at_ms`). It
+exposes clocks that are far behind when no majority can be asked.
+
+The controller's side is `cluster_time` and `agreed_time`, which `sessions` calls. The broker's side is
+`Correction`, which `system.ClusterClock` uses.
 """
 
 from __future__ import annotations
@@ -68,8 +74,8 @@ def cluster_time(reports: Collection[ClockReport], expected: int, floor_ms: int 
     the number of brokers that should be running, and `floor_ms` the last `agreed_time` that was stored.
 
     Without a majority of clocks, the time that an earlier majority confirmed keeps running. If no broker
-    knows such a time, the earliest clock counts, because nothing that is stored expires or comes due too soon
-    by it. A clock that is far behind the floor is wrong, though, and if all are, the time continues from the
+    knows such a time, the earliest clock counts, because by that clock nothing expires or comes due too soon.
+    A clock that is far behind the floor is wrong, though. If all clocks are, the time continues from the
     floor.
     """
     clocks = [report.own_ms for report in reports]
@@ -116,15 +122,19 @@ class Correction:
     def __init__(self, own_ms: int, steady_ms: int, *, is_alone: bool) -> None:
         """`is_alone`: there are no other brokers, so the machine's clock is the cluster's time."""
         self.ms = 0
+        """The correction. It is 0 while the wall clock agrees with the cluster's time."""
         self.is_confirmed = is_alone
+        """Whether a majority has confirmed the corrected time since the broker started."""
         self._is_alone = is_alone
         self._difference_ms = own_ms - steady_ms
+        """The wall clock minus the steady clock, at the last reading."""
         self._needless_at_ms = steady_ms
-        """The last time at which no correction was needed."""
+        """The last time, by the steady clock, at which no correction was needed."""
         self._held_until_ms = steady_ms
+        """When deletions by age may go on, by the steady clock."""
 
     def read(self, own_ms: int, steady_ms: int) -> int:
-        """Return the cluster's time."""
+        """Return the cluster's time. A jump of the wall clock since the last reading is corrected first."""
         jump_ms = own_ms - steady_ms - self._difference_ms
         self._difference_ms += jump_ms
         if not self.ms:
@@ -136,13 +146,14 @@ class Correction:
         return own_ms + self.ms
 
     def told(self, time: ClusterTime | None, own_ms: int, steady_ms: int) -> None:
-        """Adjust the correction to the cluster's time from the controller. None means that it compares no
-        clocks: trust the local one.
+        """Adjust the correction to the cluster's time from the controller.
+
+        `time` is None if the controller compares no clocks. The machine's clock is then trusted.
         """
         self.read(own_ms, steady_ms)
         time = time or ClusterTime(own_ms, is_confirmed=True)
         if self.is_confirmed and not time.is_confirmed:
-            return
+            return  # a time that was confirmed earlier is better than one that is not
         # Hysteresis: a clock near the limit would otherwise alternate between right and wrong.
         skew_ms_max = SKEW_MS_MAX // 2 if self.ms else SKEW_MS_MAX
         wanted_ms = time.now_ms - own_ms
@@ -151,10 +162,12 @@ class Correction:
         elif not self.ms or abs(wanted_ms - self.ms) > skew_ms_max:
             self._set_correction(wanted_ms, steady_ms)
         if not self.is_confirmed:
+            # This broker may have started after a jump, so it adopts the hold of the others.
             self._held_until_ms = steady_ms + time.held_ms
         self.is_confirmed = time.is_confirmed
 
     def _set_correction(self, correction_ms: int, steady_ms: int) -> None:
+        """Replace the correction. Moving a confirmed time far ahead begins a hold, and far back ends it."""
         if self.is_confirmed and correction_ms - self.ms > 2 * SKEW_MS_MAX:
             self._held_until_ms = steady_ms + JUMP_HOLD_MS
         elif correction_ms - self.ms < -2 * SKEW_MS_MAX:

@@ -1,6 +1,8 @@
-"""Companion topics: `emails.low` and `emails.dlq` belong to `emails`, and are deleted with it.
+"""Companion topics: the priority topic `emails.low` and the dead-letter topic `emails.dlq` belong to their
+*owner* `emails`, and are deleted with it (rule Q8).
 
 A companion's id shows which topic it belongs to: see `companion_id` in `millpond.wire.companions`.
+`serving.admin_topics` and `queues.dead_letters` are the main callers.
 """
 
 from __future__ import annotations
@@ -36,8 +38,9 @@ def new_companion(
     *,
     flush: str = "",
 ) -> CreateTopic:
-    """Return the command for a companion with the partitions, replicas and settings of its topic. Dead
-    letters can have another number of partitions, and another `flush`.
+    """Return the command for a companion with the partitions, replicas and settings of its owner.
+
+    `partitions` and `flush` count only for a dead-letter topic, and replace the owner's if they are given.
 
     Raises the errors of `new_topic`, and InvalidRequest if it is not the name of a companion.
     """
@@ -80,7 +83,9 @@ def passed_on(companion: TopicImage, change: SetTopicConfig) -> SetTopicConfig:
 
 
 def owner_of(image: MetadataImage, topic: TopicImage) -> TopicImage:
-    """Return the topic that a companion belongs to, or the topic itself if it is not a companion."""
+    """Return the topic that a companion belongs to, or the topic itself if it is not a companion. For the
+    companion of a companion, it is the topmost owner.
+    """
     for suffix in SUFFIXES:
         owner_id = (
             image.topic_ids.get(topic.name.removesuffix(suffix)) if topic.name.endswith(suffix) else None

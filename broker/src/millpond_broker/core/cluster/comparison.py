@@ -1,7 +1,8 @@
-"""Chooses a leader by comparing the logs of replicas, when the eligible ones have stopped uncleanly (rule
-50).
+"""Compares the logs of replicas, to choose a leader when the eligible ones have stopped uncleanly (rule 50),
+or when a leader must be relieved (rule 51).
 
 A disk may forget writes that it has confirmed, and leave no trace of them. Only another replica can tell.
+Replicas send a `LogReport` with their heartbeats, and `planner` calls the comparisons.
 """
 
 from __future__ import annotations
@@ -16,12 +17,14 @@ EPOCHS_MAX: Final = 8
 
 
 class LogReport(NamedTuple):
-    """What a replica has, while `are_logs_wanted`."""
+    """The extent of a replica's log. It is reported while `partition_transitions.are_logs_wanted` holds."""
 
     topic_id: bytes
     partition: int
     partition_epoch: int
-    """The report counts only in this one, since nothing is committed during it."""
+    """The partition epoch in which the report was made. It counts only in that epoch, in which nothing is
+    committed.
+    """
     log_start: int
     log_end: int
     """From a leader: the end of what may be committed."""

@@ -1,7 +1,7 @@
 """Decides whether a broker's disk is far slower than those of the other brokers (rule 54).
 
 All brokers time the same small write, because their real syncs differ with their loads. Times are in ms, by a
-monotonic clock.
+monotonic clock. `cluster.slow_disks` makes the writes, and exchanges the reports through heartbeats.
 """
 
 from __future__ import annotations
@@ -12,16 +12,17 @@ from statistics import median_high
 from typing import Final, NamedTuple
 
 SLOW_MS_MIN: Final = 50
-"""A quicker disk is never slow, however quick the others are."""
+"""A disk whose writes take less than this is never slow, however quick the others are."""
 SLOW_FACTOR: Final = 5
 """How many times longer than the others a slow disk takes."""
 WINDOW_MS: Final = 3000
+"""The shortest time that the samples of a verdict must span."""
 SAMPLES_MIN: Final = 3
-"""A disk is judged by its latest samples: at least so many, over at least `WINDOW_MS`."""
+"""The fewest samples by which a disk is judged."""
 WELL_MS: Final = 10_000
-"""How long a slow disk must be quick to be well again. Each relapse doubles it."""
+"""How long a slow disk must be quick before it no longer counts as slow. Each relapse doubles this time."""
 WELL_MS_MAX: Final = 320_000
-"""The limit of that doubling. A disk that stays well for so long starts afresh."""
+"""The limit of that doubling. After a disk has been healthy for this long, it starts from `WELL_MS` again."""
 
 
 class DiskReport(NamedTuple):
@@ -29,15 +30,16 @@ class DiskReport(NamedTuple):
 
     broker_id: int
     sync_ms: int
+    """How long its timed writes take: their median, or the age of a write in progress if that is more."""
     asks: bool
     """Whether the others should time their disks, too."""
     is_slow: bool
     needs_relief: bool = False
-    """Whether it is about to stop or cannot write, so that slow replicas have to stand in for it."""
+    """Whether the broker is about to stop or cannot write, so that slow replicas must stand in for it."""
 
 
 class Sample(NamedTuple):
-    """One timed write. A busy processor can prolong it, but adds nothing to `waited_ms`."""
+    """One timed write. A busy processor can delay `ended_ms`, but adds nothing to `waited_ms`."""
 
     began_ms: int
     ended_ms: int
@@ -51,11 +53,16 @@ class DiskLatency:
         self.is_slow = False
         self._samples: deque[Sample] = deque()
         self._well_ms = WELL_MS
+        """How long the disk must be quick to lose the verdict "slow" this time."""
         self._slow_at_ms: int | None = None
+        """When the disk was last found slow."""
 
     def report(self, broker_id: int, pending_ms: int, *, has_cause: bool) -> DiskReport | None:
-        """Return the report, or None without samples. `pending_ms`: the age of a write that is under way.
-        `has_cause`: syncs of logs were long here. Without that, idle brokers would keep asking each other.
+        """Return the report, or None without samples.
+
+        `pending_ms` is the age of a timed write that is in progress. `has_cause` means that syncs of logs
+        have been slow on this broker. Only then, or while it is slow, does it ask the others to time their
+        disks; otherwise idle brokers would keep asking each other.
         """
         if not self._samples:
             return None
@@ -69,10 +76,11 @@ class DiskLatency:
         self.is_slow = False
 
     def add(self, sample: Sample, others_ms: Sequence[int]) -> None:
-        """Judge the disk anew. `others_ms` is what the other brokers report now."""
+        """Add a sample, and judge the disk anew. `others_ms` has the `sync_ms` of the other brokers."""
         samples = self._samples
         now_ms = sample.ended_ms
         samples.append(sample)
+        # Keep the shortest run of samples that is enough for a verdict.
         while len(samples) > SAMPLES_MIN and now_ms - samples[1].began_ms >= WINDOW_MS:
             samples.popleft()
         if len(samples) < SAMPLES_MIN or now_ms - samples[0].began_ms < WINDOW_MS:
@@ -86,7 +94,7 @@ class DiskLatency:
                 self._well_ms = min(2 * self._well_ms, WELL_MS_MAX) if is_relapse else WELL_MS
                 self.is_slow = True
                 self._slow_at_ms = now_ms
-        elif 2 * median_high(waits) >= limit_ms:
+        elif 2 * median_high(waits) >= limit_ms:  # it counts as quick only below half the limit
             self._slow_at_ms = now_ms
         elif quick_for_ms >= self._well_ms:
             self.is_slow = False

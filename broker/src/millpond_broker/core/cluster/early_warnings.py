@@ -1,6 +1,8 @@
-"""What will stop a cluster's users if nobody acts: limits that are nearly used, and credentials that end.
+"""Describes what will stop a cluster's users if nobody acts: limits that are nearly used, and credentials
+that expire.
 
-Each kind is summed up in one line, however many there are.
+Each kind of warning is summed up in one line, however many cases there are. `broker` and
+`access.client_certificates` report those lines as health problems.
 """
 
 from __future__ import annotations
@@ -17,9 +19,11 @@ from millpond_broker.core.metadata.image import MetadataImage
 
 DAY_MS: Final = 86_400_000
 TOKEN_WARN_MS: Final = 14 * DAY_MS
-"""How long before its end a token is announced, but only in the last quarter of its life."""
+"""How long before a token expires the warning begins. It never begins before the last quarter of the token's
+life.
+"""
 LIFE_MS_MIN: Final = 7 * DAY_MS
-"""A credential with a shorter life is meant to end, or is replaced by a program."""
+"""Credentials with a shorter life cause no warning. They are meant to expire, or a program replaces them."""
 
 
 class Use(NamedTuple):
@@ -58,7 +62,7 @@ def expiry_line(what: str, left_ms: Sequence[int]) -> str:
     """Sum up credentials of one kind by the times that they have left. Return "" if there is none."""
     if not left_ms:
         return ""
-    days = -(-min(left_ms) // DAY_MS)
+    days = -(-min(left_ms) // DAY_MS)  # rounded up
     within = "within a day" if days == 1 else f"within {days} days"
     if len(left_ms) == 1:
         return f"a {what} expires {within}"
@@ -66,7 +70,9 @@ def expiry_line(what: str, left_ms: Sequence[int]) -> str:
 
 
 def announced_ms(created_ms: int, expires_ms: int | None, now_ms: int, warn_ms: int) -> int | None:
-    """Return the time that a credential has left, if its end is to be announced now."""
+    """Return the time that a credential has left, or None if no warning is due. `warn_ms` is how long before
+    the expiry the warning begins, at the most.
+    """
     if expires_ms is None:
         return None
     life_ms = expires_ms - created_ms

@@ -3,6 +3,9 @@
 Clients see them under names that begin with `__`. The command that creates a topic refuses these names, and
 has to do so in every version. So an internal topic is known by its id, which no other topic can have, and the
 metadata have it under a plain name.
+
+Whatever shows a topic's name, or looks a topic up by name, uses `shown_name` and `topic_id_of`.
+`cluster.controller` calls `grown_topics`.
 """
 
 from __future__ import annotations
@@ -123,6 +126,7 @@ def grown_topics(image: MetadataImage) -> list[ReassignPartitions | SetTopicConf
 def _next_growth_command(
     image: MetadataImage, topic: TopicImage
 ) -> ReassignPartitions | SetTopicConfig | None:
+    """Return the next step for one topic: first more replicas, then a higher `min_insync`; or None."""
     if any(partition.adding or partition.removing for partition in topic.partitions):
         return None
     replicas = min(REPLICAS_DEFAULT_MAX, len(running(image) - leaving(image)))

@@ -4,6 +4,8 @@ The goals are, in this order: the replicas of a partition are on as many differe
 brokers hold equally many replicas; all brokers lead equally many partitions; and the partitions of a lost
 broker get new leaders on all others. Within one topic, the numbers of replicas and leaders differ by at most
 one if all racks have the same size. Other topics are considered only in a tie.
+
+`admin_requests` calls `assign`.
 """
 
 from __future__ import annotations
@@ -58,15 +60,21 @@ class _Placement:
         ring = sorted(racks)
         self._load = load
         self._held = dict.fromkeys(ring, 0)
+        """By broker, the number of its replicas in this topic."""
         self._led = dict.fromkeys(ring, 0)
-        # How often two brokers hold a partition together, the lower id first; and how often the second is the
-        # first follower of the first. Both should vary.
+        """By broker, the number of this topic's partitions that prefer it as leader."""
         self._pairs: Counter[tuple[int, int]] = Counter()
+        """How often two brokers hold a partition together, the lower id first. These counts are kept even."""
         self._heirs: Counter[tuple[int, int]] = Counter()
+        """By (leader, follower), how often that follower is the first, and so would take over from that
+        leader. These counts are kept even too.
+        """
         self._brokers: dict[str, list[int]] = {}
+        """The brokers of each rack."""
         for broker in ring:
             self._brokers.setdefault(racks[broker], []).append(broker)
         self._rack_held = dict.fromkeys(self._brokers, 0)
+        """By rack, the number of its replicas in this topic."""
         for members in there:
             known = [member for member in members if member in self._held]
             for member in known:
@@ -80,6 +88,8 @@ class _Placement:
         free = {rack: list(brokers) for rack, brokers in self._brokers.items()}
         used = dict.fromkeys(free, 0)
         while len(members) < replicas:
+            # The rack that this partition uses least, and among those the one with the fewest replicas for
+            # each broker.
             rack = min(
                 (rack for rack, brokers in free.items() if brokers),
                 key=lambda rack: (used[rack], self._rack_held[rack] / len(self._brokers[rack]), rack),
@@ -117,6 +127,7 @@ class _Placement:
         return self._led[broker], self._load.get(broker, 0), heirs, broker
 
     def _count_leadership(self, members: Sequence[int]) -> None:
+        """Count a partition's preferred leader, its first follower, and each pair of its brokers."""
         if members:
             self._led[members[0]] += 1
         if len(members) > 1:

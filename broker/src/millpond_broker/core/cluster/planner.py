@@ -1,7 +1,10 @@
 """Decides what the controller does next: a pure function of the image, the live brokers, and the time.
 
-`plan` returns the changes that are due now; for administrative requests, see `admin_requests`. The commands
-are accepted by `metadata.apply` as long as the image has not changed, and refused otherwise.
+`plan` returns the changes that are due now; for administrative requests, see `admin_requests`.
+`core.metadata.apply` accepts the commands as long as the image has not changed. Otherwise it refuses those
+whose epochs are outdated (rule 12).
+
+`cluster.controller` calls `plan` in a loop, and proposes its commands.
 """
 
 from __future__ import annotations
@@ -129,8 +132,10 @@ def _raise_feature_level(image: MetadataImage, live: Mapping[int, BrokerSession]
 
 
 def _plan_fencing(image: MetadataImage, live: Mapping[int, BrokerSession]) -> list[Command]:
-    """Fence brokers that are not alive. This includes newly registered ones, whose reports count only while
-    they are alive.
+    """Fence the brokers that have no open session.
+
+    That includes newly registered brokers, although they are fenced already. The command marks them as lost,
+    since their reports of losses count only while they are alive (see `BrokerImage.is_lost`).
     """
     return [
         FenceBroker(broker.broker_id, broker.epoch)
@@ -262,8 +267,8 @@ def _brokers_with_wrong_clocks(inputs: _PlanInput) -> set[int]:
 
 
 def _brokers_with_slow_disks(inputs: _PlanInput) -> set[int]:
-    """Return the brokers with slow disks, which lead only if no fit replica is in sync (rule 54)."""
-    if inputs.image.feature_level < CLOCKS_LEVEL:  # which brought the election that relieves a leader
+    """Return the brokers with slow disks, which lead only if no healthy replica is in sync (rule 54)."""
+    if inputs.image.feature_level < CLOCKS_LEVEL:  # RELIEVING elections need this level
         return set()
     return {key for key, session in inputs.live.items() if session.is_slow}
 
@@ -387,8 +392,8 @@ def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[
 
 
 def _is_grace_over(inputs: _PlanInput, reporters: Iterable[int]) -> bool:
-    """Whether the wait for absent replicas is over. It starts when this controller saw the last of those that
-    have reported.
+    """Whether the wait for absent replicas is over. It starts with the latest session of the `reporters`, the
+    replicas that are back.
     """
     opened = [inputs.live[member].opened_at_ms for member in reporters if member in inputs.live]
     return bool(opened) and inputs.now_ms - max(opened) >= inputs.options.cut_grace_ms
@@ -421,6 +426,7 @@ def _replicas_with_new_ones_last(partition: PartitionImage) -> list[int]:
     """Return the replicas, ending with those that a reassignment has added and that were never in sync. Their
     logs may be empty, although they come first in the assignment.
     """
+    # A new replica has a floor until it first joins the ISR.
     new = set(partition.adding).intersection(dict(partition.floors))
     return sorted(partition.replicas, key=lambda member: member in new)
 
@@ -450,9 +456,11 @@ def _level_1_elections(image: MetadataImage, alive: frozenset[int]) -> Iterator[
 def plan_level_1_election(
     topic: TopicImage, number: int, partition: PartitionImage, alive: frozenset[int]
 ) -> PartitionChange | None:
-    """Return the next leader in the order of rule 14 if the election is safe: from the ISR in the order of
-    assignment, or without an ISR, from the ELR, which makes the leader the new ISR. None if no live replica
-    has all acknowledged records.
+    """Return the change that elects a leader at feature level 1, or None if no live replica has all
+    acknowledged records (rule 14).
+
+    The leader is the first live member of the ISR, in the order of the replicas. Without an ISR, it is the
+    first live member of the ELR, and becomes the new ISR.
     """
     candidates = partition.isr or partition.elr
     leader = next((member for member in partition.replicas if member in candidates and member in alive), None)

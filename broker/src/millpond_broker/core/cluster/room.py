@@ -1,4 +1,7 @@
-"""What a broker tells the controller about its disk while balancing is on (rule 55)."""
+"""What a broker tells the controller about its disk while balancing is on (rule 55).
+
+The broker makes the report with `room_of`, and sends it with its heartbeats. `balancer` reads it.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,11 @@ from typing import Final, NamedTuple
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
 
 LISTED_MAX: Final = 32
-"""How many logs a report lists. The others count as large as the last one."""
+"""How many logs a report lists. Each of the others counts as large as the smallest listed one."""
 FREE_SHARE: Final = 5
+"""Moves leave one in this many bytes of a broker's space free."""
 FREE_BYTES_MIN: Final = 256 << 20
-"""Moves leave a fifth of a broker's space free, and at least this much."""
+"""Moves leave at least this much of a broker's space free."""
 LASTING: Final = frozenset(
     {
         HealthProblemKind.RECORDS_LOST,
@@ -44,7 +48,9 @@ class LogSize(NamedTuple):
 
 
 class Room(NamedTuple):
-    """A broker's space, its largest logs from the largest on, and its most urgent health problem, if any."""
+    """A broker's space, its largest logs in descending order, and its most urgent health problem that stops
+    balancing, if any.
+    """
 
     free_bytes: int
     used_bytes: int

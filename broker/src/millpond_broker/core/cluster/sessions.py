@@ -5,9 +5,9 @@ silence or a failed probe ends it. All events come with the time of a monotonic 
 are passed to `planner.plan`, which fences and unfences brokers. Safety does not depend on this module, but
 only on epochs: a false alarm costs an election, and a late one some seconds.
 
-There is one object for each claim of the controller. Its owner calls `tick` every `tick_ms`, or as `rest`
-allows. Before that it passes on all heartbeats that have arrived, so that no session expires while its
-heartbeat is waiting in a queue.
+`cluster.controller` has one `Sessions` for each controller epoch that it claims. It calls `tick` every
+`tick_ms`, or less often if `rest` allows that. Before each tick it passes on all heartbeats that have
+arrived, so that no session expires while its heartbeat is waiting in a queue.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class SessionOptions:
     """In a larger cluster, a new controller probes only the voters. It is busy with the handshakes of all
     brokers, and would take those that it keeps waiting for dead."""
     handshakes_ms: int = 10
-    """For the same reason, a probe may take so much longer for each further broker."""
+    """For the same reason, a probe may take this much longer for each broker beyond `few_brokers`."""
     tick_ms: int = 100
     """The interval at which `tick` is called, unless `Sessions.rest` allows a longer one."""
     calm_ms: int = 1_000
@@ -70,6 +70,7 @@ class Heartbeat:
     applied_index: int
     feature_level: int
     loop_lag_ms: int = 0
+    """How far behind the broker's event loop is. A heartbeat with a lag of a whole session is ignored."""
     clock: ClockReport | None = None
     """None from brokers of versions that compare no clocks."""
     logs: tuple[LogReport, ...] = ()
@@ -108,11 +109,13 @@ class BrokerSession:
     feature_level: int = 1
     is_heard: bool = False
     clock: ClockReport | None = None
-    """Shifted to time 0 of the controller's monotonic clock, so that all sessions' clocks are comparable."""
+    """The broker's clock, shifted back to time 0 of the controller's monotonic clock. So `later(now_ms)`
+    gives the clocks of all sessions at the same instant.
+    """
     logs: Mapping[tuple[bytes, int], LogReport] = field(default_factory=dict)
-    """By topic id and partition."""
+    """The broker's latest reports of its logs, by topic id and partition."""
     reported_at_ms: Mapping[LogReport, int] = field(default_factory=dict)
-    """When each of these reports first came."""
+    """When each of these reports first arrived."""
     unreached: tuple[int, ...] = ()
     disk: DiskReport | None = None
     room: Room | None = None
@@ -193,8 +196,10 @@ class Sessions:
         return options.probe_ms + min(more_ms, options.session_ms // 2)
 
     def claimed(self, now_ms: int) -> tuple[Probe, ...]:
-        """Return the probes to make when this controller takes over: one for each broker with an open
-        session, because it does not know how long they have been silent. Among many, only for the voters.
+        """Return the probes to make when this controller takes over.
+
+        It does not know how long the brokers have been silent, so it probes each one with an open session.
+        With more than `few_brokers`, it probes only the voters.
         """
         probed = self._known if len(self.open) <= self._options.few_brokers else self._voters
         probes = (self.connection_closed(broker_id, now_ms) for broker_id in list(probed))
@@ -215,8 +220,10 @@ class Sessions:
             self._known[broker_id] = _TrackedBroker(broker, session, now_ms + self._options.session_ms)
 
     def heard(self, heartbeat: Heartbeat, now_ms: int) -> HeartbeatResult:
-        """Record a heartbeat. A session that has ended opens again only after the broker was fenced; a lease
-        that was granted before would outlast its leadership.
+        """Record a heartbeat.
+
+        A session that has ended opens again only after the broker was fenced. Until then the fencing is in
+        progress, and a new lease would outlast the broker's leaderships.
         """
         self._advance_clock(now_ms)
         known = self._known.get(heartbeat.broker_id)
@@ -289,9 +296,11 @@ class Sessions:
         return tuple(ended)
 
     def rest(self, pause_ms: int) -> bool:
-        """Return whether the next tick may follow the last one after `pause_ms` instead of `tick_ms`, and
-        expect it then. It may if no probe is in progress, and no session is near its end. A probe that begins
-        meanwhile reports its own time-out.
+        """Ask to make the next tick `pause_ms` after the last one, instead of `tick_ms`. Return whether that
+        is allowed; if so, the longer pause will not count as a gap.
+
+        It is allowed if no probe is in progress, and no session is near its end. A probe that begins during
+        the pause reports its own time-out.
         """
         options = self._options
         calm_from_ms = self._ticked_at_ms + max(options.session_ms - options.calm_ms, pause_ms)

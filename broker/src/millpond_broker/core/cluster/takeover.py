@@ -1,4 +1,7 @@
-"""Builds the metadata for a takeover, in which the last broker of a cluster continues alone (rule 47)."""
+"""Builds the metadata for a takeover, in which the last broker of a cluster continues alone (rule 47).
+
+`cluster.takeover` writes them to the disk. `cluster_setup` asks whether another cluster `supersedes` its own.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from millpond_broker.core.metadata.commands import ID_BYTES, POWER_LOSS_LEVEL, V
 from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, frozen
 
 MARK_BYTES: Final = ID_BYTES // 2
+"""How many bytes of a new cluster id are the hash of the old id."""
 EPOCHS_SKIPPED: Final = 1000
 """How far a takeover raises leader and partition epochs. The other brokers may have continued without this
 one, and its epochs must be newer than any that clients or its own logs have seen.
