@@ -69,7 +69,8 @@ def new_topic(
     if not 1 <= partitions <= PARTITIONS_MAX:
         raise InvalidRequest(reason=f"partitions must be from 1 to {PARTITIONS_MAX}, not {partitions}")
     if replicas is None:
-        replicas = max(1, min(REPLICAS_DEFAULT_MAX, len(members(image) - leaving(image))))
+        staying_brokers = members(image) - leaving(image)
+        replicas = max(1, min(REPLICAS_DEFAULT_MAX, len(staying_brokers)))
     if replicas < 1:
         raise InvalidRequest(reason=f"replicas must be at least 1, not {replicas}")
     racks = _candidate_racks(image, replicas)
@@ -98,19 +99,20 @@ def new_partitions(image: MetadataImage, topic_id: bytes, partitions: int) -> Ad
     if topic is None:
         raise UnknownTopic(topic=topic_id.hex())
     check_may_grow(topic)
-    there = len(topic.partitions)
-    if not there < partitions <= PARTITIONS_MAX:
+    existing = len(topic.partitions)
+    if not existing < partitions <= PARTITIONS_MAX:
         raise InvalidRequest(
-            reason=f"partitions can only grow, from {there} to at most {PARTITIONS_MAX}, not to {partitions}"
+            reason=f"partitions can only grow, from {existing} to at most {PARTITIONS_MAX},"
+            f" not to {partitions}"
         )
     added = assign(
         _candidate_racks(image, topic.replicas),
-        partitions - there,
+        partitions - existing,
         topic.replicas,
         there=[partition.target for partition in topic.partitions],
         load=_preferred_leader_counts(image),
     )
-    return AddPartitions(topic_id=topic_id, first_partition=there, assignments=added)
+    return AddPartitions(topic_id=topic_id, first_partition=existing, assignments=added)
 
 
 def new_reassignment(
@@ -159,7 +161,9 @@ def preferred_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]
     elections = []
     for topic_id, number, _topic, old in _find_partitions(image, wanted):
         preferred = old.target[0]
-        if old.leader not in (None, preferred) and preferred in old.isr and preferred in alive:
+        has_other_leader = old.leader not in (None, preferred)
+        can_lead = preferred in old.isr and preferred in alive
+        if has_other_leader and can_lead:
             elections.append(
                 Election(topic_id, number, preferred, old.partition_epoch, ElectionKind.PREFERRED)
             )
@@ -195,29 +199,30 @@ def without_preference(image: MetadataImage, broker_id: int) -> list[ReassignPar
     """
     alive = running(image) - {broker_id}
     load = _preferred_leader_counts(image)
-    items = []
+    reassignments = []
     for topic_id, topic in image.topics.items():
         for number, old in enumerate(topic.partitions):
             target = old.target
             if broker_id not in (old.leader, target[0]):
                 continue
-            heirs = [member for member in target if member in alive and member in old.isr]
-            if not heirs or target[0] in heirs:
-                continue
-            heir = min(heirs, key=lambda member: (load[member], member))
-            load[heir] += 1
-            others = [member for member in target if member not in (heir, broker_id)]
-            replicas = (heir, *others, *(member for member in target if member == broker_id))
-            items.append(Reassignment(topic_id, number, replicas, old.partition_epoch))
+            candidates = [member for member in target if member in alive and member in old.isr]
+            if not candidates or target[0] in candidates:
+                continue  # no other replica can lead, or one that can is preferred already
+            successor = min(candidates, key=lambda member: (load[member], member))
+            load[successor] += 1
+            others = [member for member in target if member not in (successor, broker_id)]
+            demoted = [member for member in target if member == broker_id]  # empty if it is being removed
+            replicas = (successor, *others, *demoted)
+            reassignments.append(Reassignment(topic_id, number, replicas, old.partition_epoch))
     return [
-        ReassignPartitions(tuple(items[at : at + CHANGES_MAX])) for at in range(0, len(items), CHANGES_MAX)
+        ReassignPartitions(tuple(reassignments[start : start + CHANGES_MAX]))
+        for start in range(0, len(reassignments), CHANGES_MAX)
     ]
 
 
 def _election_commands(elections: list[Election]) -> Iterator[ElectLeaders]:
-    return (
-        ElectLeaders(tuple(elections[at : at + CHANGES_MAX])) for at in range(0, len(elections), CHANGES_MAX)
-    )
+    for start in range(0, len(elections), CHANGES_MAX):
+        yield ElectLeaders(tuple(elections[start : start + CHANGES_MAX]))
 
 
 def _find_partitions(
@@ -247,12 +252,14 @@ def _candidate_racks(image: MetadataImage, replicas: int) -> dict[int, str]:
     Raises NotEnoughBrokers.
     """
     alive = running(image) - leaving(image)
-    absent = sorted(
-        members(image) - leaving(image) - alive, key=lambda member: (-image.brokers[member].since, member)
-    )
-    holders = sorted([*alive, *absent[: max(0, replicas - len(alive))]])
-    if not alive or len(holders) < replicas:
-        raise NotEnoughBrokers(replicas=replicas, brokers=len(holders) if alive else 0)
+    if not alive:
+        raise NotEnoughBrokers(replicas=replicas, brokers=0)
+    absent = members(image) - leaving(image) - alive
+    latest_stopped_first = sorted(absent, key=lambda member: (-image.brokers[member].since, member))
+    shortfall = max(0, replicas - len(alive))
+    holders = sorted([*alive, *latest_stopped_first[:shortfall]])
+    if len(holders) < replicas:
+        raise NotEnoughBrokers(replicas=replicas, brokers=len(holders))
     return {member: image.brokers[member].rack for member in holders}
 
 

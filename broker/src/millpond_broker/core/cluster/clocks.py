@@ -80,12 +80,15 @@ def cluster_time(reports: Collection[ClockReport], expected: int, floor_ms: int 
     """
     clocks = [report.own_ms for report in reports]
     held_ms = max(report.held_ms for report in reports)
-    if (majority_ms := _majority_median(clocks, max(len(clocks), expected))) is not None:
+    majority_ms = _majority_median(clocks, max(len(clocks), expected))
+    if majority_ms is not None:
         return ClusterTime(majority_ms, is_confirmed=True, held_ms=held_ms)
     if confirmed := [report.used_ms for report in reports if report.is_confirmed]:
         return ClusterTime(min(confirmed), is_confirmed=True, held_ms=held_ms)
-    possible = [clock for clock in clocks if clock >= floor_ms - SKEW_MS_MAX]
-    now_ms = min(possible) if possible else max(floor_ms, *(report.used_ms for report in reports))
+    if plausible := [clock for clock in clocks if clock >= floor_ms - SKEW_MS_MAX]:
+        now_ms = min(plausible)
+    else:
+        now_ms = max(floor_ms, *(report.used_ms for report in reports))
     return ClusterTime(now_ms, is_confirmed=False, held_ms=held_ms)
 
 
@@ -93,18 +96,23 @@ def agreed_time(reports: Collection[ClockReport], expected: int) -> int | None:
     """Return a time that is safe to store as the floor, or None. Arguments as in `cluster_time`.
 
     A clock that has jumped is corrected at first and held afterwards, so it is ignored until the hold is
-    over. A single clock agrees with nothing.
+    over. At least two clocks must count, since a single one cannot be checked.
     """
-    clocks = [
-        each.own_ms for each in reports if each.is_confirmed and not (each.correction_ms or each.held_ms)
-    ]
-    return _majority_median(clocks, max(len(reports), expected)) if len(clocks) > 1 else None
+    clocks = []
+    for report in reports:
+        is_in_doubt = report.correction_ms or report.held_ms
+        if report.is_confirmed and not is_in_doubt:
+            clocks.append(report.own_ms)
+    if len(clocks) <= 1:
+        return None
+    return _majority_median(clocks, max(len(reports), expected))
 
 
 def _majority_median(clocks: Collection[int], brokers: int) -> int | None:
     """Return the median of the clocks, if a majority of `brokers` brokers agrees with it. Else None."""
     median = median_low(clocks)
-    return median if 2 * sum(agree(clock, median) for clock in clocks) > brokers else None
+    agreeing = sum(agree(clock, median) for clock in clocks)
+    return median if 2 * agreeing > brokers else None
 
 
 def agree(one_ms: int, other_ms: int) -> bool:

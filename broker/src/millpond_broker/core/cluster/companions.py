@@ -47,24 +47,32 @@ def new_companion(
     if name not in {owner.name + suffix for suffix in SUFFIXES}:
         raise InvalidRequest(reason=f"{name!r} is not a companion of topic {owner.name!r}")
     left_out = {"has_grown"}
-    own = {"flush": flush} if flush and flush != owner.config.flush and name.endswith(DEAD_LETTERS) else {}
-    if name.endswith(DEAD_LETTERS):  # dead letters are never compacted, and need no schema
+    own_settings = {}
+    partition_count = len(owner.partitions)
+    if name.endswith(DEAD_LETTERS):
+        # Dead letters are never compacted, and need no schema.
         left_out |= {"cleanup_policy", "compaction_lag_ms_max", "key_index", "schema"}
+        partition_count = partitions or partition_count
+        if flush and flush != owner.config.flush:
+            own_settings["flush"] = flush
+    inherited = {key: value for key, value in owner.config_set if key not in left_out}
     command = new_topic(
         image,
         topic_id=companion_id(random_id, owner.topic_id),
         name=name,
-        partitions=(partitions if name.endswith(DEAD_LETTERS) else 0) or len(owner.partitions),
+        partitions=partition_count,
         replicas=owner.replicas,
         min_insync=owner.min_insync,
-        config={key: value for key, value in owner.config_set if key not in left_out} | own,
+        config=inherited | own_settings,
     )
     return owned_by(image, command, owner.topic_id)
 
 
 def owned_by(image: MetadataImage, command: CreateTopic, owner_id: bytes) -> CreateTopic:
-    """Make the creation of a companion fail if its topic is deleted first, which would leave it behind."""
-    return replace(command, owner_id=owner_id) if image.feature_level >= OWNERS_LEVEL else command
+    """Make the creation of a companion fail if its owner is deleted first, which would leave it behind."""
+    if image.feature_level < OWNERS_LEVEL:
+        return command
+    return replace(command, owner_id=owner_id)
 
 
 def passed_on(companion: TopicImage, change: SetTopicConfig) -> SetTopicConfig:
@@ -87,9 +95,9 @@ def owner_of(image: MetadataImage, topic: TopicImage) -> TopicImage:
     companion of a companion, it is the topmost owner.
     """
     for suffix in SUFFIXES:
-        owner_id = (
-            image.topic_ids.get(topic.name.removesuffix(suffix)) if topic.name.endswith(suffix) else None
-        )
+        if not topic.name.endswith(suffix):
+            continue
+        owner_id = image.topic_ids.get(topic.name.removesuffix(suffix))
         if owner_id is not None and companion_id(topic.topic_id, owner_id) == topic.topic_id:
             return owner_of(image, image.topics[owner_id])
     return topic

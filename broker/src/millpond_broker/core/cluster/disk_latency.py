@@ -66,8 +66,10 @@ class DiskLatency:
         """
         if not self._samples:
             return None
-        sync_ms = median_high(each.ended_ms - each.began_ms for each in self._samples)
-        asks = self.is_slow or (has_cause and self._samples[-1].waited_ms >= SLOW_MS_MIN)
+        sync_ms = median_high(sample.ended_ms - sample.began_ms for sample in self._samples)
+        was_last_write_slow = self._samples[-1].waited_ms >= SLOW_MS_MIN
+        is_suspected = has_cause and was_last_write_slow
+        asks = self.is_slow or is_suspected
         return DiskReport(broker_id, max(sync_ms, pending_ms), asks, self.is_slow)
 
     def forget(self) -> None:
@@ -86,8 +88,10 @@ class DiskLatency:
         if len(samples) < SAMPLES_MIN or now_ms - samples[0].began_ms < WINDOW_MS:
             return
         limit_ms = max(SLOW_MS_MIN, SLOW_FACTOR * median_high(others_ms or (0,)))
-        waits = [each.waited_ms for each in samples]
-        quick_for_ms = float("inf") if self._slow_at_ms is None else now_ms - self._slow_at_ms
+        waits = [kept.waited_ms for kept in samples]
+        quick_for_ms = float("inf")
+        if self._slow_at_ms is not None:
+            quick_for_ms = now_ms - self._slow_at_ms
         if not self.is_slow:
             if others_ms and min(waits) >= limit_ms:
                 is_relapse = quick_for_ms < self._well_ms + WELL_MS_MAX

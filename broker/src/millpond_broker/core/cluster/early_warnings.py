@@ -45,11 +45,12 @@ def uses_of_access(image: MetadataImage, now_ms: int) -> Iterator[Use]:
 
 def near_limits(uses: Iterable[Use]) -> str:
     """Describe the limits that are nearly used, the fullest first. Return "" if there is none."""
-    near = [each for each in uses if each.maximum > 0 and each.used >= WARNING * each.maximum]
-    near.sort(key=lambda each: (-each.used / each.maximum, each.what))
-    named = [f"{each.what} ({each.used:,} of {each.maximum:,})" for each in near[:NAMED_MAX]]
-    more = f" and {len(near) - NAMED_MAX:,} more" if len(near) > NAMED_MAX else ""
-    return ", ".join(named) + more
+    near = [use for use in uses if use.maximum > 0 and use.used >= WARNING * use.maximum]
+    near.sort(key=lambda use: (-use.used / use.maximum, use.what))
+    text = ", ".join(f"{use.what} ({use.used:,} of {use.maximum:,})" for use in near[:NAMED_MAX])
+    if len(near) > NAMED_MAX:
+        text += f" and {len(near) - NAMED_MAX:,} more"
+    return text
 
 
 def expiring_tokens(tokens: Iterable[Token], now_ms: int) -> str:

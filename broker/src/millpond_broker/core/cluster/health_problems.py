@@ -94,23 +94,26 @@ _DESCRIPTIONS: Final[Mapping[HealthProblemKind, str]] = MappingProxyType(
 assert set(_DESCRIPTIONS) == set(HealthProblemKind), "every kind has its words"
 
 
-def summary(found: Iterable[Symptom]) -> tuple[HealthProblem, ...]:
+def summary(symptoms: Iterable[Symptom]) -> tuple[HealthProblem, ...]:
     """Summarize symptoms by kind, the most urgent first."""
     by_kind: dict[HealthProblemKind, list[Symptom]] = {}
-    for each in found:
-        by_kind.setdefault(each.kind, []).append(each)
+    for symptom in symptoms:
+        by_kind.setdefault(symptom.kind, []).append(symptom)
     return tuple(_summarize_kind(kind, by_kind[kind]) for kind in HealthProblemKind if kind in by_kind)
 
 
 def first_names(names: Collection[str]) -> str:
     """List the first few names in order, and count the others."""
-    more = f" and {len(names) - NAMED_MAX:,} more" if len(names) > NAMED_MAX else ""
-    return ", ".join(sorted(names)[:NAMED_MAX]) + more
+    text = ", ".join(sorted(names)[:NAMED_MAX])
+    if len(names) > NAMED_MAX:
+        text += f" and {len(names) - NAMED_MAX:,} more"
+    return text
 
 
-def _summarize_kind(kind: HealthProblemKind, found: list[Symptom]) -> HealthProblem:
-    names = {each.partition for each in found if each.partition}
-    first = min(found, key=lambda each: each.partition)
+def _summarize_kind(kind: HealthProblemKind, symptoms: list[Symptom]) -> HealthProblem:
+    """Describe the symptoms in one line. Only the reason of the first, by partition name, is shown."""
+    names = {symptom.partition for symptom in symptoms if symptom.partition}
+    first = min(symptoms, key=lambda symptom: symptom.partition)
     text = _DESCRIPTIONS[kind]
     if names:
         text += f" ({first_names(names)})"

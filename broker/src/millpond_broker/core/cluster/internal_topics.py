@@ -10,7 +10,7 @@ Whatever shows a topic's name, or looks a topic up by name, uses `shown_name` an
 
 from __future__ import annotations
 
-from itertools import count
+from itertools import chain, count
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import BODY_BYTES_MAX
@@ -82,8 +82,8 @@ def topic_id_of(image: MetadataImage, name: str) -> bytes | None:
     if name in _BY_NAME:
         topic_id = _BY_NAME[name].topic_id
         return topic_id if topic_id in image.topics else None
-    found = image.topic_ids.get(name)
-    return None if found in _BY_ID else found
+    stored_id = image.topic_ids.get(name)
+    return None if stored_id in _BY_ID else stored_id  # clients do not know the stored names
 
 
 def is_internal(topic_id: bytes) -> bool:
@@ -99,7 +99,9 @@ def check_not_internal(topic_id: bytes) -> None:
 
 def new_internal_topic(image: MetadataImage, internal: InternalTopic) -> CreateTopic:
     """Return the command that creates an internal topic, on up to three brokers. Raises NotEnoughBrokers."""
-    names = (internal.stored_name + (f"-{number}" if number else "") for number in count())
+    # A user's topic may have the stored name already. Then a number is appended.
+    numbered = (f"{internal.stored_name}-{number}" for number in count(1))
+    names = chain([internal.stored_name], numbered)
     return new_topic(
         image,
         topic_id=internal.topic_id,
@@ -116,10 +118,10 @@ def grown_topics(image: MetadataImage) -> list[ReassignPartitions | SetTopicConf
 
     Once the added replicas are in sync, `min_insync` is raised to a majority.
     """
+    if image.feature_level < REPLICATION_LEVEL:
+        return []
     topics = [image.topics[topic_id] for topic_id in _BY_ID if topic_id in image.topics]
-    commands = [
-        _next_growth_command(image, topic) for topic in topics if image.feature_level >= REPLICATION_LEVEL
-    ]
+    commands = [_next_growth_command(image, topic) for topic in topics]
     return [command for command in commands if command is not None]
 
 
@@ -137,4 +139,4 @@ def _next_growth_command(
     is_due = image.feature_level >= REPLICAS_LEVEL and majority > topic.min_insync
     if not is_due or any(len(partition.isr) < majority for partition in topic.partitions):
         return None
-    return SetTopicConfig(topic.topic_id, (), (), majority, replicas)
+    return SetTopicConfig(topic.topic_id, set=(), unset=(), min_insync=majority, replicas=replicas)

@@ -114,8 +114,9 @@ class _Placement:
         least = min(map(self._held.__getitem__, free))
         candidates = [broker for broker in free if self._held[broker] == least]
         if len(candidates) > COMPARED_MAX:
-            at = sum(members) % len(candidates)
-            candidates = (candidates[at:] + candidates[:at])[:COMPARED_MAX]
+            # Compare only a few. Where they begin depends on `members`, so that the choice varies.
+            start = sum(members) % len(candidates)
+            candidates = (candidates[start:] + candidates[:start])[:COMPARED_MAX]
         return min(candidates, key=lambda broker: self._replica_cost(broker, members))
 
     def _replica_cost(self, broker: int, members: Sequence[int]) -> tuple[int, int, int, int]:
@@ -135,31 +136,41 @@ class _Placement:
             self._pairs.update(_ordered_pair(*two) for two in combinations(members, 2))
 
     def even_out(self, partitions: Sequence[list[int]]) -> None:
-        """Move leaderships between brokers that share partitions, until none leads two more than another that
-        it could reach. The placement leaves little to do unless the existing partitions were unbalanced.
+        """Reorder the replicas of `partitions` in place, until no broker leads two more than another broker
+        to which it could pass a leadership.
+
+        `place` leaves little to do, unless the existing partitions were unbalanced.
         """
         for _ in range(min(len(partitions), MOVES_MAX)):
-            if max(self._led.values()) - min(self._led.values()) <= 1 or not self._move_one_leadership(
-                partitions
-            ):
+            if max(self._led.values()) - min(self._led.values()) <= 1:
+                return
+            if not self._move_one_leadership(partitions):
                 return
 
     def _move_one_leadership(self, partitions: Sequence[list[int]]) -> bool:
-        led: dict[int, list[int]] = {}
+        """Pass one leadership from a busy broker to one that leads at least two fewer. Return False if there
+        is no such pair.
+
+        The two need not share a partition. A breadth-first search finds a chain of brokers, of which each
+        hands a partition to the next, so that only the counts of the first and the last change.
+        """
+        numbers_by_leader: dict[int, list[int]] = {}
         for number, members in enumerate(partitions):
-            led.setdefault(members[0], []).append(number)
-        for start in sorted(led, key=lambda broker: -self._led[broker]):
-            came: dict[int, tuple[int, int]] = {}
+            numbers_by_leader.setdefault(members[0], []).append(number)
+        for start in sorted(numbers_by_leader, key=lambda broker: -self._led[broker]):
+            # For each broker that was reached: the previous one in the chain, and the partition that it hands
+            # on.
+            reached_from: dict[int, tuple[int, int]] = {}
             queue = deque([start])
             while queue:
                 broker = queue.popleft()
                 if self._led[broker] <= self._led[start] - 2:
-                    self._move_leaderships_along_path(partitions, start, broker, came)
+                    self._move_leaderships_along_path(partitions, start, broker, reached_from)
                     return True
-                for number in led.get(broker, ()):
+                for number in numbers_by_leader.get(broker, ()):
                     for follower in partitions[number][1:]:
-                        if follower != start and follower not in came:
-                            came[follower] = broker, number
+                        if follower != start and follower not in reached_from:
+                            reached_from[follower] = broker, number
                             queue.append(follower)
         return False
 
@@ -168,14 +179,14 @@ class _Placement:
         partitions: Sequence[list[int]],
         start: int,
         end: int,
-        came: Mapping[int, tuple[int, int]],
+        reached_from: Mapping[int, tuple[int, int]],
     ) -> None:
         broker = end
         while broker != start:
-            before, number = came[broker]
+            previous, number = reached_from[broker]
             members = partitions[number]
-            at = members.index(broker)
-            members[0], members[at] = members[at], members[0]
-            broker = before
+            position = members.index(broker)
+            members[0], members[position] = members[position], members[0]
+            broker = previous
         self._led[start] -= 1
         self._led[end] += 1

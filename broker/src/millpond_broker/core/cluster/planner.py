@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from millpond_broker.core.cluster.clocks import agree
 from millpond_broker.core.cluster.comparison import LogReport, can_relieve, is_complete, longest_log
@@ -101,19 +101,19 @@ def plan(
         return broker_changes
     elections, finishes = _plan_partition_changes(_PlanInput(image, live, running(image), now_ms, options))
     time_ms = time_to_store(live, image, now_ms)
-    return [
-        *_raise_feature_level(image, live),
-        *map(ElectLeaders, _chunks(elections)),
-        *map(FinishReassignments, _chunks(finishes)),
-        *([] if time_ms is None else [SetAgreedTime(time_ms)]),
-    ]
+    commands = _raise_feature_level(image, live)
+    commands += map(ElectLeaders, _chunks(elections))
+    commands += map(FinishReassignments, _chunks(finishes))
+    if time_ms is not None:
+        commands.append(SetAgreedTime(time_ms))
+    return commands
 
 
 Item = TypeVar("Item")
 
 
 def _chunks(items: Sequence[Item]) -> Iterator[tuple[Item, ...]]:
-    return (tuple(items[at : at + CHANGES_MAX]) for at in range(0, len(items), CHANGES_MAX))
+    return (tuple(items[start : start + CHANGES_MAX]) for start in range(0, len(items), CHANGES_MAX))
 
 
 # --- brokers (rules 12 and 39) ---------------------------------------------------------------------------
@@ -128,7 +128,9 @@ def _raise_feature_level(image: MetadataImage, live: Mapping[int, BrokerSession]
         if session.feature_level >= level
     )
     command = RaiseFeatureLevel(level, supporters)
-    return [] if level > FEATURE_LEVEL or why_not_raise(image, command) else [command]
+    if level > FEATURE_LEVEL or why_not_raise(image, command):
+        return []
+    return [command]
 
 
 def _plan_fencing(image: MetadataImage, live: Mapping[int, BrokerSession]) -> list[Command]:
@@ -147,26 +149,29 @@ def _plan_fencing(image: MetadataImage, live: Mapping[int, BrokerSession]) -> li
 def _plan_unfencing(
     image: MetadataImage, live: Mapping[int, BrokerSession], now_ms: int, options: PlanOptions
 ) -> list[Command]:
-    """Unfence live brokers that have the metadata up to their fencing, and so know what they no longer
-    lead, once they use the cluster's time (rule 45).
+    """Unfence the live brokers that have caught up, and use the cluster's time (rule 45).
+
+    A broker has caught up once it has the metadata up to its fencing, and so knows what it no longer leads.
     """
     time = time_of(live, image, now_ms)
 
-    def has_the_time(session: BrokerSession) -> bool:
+    def uses_cluster_time(session: BrokerSession) -> bool:
         if time is None or session.clock is None:
-            return True
+            return True  # no clocks are compared
         is_compared = time.is_confirmed or now_ms - session.opened_at_ms >= options.clocks_grace_ms
         return is_compared and agree(session.clock.later(now_ms).used_ms, time.now_ms)
 
-    return [
-        UnfenceBroker(broker.broker_id, broker.epoch)
-        for broker in image.brokers.values()
-        if broker.state is BrokerState.FENCED
-        and (session := _current_session(broker, live)) is not None
-        and session.is_heard
-        and session.applied_index >= broker.since
-        and has_the_time(session)
-    ]
+    commands: list[Command] = []
+    for broker in image.brokers.values():
+        if broker.state is not BrokerState.FENCED:
+            continue
+        session = _current_session(broker, live)
+        if session is None or not session.is_heard:
+            continue
+        has_caught_up = session.applied_index >= broker.since
+        if has_caught_up and uses_cluster_time(session):
+            commands.append(UnfenceBroker(broker.broker_id, broker.epoch))
+    return commands
 
 
 def _current_session(broker: BrokerImage, live: Mapping[int, BrokerSession]) -> BrokerSession | None:
@@ -205,57 +210,97 @@ class _PlanInput:
     options: PlanOptions
 
 
+class _Choice(NamedTuple):
+    """The replica that is to lead a partition, and the kind of its election."""
+
+    leader: int
+    kind: ElectionKind
+
+
 def _plan_partition_changes(inputs: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
     """Return the elections to hold and the reassignments to finish: at most one change per partition."""
-    settled_at_ms = inputs.now_ms - inputs.options.rebalance_after_ms
-    settled = {
-        key for key in inputs.alive if key in inputs.live and inputs.live[key].opened_at_ms <= settled_at_ms
-    }
-    off = _brokers_with_wrong_clocks(inputs)
-    unreached = {other for key in inputs.alive for other in inputs.live[key].unreached} & inputs.alive
-    slow = _brokers_with_slow_disks(inputs)
-    if not (off or unreached or slow) and not tally(inputs.image).unsettled:
-        return [], []
-    fit = inputs.alive - off - unreached
-    well = fit - slow
-    settled &= well
-    moves_left = inputs.options.rebalance_max
-    elections: list[Election] = []
-    finishes: list[PartitionSeen] = []
-    for topic_id, topic in inputs.image.topics.items():
-        for number, partition in enumerate(topic.partitions):
-            seen = partition.partition_epoch
-            if max(partition.leader_epoch, seen) >= EPOCH_MAX:
-                continue
-            if partition.leader is None:
-                if (choice := _choose_leader(inputs, topic, number)) is not None:
-                    elections.append(Election(topic_id, number, choice[0], seen, choice[1]))
-            elif partition.leader in unreached and (choice := _choose_relief(inputs, topic, number)):
-                elections.append(Election(topic_id, number, choice[0], seen, choice[1]))
-            elif partition.leader in off and (relief := next_leader(partition, fit)):
-                elections.append(Election(topic_id, number, relief, seen, ElectionKind.RELIEVING))
-            elif moves_left and partition.leader in slow and (relief := next_leader(partition, well)):
-                moves_left -= 1
-                elections.append(Election(topic_id, number, relief, seen, ElectionKind.RELIEVING))
-            elif partition.adding or partition.removing:
-                if _may_finish(inputs.image, topic, partition):
-                    finishes.append(PartitionSeen(topic_id, number, seen))
-            elif moves_left and _can_elect_preferred_leader(partition, settled):
-                moves_left -= 1
-                preferred = partition.replicas[0]
-                elections.append(Election(topic_id, number, preferred, seen, ElectionKind.PREFERRED))
-    return elections, finishes
+    changes = _PartitionChanges(inputs)
+    if changes.has_brokers_to_avoid or tally(inputs.image).unsettled:
+        for topic in inputs.image.topics.values():
+            for number, partition in enumerate(topic.partitions):
+                changes.consider(topic, number, partition)
+    return changes.elections, changes.finishes
+
+
+class _PartitionChanges:
+    """Collects the elections, and the ends of reassignments, in one pass over the partitions."""
+
+    def __init__(self, inputs: _PlanInput) -> None:
+        self.elections: list[Election] = []
+        self.finishes: list[PartitionSeen] = []
+        self._inputs = inputs
+        self._wrong_clock = _brokers_with_wrong_clocks(inputs)
+        unreached = {other for broker_id in inputs.alive for other in inputs.live[broker_id].unreached}
+        self._unreached = unreached & inputs.alive
+        """The running brokers to which some follower cannot connect."""
+        self._slow = _brokers_with_slow_disks(inputs)
+        self._able = inputs.alive - self._wrong_clock - self._unreached
+        """The brokers that may relieve a leader whose clock is wrong."""
+        self._healthy = self._able - self._slow
+        """The brokers that may relieve a leader whose disk is slow."""
+        settled_at_ms = inputs.now_ms - inputs.options.rebalance_after_ms
+        self._settled = {
+            broker_id for broker_id in self._healthy if inputs.live[broker_id].opened_at_ms <= settled_at_ms
+        }
+        """The brokers that may get back the partitions that prefer them."""
+        self._moves_left = inputs.options.rebalance_max
+        """How many more leaders may be replaced without urgent need."""
+
+    @property
+    def has_brokers_to_avoid(self) -> bool:
+        """Whether a partition may need another leader although its preferred one leads."""
+        return any((self._wrong_clock, self._unreached, self._slow))
+
+    def consider(self, topic: TopicImage, number: int, partition: PartitionImage) -> None:
+        """Add the most urgent change that is possible for this partition, if there is one."""
+        if max(partition.leader_epoch, partition.partition_epoch) >= EPOCH_MAX:
+            return
+        leader = partition.leader
+        if leader is None:
+            if choice := _choose_leader(self._inputs, topic, number):
+                self._elect(topic, number, choice)
+            return
+        if leader in self._unreached:
+            choice = _choose_relief(self._inputs, topic, number)
+            if choice is not None:
+                self._elect(topic, number, choice)
+                return
+        if leader in self._wrong_clock:
+            successor = next_leader(partition, self._able)
+            if successor is not None:
+                self._elect(topic, number, _Choice(successor, ElectionKind.RELIEVING))
+                return
+        if leader in self._slow and self._moves_left:
+            successor = next_leader(partition, self._healthy)
+            if successor is not None:
+                self._moves_left -= 1
+                self._elect(topic, number, _Choice(successor, ElectionKind.RELIEVING))
+                return
+        if partition.adding or partition.removing:
+            if _may_finish(self._inputs.image, topic, partition):
+                self.finishes.append(PartitionSeen(topic.topic_id, number, partition.partition_epoch))
+        elif self._moves_left and _can_elect_preferred_leader(partition, self._settled):
+            self._moves_left -= 1
+            self._elect(topic, number, _Choice(partition.replicas[0], ElectionKind.PREFERRED))
+
+    def _elect(self, topic: TopicImage, number: int, choice: _Choice) -> None:
+        partition_epoch = topic.partitions[number].partition_epoch
+        self.elections.append(Election(topic.topic_id, number, choice.leader, partition_epoch, choice.kind))
 
 
 def _may_finish(image: MetadataImage, topic: TopicImage, partition: PartitionImage) -> bool:
-    """While balancing is on, a replica in sync is dropped only if all that stay are in sync (rule 55)."""
-    isr = set(partition.isr)
-    if (
-        image.balancing.guards_moves
-        and isr.intersection(partition.removing)
-        and not isr.issuperset(partition.target)
-    ):
-        return False
+    """Whether a reassignment can be finished now."""
+    if image.balancing.guards_moves:
+        # Balancing drops a replica that is in sync only if all that stay are in sync (rule 55).
+        isr = set(partition.isr)
+        drops_replica_in_sync = not isr.isdisjoint(partition.removing)
+        if drops_replica_in_sync and not isr.issuperset(partition.target):
+            return False
     return why_not_finish_reassignment(partition, topic.min_insync_of(len(partition.target))) is None
 
 
@@ -276,119 +321,185 @@ def _brokers_with_slow_disks(inputs: _PlanInput) -> set[int]:
 def _can_elect_preferred_leader(partition: PartitionImage, settled: Container[int]) -> bool:
     """Whether the preferred leader could lead but does not."""
     preferred = partition.replicas[0]
-    return partition.leader != preferred and preferred in partition.isr and preferred in settled
+    if partition.leader == preferred:
+        return False
+    return preferred in partition.isr and preferred in settled
 
 
-def _choose_relief(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[int, ElectionKind] | None:
+class _Reach(NamedTuple):
+    """How many running replicas of a partition can connect to one of them, including that one."""
+
+    members: int
+    """Counts only that replica and the members of the ISR and ELR. The others may never get in sync."""
+    replicas: int
+    """Counts all of them."""
+
+
+def _choose_relief(inputs: _PlanInput, topic: TopicImage, number: int) -> _Choice | None:
     """Return the successor of a leader that too few of its followers reach, or None (rule 51)."""
     partition = topic.partitions[number]
     present = [member for member in partition.replicas if member in inputs.alive]
 
-    def copies_under(leader: int | None) -> tuple[int, int]:
-        """Count those that reach it: first without the ones that may never get in sync, then all."""
+    def reach_of(leader: int | None) -> _Reach:
         reaching = {member for member in present if leader not in inputs.live[member].unreached}
-        return len(reaching & {leader, *partition.isr, *partition.elr}), len(reaching)
+        return _Reach(len(reaching & {leader, *partition.isr, *partition.elr}), len(reaching))
 
-    copies = copies_under(partition.leader)
+    current = reach_of(partition.leader)
     needed = max(2, topic.min_insync_of(len(partition.replicas)))
-    if copies[0] >= needed or inputs.image.feature_level < COMPARISON_LEVEL:
+    if current.members >= needed or inputs.image.feature_level < COMPARISON_LEVEL:
         return None
-    better = [member for member in present if copies_under(member) > copies]
-    whole = (*partition.isr, *trusted_members(partition, partition.elr))
-    if able := [member for member in better if member in whole]:
-        return max(able, key=copies_under), ElectionKind.RELIEVING
+    better = [member for member in present if reach_of(member) > current]
+
+    # The first choice is a replica of which the metadata say that it has all acknowledged records.
+    trusted = (*partition.isr, *trusted_members(partition, partition.elr))
+    if candidates := [member for member in better if member in trusted]:
+        return _Choice(max(candidates, key=reach_of), ElectionKind.RELIEVING)
+
+    # The second is a replica whose report shows that it has all that the leader may have committed.
     reports = _log_reports(inputs, topic, number)
-    if partition.leader is None or (leaders := reports.pop(partition.leader, None)) is None:
+    if partition.leader is None or partition.leader not in reports:
         return None
-    if able := [at for at in better if at in reports and can_relieve(partition, leaders, at, reports[at])]:
-        return max(able, key=copies_under), ElectionKind.COMPARED
+    leader_report = reports.pop(partition.leader)
+    candidates = [
+        member
+        for member in better
+        if member in reports and can_relieve(partition, leader_report, member, reports[member])
+    ]
+    if candidates:
+        return _Choice(max(candidates, key=reach_of), ElectionKind.COMPARED)
+
+    # The third is the longest of several unverified logs, if it reaches the leader's high watermark.
     if topic.config.flush != "commit" or len(reports.keys() & partition.elr) <= 1:
         return None  # nothing shows whether the leader's last records were committed
     winner = longest_log(partition, reports)
-    is_able = winner in better and reports[winner].log_end >= leaders.high_watermark
-    return (winner, ElectionKind.COMPARED_IN_DOUBT) if is_able else None
+    if winner in better and reports[winner].log_end >= leader_report.high_watermark:
+        return _Choice(winner, ElectionKind.COMPARED_IN_DOUBT)
+    return None
 
 
 def _log_reports(inputs: _PlanInput, topic: TopicImage, number: int) -> dict[int, LogReport]:
-    """Return what the running replicas have reported in the current partition epoch."""
+    """Return what the running replicas have reported in the current partition epoch, by broker id."""
     partition = topic.partitions[number]
-    return {
-        member: report
-        for member in partition.replicas
-        if member in inputs.alive
-        and (report := inputs.live[member].logs.get((topic.topic_id, number))) is not None
-        and report.partition_epoch == partition.partition_epoch
-    }
+    reports = {}
+    for member in partition.replicas:
+        if member not in inputs.alive:
+            continue
+        report = inputs.live[member].logs.get((topic.topic_id, number))
+        if report is not None and report.partition_epoch == partition.partition_epoch:
+            reports[member] = report
+    return reports
 
 
-def _choose_by_comparison(
-    inputs: _PlanInput, topic: TopicImage, number: int
-) -> tuple[int, ElectionKind] | None:
+def _choose_by_comparison(inputs: _PlanInput, topic: TopicImage, number: int) -> _Choice | None:
     """Return the replica with the longest log, or None while reports are awaited (rule 50)."""
     partition = topic.partitions[number]
     reports = _log_reports(inputs, topic, number)
-    eligible = reports.keys() & partition.elr
+    eligible = reports.keys() & partition.elr  # the members of the ELR that have reported
     has_uncut = bool(eligible - {cut.broker_id for cut in partition.cuts})
-    is_repaired = partition.is_offline and bool(eligible)  # a damaged log is not reported
-    if not (has_uncut or is_repaired) and eligible.isdisjoint(recovery_candidates(topic, partition)):
+    # A damaged log is not reported. So a report from the last member of an offline partition shows a repair.
+    is_repaired = partition.is_offline and bool(eligible)
+    has_usable_log = has_uncut or is_repaired
+    if not has_usable_log and eligible.isdisjoint(recovery_candidates(topic, partition)):
         return None
     is_synced = topic.config.flush == "commit"
     winner = longest_log(partition, reports)
-    if not is_synced and trusted_members(partition, partition.elr) and not allows_unclean_election(topic):
-        return None  # even a healthy disk may have lost records, and an absent member has them
-    has_all = is_complete(partition, reports)
-    waited_ms = inputs.now_ms - min(inputs.live[at].reported_at_ms[reports[at]] for at in eligible)
-    are_others_damaged = is_repaired and inputs.alive.issuperset(partition.replicas)
-    is_brief = has_all or are_others_damaged or allows_unclean_election(topic)
-    wait_ms = inputs.options.compare_after_ms if is_brief else inputs.options.cut_grace_ms
-    if len(reports) < len(partition.replicas) and waited_ms < wait_ms:
+    # With flush=interval even a healthy disk may have lost records, and an absent trusted member has them.
+    absent_member_may_have_more = not is_synced and bool(trusted_members(partition, partition.elr))
+    if absent_member_may_have_more and not allows_unclean_election(topic):
         return None
-    is_certain = has_all and has_uncut and is_synced and not is_repaired
-    return winner, ElectionKind.COMPARED if is_certain else ElectionKind.COMPARED_IN_DOUBT
+
+    has_needed_reports = is_complete(partition, reports)
+    first_report_ms = min(inputs.live[member].reported_at_ms[reports[member]] for member in eligible)
+    # Running replicas that do not report have damaged logs too, and waiting long for them is of no use.
+    are_others_damaged = is_repaired and inputs.alive.issuperset(partition.replicas)
+    awaits_absent_log = not has_needed_reports and not are_others_damaged
+    if awaits_absent_log and not allows_unclean_election(topic):
+        wait_ms = inputs.options.cut_grace_ms
+    else:
+        wait_ms = inputs.options.compare_after_ms
+    if len(reports) < len(partition.replicas) and inputs.now_ms - first_report_ms < wait_ms:
+        return None
+
+    has_reliable_log = has_uncut and is_synced and not is_repaired
+    if has_needed_reports and has_reliable_log:
+        return _Choice(winner, ElectionKind.COMPARED)
+    return _Choice(winner, ElectionKind.COMPARED_IN_DOUBT)
 
 
-def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> tuple[int, ElectionKind] | None:
-    """Return the next leader of a partition without one, and the kind of election (rules 14 and 15); None to
-    wait.
+def _choose_leader(inputs: _PlanInput, topic: TopicImage, number: int) -> _Choice | None:
+    """Return the next leader of a partition that has none, or None to wait (rules 14, 15 and 50).
+
+    The ways to find one are tried from the safest to the one that may lose the most records.
     """
     partition = topic.partitions[number]
-    if (leader := next_leader(partition, inputs.alive)) is not None:
-        return leader, ElectionKind.CLEAN
-    if partition.is_offline and is_complete(partition, reports := _log_reports(inputs, topic, number)):
-        return longest_log(partition, reports), ElectionKind.COMPARED_IN_DOUBT
-    unverified = set() if partition.is_offline else inputs.live.keys() & partition.unverified
-    cut = [each.broker_id for each in partition.cuts]
+    leader = next_leader(partition, inputs.alive)
+    if leader is not None:
+        return _Choice(leader, ElectionKind.CLEAN)
+    if partition.is_offline:
+        reports = _log_reports(inputs, topic, number)
+        if is_complete(partition, reports):
+            return _Choice(longest_log(partition, reports), ElectionKind.COMPARED_IN_DOUBT)
+
+    # After unclean stops, the logs are compared. An empty log does not win yet if all of the ELR are empty.
+    live_unverified = inputs.live.keys() & partition.unverified
+    compared = None
+    if live_unverified:
+        compared = _choose_by_comparison(inputs, topic, number)
     emptied = _members_that_lost_everything(partition)
-    choice = (
-        _choose_by_comparison(inputs, topic, number) if inputs.live.keys() & partition.unverified else None
-    )
-    if choice is not None and not (choice[0] in emptied and emptied.issuperset(partition.elr)):
-        return choice
-    may_win = unverified.difference(cut) or unverified.intersection(recovery_candidates(topic, partition))
-    if choice is None and may_win and not _is_grace_over(inputs, unverified):
+    is_elr_emptied = emptied.issuperset(partition.elr)
+    if compared is not None:
+        is_winner_emptied = compared.leader in emptied
+        if not (is_winner_emptied and is_elr_emptied):
+            return compared
+    awaited = set() if partition.is_offline else live_unverified  # the members whose reports may yet decide
+    if compared is None and _awaits_comparison(inputs, topic, partition, awaited):
         return None
-    if partition.elr and emptied.issuperset(partition.elr):
+
+    if partition.elr and is_elr_emptied:
         # All members that were in sync have lost everything. Any other replica has at least as much, which it
         # would truncate if an empty one led. So wait for such a replica, unless the topic prefers
         # availability.
         others = [member for member in _replicas_with_new_ones_last(partition) if member not in emptied]
         for member in others:
             if member in inputs.alive:
-                return member, ElectionKind.UNCLEAN
+                return _Choice(member, ElectionKind.UNCLEAN)
         if others and not allows_unclean_election(topic):
             return None
-    if choice is not None:
-        return choice
-    if not unverified and (len(cut) in (0, len(partition.elr)) or _is_grace_over(inputs, cut)):
-        for member in recovery_candidates(topic, partition):
-            if member in inputs.alive:
-                return member, ElectionKind.RECOVERING
-    if (
-        allows_unclean_election(topic)
-        and (leader := unclean_leader(topic, partition, inputs.alive)) is not None
-    ):
-        return leader, ElectionKind.UNCLEAN
-    return None
+    if compared is not None:
+        return compared
+
+    if not awaited:
+        leader = _recovering_leader(inputs, topic, partition)
+        if leader is not None:
+            return _Choice(leader, ElectionKind.RECOVERING)
+    if not allows_unclean_election(topic):
+        return None
+    leader = unclean_leader(topic, partition, inputs.alive)
+    return None if leader is None else _Choice(leader, ElectionKind.UNCLEAN)
+
+
+def _awaits_comparison(
+    inputs: _PlanInput, topic: TopicImage, partition: PartitionImage, unverified: set[int]
+) -> bool:
+    """Whether one of these live unverified members could win a comparison of logs, and there is still time to
+    wait for that.
+    """
+    uncut = unverified.difference(cut.broker_id for cut in partition.cuts)
+    possible_winners = uncut or unverified.intersection(recovery_candidates(topic, partition))
+    return bool(possible_winners) and not _is_grace_over(inputs, unverified)
+
+
+def _recovering_leader(inputs: _PlanInput, topic: TopicImage, partition: PartitionImage) -> int | None:
+    """Return the first running candidate for a RECOVERING election, or None (rule 15).
+
+    If only some members of the ELR have reported losses, the others may have more records. They are awaited
+    for `cut_grace_ms`.
+    """
+    truncated = [cut.broker_id for cut in partition.cuts]
+    are_reports_missing = len(truncated) not in (0, len(partition.elr))
+    if are_reports_missing and not _is_grace_over(inputs, truncated):
+        return None
+    return next((member for member in recovery_candidates(topic, partition) if member in inputs.alive), None)
 
 
 def _is_grace_over(inputs: _PlanInput, reporters: Iterable[int]) -> bool:
@@ -405,20 +516,25 @@ def allows_unclean_election(topic: TopicImage) -> bool:
 
 
 def unclean_leader(topic: TopicImage, partition: PartitionImage, alive: frozenset[int]) -> int | None:
-    """Return the running replica that probably loses the fewest records: first by how much of its log is
-    left, then the last leader, then any. Replicas without records or with a damaged log come last.
+    """Return the running replica that probably loses the fewest records, or None if no replica runs.
+
+    Unverified members that have reported no loss come first. Then come the members with losses, by how much
+    of their logs is left, then the last leader, then any replica. Replicas without records or with a damaged
+    log come last.
     """
     ranked = sorted(partition.cuts, key=lambda cut: cut.rank, reverse=True)
-    preferred = [
-        *(member for member in partition.unverified if all(member != cut.broker_id for cut in ranked)),
+    truncated = [cut.broker_id for cut in ranked]
+    candidates = [
+        *(member for member in partition.unverified if member not in truncated),
         *recovery_candidates(topic, partition),
-        *(cut.broker_id for cut in ranked),
+        *truncated,
         partition.last_leader,
+        *_replicas_with_new_ones_last(partition),
     ]
-    worst = _members_that_lost_everything(partition).union(partition.elr if partition.is_offline else ())
-    ordered = sorted(
-        (*preferred, *_replicas_with_new_ones_last(partition)), key=lambda member: member in worst
-    )
+    worst = _members_that_lost_everything(partition)
+    if partition.is_offline:
+        worst = worst.union(partition.elr)
+    ordered = sorted(candidates, key=lambda member: member in worst)  # a stable sort
     return next((member for member in ordered if member in alive), None)
 
 
@@ -444,13 +560,13 @@ def _members_that_lost_everything(partition: PartitionImage) -> frozenset[int]:
 def _level_1_elections(image: MetadataImage, alive: frozenset[int]) -> Iterator[PartitionChange]:
     for topic in image.topics.values():
         for number, partition in enumerate(topic.partitions):
-            if (
-                partition.leader is None
-                and max(partition.leader_epoch, partition.partition_epoch) < EPOCH_MAX
-            ):
-                change = plan_level_1_election(topic, number, partition, alive)
-                if change is not None:
-                    yield change
+            if partition.leader is not None:
+                continue
+            if max(partition.leader_epoch, partition.partition_epoch) >= EPOCH_MAX:
+                continue
+            change = plan_level_1_election(topic, number, partition, alive)
+            if change is not None:
+                yield change
 
 
 def plan_level_1_election(
@@ -470,8 +586,10 @@ def plan_level_1_election(
     elr = partition.elr
     if not partition.isr:
         # The ELR depends on the effective minimum ISR (rule 13).
-        is_enough = min(topic.min_insync, len(partition.replicas)) <= 1
-        elr = () if is_enough else tuple(member for member in elr if member != leader)
+        if min(topic.min_insync, len(partition.replicas)) <= 1:
+            elr = ()
+        else:
+            elr = tuple(member for member in elr if member != leader)
     return PartitionChange(
         topic_id=topic.topic_id,
         partition=number,

@@ -30,27 +30,35 @@ class Rollout:
 
     def why_wait(self, image: MetadataImage) -> str | None:
         """Return why no other broker should be stopped now, or None."""
-        behind = _count_lagging_replicas(image)
-        reason = _why_not_ready(image, behind, self._broker_id, is_new=self._is_new)
+        lagging = _count_lagging_replicas(image)
+        reason = _why_not_ready(image, lagging, self._broker_id, is_new=self._is_new)
         if reason is None:
             self._is_new = False
             return None
-        running = [each for each in sorted(image.brokers) if _is_running(image, each)]
+        running = [broker_id for broker_id in sorted(image.brokers) if _is_running(image, broker_id)]
         is_lowest = running[:1] == [self._broker_id]
-        if is_lowest and all(_why_not_ready(image, behind, each, is_new=True) for each in running):
+        # This broker cannot know which of the others have been ready, so it assumes that none has.
+        if is_lowest and all(_why_not_ready(image, lagging, other, is_new=True) for other in running):
             return None
         return reason
 
 
-def _why_not_ready(image: MetadataImage, behind: Counter[int], broker_id: int, *, is_new: bool) -> str | None:
-    lower = [each for each in sorted(image.brokers) if each < broker_id]
-    # If the next broker is down already, an upgrade loses nothing by replacing it, and then waits for it.
-    awaited = lower[:-1] if is_new and lower and _is_running(image, lower[-1]) else []
-    for each in (broker_id, *awaited):
-        if not _is_running(image, each):
-            return f"waiting for broker {each}, which is down"
-        if behind[each]:
-            return f"waiting for broker {each}, which has {behind[each]:,} of its replicas out of sync"
+def _why_not_ready(
+    image: MetadataImage, lagging: Counter[int], broker_id: int, *, is_new: bool
+) -> str | None:
+    """Return why a broker is not ready by the first two rules of the module's docstring, or None."""
+    awaited = [broker_id]
+    lower = [other for other in sorted(image.brokers) if other < broker_id]
+    if is_new and lower:
+        *later_to_stop, next_to_stop = lower
+        # If the next broker is down already, an upgrade loses nothing by replacing it, and then waits for it.
+        if _is_running(image, next_to_stop):
+            awaited += later_to_stop
+    for other in awaited:
+        if not _is_running(image, other):
+            return f"waiting for broker {other}, which is down"
+        if lagging[other]:
+            return f"waiting for broker {other}, which has {lagging[other]:,} of its replicas out of sync"
     return None
 
 

@@ -60,20 +60,21 @@ class Room(NamedTuple):
 
     @property
     def spare_bytes(self) -> int:
-        """How much may still be moved there."""
-        return self.free_bytes - max(FREE_BYTES_MIN, (self.free_bytes + self.used_bytes) // FREE_SHARE)
+        """How many bytes may still be moved to this broker. Negative if it is too full already."""
+        kept_free = max(FREE_BYTES_MIN, (self.free_bytes + self.used_bytes) // FREE_SHARE)
+        return self.free_bytes - kept_free
 
     def size_of(self, topic_id: bytes, partition: int) -> int:
-        """Return at least the size of one of the broker's logs."""
-        for each in self.largest:
-            if each[:2] == (topic_id, partition):
-                return each.size_bytes
+        """Return the size of one of the broker's logs, or an upper bound if the log is not listed."""
+        for log in self.largest:
+            if log.topic_id == topic_id and log.partition == partition:
+                return log.size_bytes
         return self.largest[-1].size_bytes if len(self.largest) >= LISTED_MAX else 0
 
 
 def room_of(free_bytes: int, logs: Iterable[LogSize], problems: Iterable[HealthProblemKind]) -> Room:
-    """Make a broker's report."""
+    """Make a broker's report. `problems` has the most urgent first."""
     logs = list(logs)
-    largest = heapq.nlargest(LISTED_MAX, logs, key=lambda each: each.size_bytes)
+    largest = heapq.nlargest(LISTED_MAX, logs, key=lambda log: log.size_bytes)
     most_urgent = next((str(kind) for kind in problems if kind not in LASTING), "")
-    return Room(free_bytes, sum(each.size_bytes for each in logs), tuple(largest), most_urgent)
+    return Room(free_bytes, sum(log.size_bytes for log in logs), tuple(largest), most_urgent)

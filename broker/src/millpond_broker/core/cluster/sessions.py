@@ -127,9 +127,11 @@ class BrokerSession:
 
 
 def time_of(live: Mapping[int, BrokerSession], image: MetadataImage, now_ms: int) -> ClusterTime | None:
-    """Return the cluster's time at `now_ms`; None while there may be brokers that report no clock."""
+    """Return the cluster's time at `now_ms`. None without reports of clocks, or below CLOCKS_LEVEL."""
     reports = _clock_reports(live, image, now_ms)
-    return cluster_time(reports, _expected_broker_count(image), image.agreed_at_ms) if reports else None
+    if not reports:
+        return None
+    return cluster_time(reports, _expected_broker_count(image), image.agreed_at_ms)
 
 
 def time_to_store(live: Mapping[int, BrokerSession], image: MetadataImage, now_ms: int) -> int | None:
@@ -184,7 +186,9 @@ class Sessions:
         self._allowance_ms = allowance_ms
         self._options = options
         self._known: dict[int, _TrackedBroker] = {}
-        self._now_ms = self._ticked_at_ms = now_ms
+        self._now_ms = now_ms
+        self._ticked_at_ms = now_ms
+        """When the last tick was. `rest` moves this ahead, so that a planned pause is no gap."""
         self._voters = image.voters
         self.follow(image, now_ms)
 
@@ -230,7 +234,9 @@ class Sessions:
         if known is None or known.broker.epoch != heartbeat.broker_epoch:
             return HeartbeatResult.STRANGER
         is_fenced = known.broker.state is BrokerState.FENCED
-        if heartbeat.loop_lag_ms >= self._options.session_ms or (known.session is None and not is_fenced):
+        does_loop_hang = heartbeat.loop_lag_ms >= self._options.session_ms
+        awaits_fencing = known.session is None and not is_fenced
+        if does_loop_hang or awaits_fencing:
             return HeartbeatResult.IGNORED
         session = known.session or BrokerSession(heartbeat.broker_epoch, now_ms)
         known.session = replace(
@@ -289,7 +295,8 @@ class Sessions:
             is_unanswered = known.probe_ends_at_ms is not None and known.probe_ends_at_ms <= now_ms
             if is_unanswered:
                 known.probe_ends_at_ms = None
-            if known.session is not None and (is_unanswered or known.expires_at_ms <= now_ms):
+            has_ended = is_unanswered or known.expires_at_ms <= now_ms
+            if known.session is not None and has_ended:
                 known.session = None
                 ended.append(broker_id)
         self._ticked_at_ms = now_ms

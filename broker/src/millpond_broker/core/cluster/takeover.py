@@ -70,6 +70,9 @@ def taken_over(image: MetadataImage, voter: Voter, random_id: bytes, index: int)
 
     def alone(old: PartitionImage) -> PartitionImage:
         leader_epoch = old.leader_epoch + EPOCHS_SKIPPED
+        first_epoch = leader_epoch + 1  # that of the election after this broker has registered
+        recovering_epoch = None if _has_all_records(old, me) else first_epoch
+        unverified_epoch = first_epoch if image.feature_level >= POWER_LOSS_LEVEL else None
         return PartitionImage(
             leader=None,
             leader_epoch=leader_epoch,
@@ -78,8 +81,8 @@ def taken_over(image: MetadataImage, voter: Voter, random_id: bytes, index: int)
             isr=(),
             elr=(me,),
             last_leader=me,
-            recovering_epoch=None if _has_all_records(old, me) else leader_epoch + 1,
-            unverified_epoch=leader_epoch + 1 if image.feature_level >= POWER_LOSS_LEVEL else None,
+            recovering_epoch=recovering_epoch,
+            unverified_epoch=unverified_epoch,
         )
 
     topics = {
