@@ -1,4 +1,7 @@
-"""The latest metadata image, with a way to wait for a newer one."""
+"""The latest metadata image, with a way to wait for a newer one.
+
+`broker` publishes the images, and `rpc.metadata` and `serving.admin_topics` wait for them.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,12 @@
 """The interface to the cluster's metadata: a log of committed commands, and the image that results from them.
 
-The implementations (`single_voter` and `voter_group`) guarantee that an image is never taken back once it was
-visible. `Ok` is returned only after the command is durable on a majority of the voters and applied here, and
-callbacks have received the image.
+The implementations are in `single_voter`, `voter_group` and `member_log`. They guarantee:
+
+- An image is never taken back once it was visible.
+- `Ok` is returned only after the command is durable on a majority of the voters, has been applied here, and
+  the subscribers have received the image.
+
+Most of the broker uses the log through `proposer.Metadata`.
 """
 
 from __future__ import annotations

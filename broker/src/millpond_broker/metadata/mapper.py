@@ -9,6 +9,8 @@
 
 The conversions are built at import, which fails if a class and its message have different fields. So no field
 is lost silently. Encoding raises ValueError if a number does not fit its field.
+
+`command_codec` uses this module for commands, and the codecs in `rpc.peers` for messages between brokers.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ class Mapper:
             assert hint in (int, bool, str, bytes), f"{hint} is not a scalar"
             return Conversion(_unchanged, _unchanged)
         names = [field.name for field in descriptor.fields]
-        if get_origin(hint) is not tuple:
+        if get_origin(hint) is not tuple:  # a class with fields
             hints = get_type_hints(hint)
             assert set(hints) == set(names), f"{hint} and {descriptor.name} have different fields"
             encode, decode = self._message_conversion(hints, descriptor)
@@ -65,9 +67,10 @@ class Mapper:
                 lambda value: encode([getattr(value, name) for name in hints]),
                 lambda message: hint(*decode(message)),
             )
-        if get_args(hint)[-1] is ...:
+        if get_args(hint)[-1] is ...:  # `tuple[X, ...]`, as a message with one repeated field
             encode, decode = self._message_conversion(dict(zip(names, [hint], strict=True)), descriptor)
             return Conversion(lambda items: encode([items]), lambda message: decode(message)[0])
+        # `tuple[X, Y]`
         return self._message_conversion(dict(zip(names, get_args(hint), strict=True)), descriptor)
 
     def _message_conversion(self, hints: Mapping[str, Any], descriptor: Any) -> Conversion:
@@ -88,12 +91,12 @@ class Mapper:
         """Return the conversion of one field. Its `decode` takes the message that has the field."""
         name = field.name
         arguments = get_args(hint)
-        if ... in arguments:
+        if ... in arguments:  # a repeated field
             encode, decode = self.conversion(arguments[0], field.message_type)
             return Conversion(
                 lambda items: map(encode, items), lambda message: tuple(map(decode, getattr(message, name)))
             )
-        if NoneType in arguments and hint not in self._by_hand:
+        if NoneType in arguments and hint not in self._by_hand:  # a field that can be absent
             assert field.has_presence, f"{field.full_name} cannot be absent"
             (present,) = set(arguments) - {NoneType}
             encode, decode = self.conversion(present, field.message_type)

@@ -1,9 +1,10 @@
 """The metadata log of one broker in a cluster of several, as a voter, as an observer, or in transition
 between the two.
 
-A voter's own log and the stream of an observer both deliver prefixes of the same committed commands, so the
-image here is the newer one of the two. A broker that votes and has contact with the leader needs no stream;
-any other has one. This rule covers all cases:
+The metadata have two sources: this broker's own voter, and the stream from another voter that it observes.
+Both deliver prefixes of the same committed commands, so the image here is the newer of the two. A broker that
+votes and has contact with the leader needs no stream, and every other broker has one. This rule covers all
+cases:
 
 - A broker that does not vote observes a voter, and has no log of its own.
 - A broker that will be added creates an empty log durably before it is added, because the entry that adds it
@@ -12,7 +13,8 @@ any other has one. This rule covers all cases:
   closes its log permanently: its data directory is marked so that it never votes again.
 - A voter that is cut off observes another voter as soon as it can reach one.
 
-This object owns the observer's task, the task that decides between the sources, and the voter's log.
+A `MemberLog` owns the observer's task, the task that decides between the sources, and the voter's log.
+`cluster_setup` opens it.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
 
 GRACE_SECONDS: Final = 1.0
-"""How long a voter may be without a leader before it becomes an observer as well. An election takes less."""
+"""How long a voter may be without a leader before it also observes another voter. An election takes less."""
 POLL_SECONDS: Final = 0.25
 """How often a broker checks its sources of metadata, unless it votes and has a leader."""
 DOUBT_SECONDS: Final = 5.0
@@ -116,7 +118,9 @@ class MemberLog:
         self._has_voted = False
         """Whether this data directory was seen among the voters since the start."""
         self._led_at = self._loop.time()
+        """When this broker's voter last had a leader, or was started."""
         self._doubt_until = float("-inf")
+        """Until this time, the broker observes another voter even if its own has a leader."""
         self._watchers = Watchers()
         self._changing = asyncio.Lock()
         """Held while the log of a voter is created or closed."""
@@ -310,9 +314,7 @@ class MemberLog:
         )
 
     def supersede(self) -> None:
-        """End this broker and keep it from starting again: another broker has taken the cluster over (rule
-        47).
-        """
+        """End this broker, and keep it from starting again: another has taken the cluster over (rule 47)."""
         self._is_superseded = True
         self._wake.set()
 
@@ -353,6 +355,7 @@ class MemberLog:
         self._watchers.notify(newest)
 
     async def _start_voting(self) -> None:
+        """Open the voter's log, and follow it."""
         addresses = {**self._options.configured, **dict(voter_addresses(self._image))}
         addresses.pop(self._options.broker_id, None)
         voter = await self._open_voter(addresses)
@@ -391,6 +394,7 @@ class MemberLog:
             self._fail(group.exceptions[0])
 
     def _fail(self, error: BaseException) -> None:
+        """Record the first failure, and wake whoever waits for a failure or for the first image."""
         self._failure = self._failure or error
         self._has_failed.set()
         self._has_image.set()
@@ -419,6 +423,7 @@ class MemberLog:
         return is_voter_in(image, self._options.broker_id, self._directory.directory_id)
 
     def _needs_subscription(self) -> bool:
+        """Whether this broker must observe another voter now. Also updates `_has_leader` and `_led_at`."""
         voter = self._voter
         now = self._loop.time()
         had_leader = self._has_leader

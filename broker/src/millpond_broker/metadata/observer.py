@@ -2,8 +2,10 @@
 
 An observer follows one voter at a time. It switches to the next one if the stream breaks or falls silent, or
 if the voter knows no leader. It applies the commands with the same `apply` as all brokers, so it does not
-matter which voter sent them. Nothing is stored on disk, because a broker cannot start without a voter, which
-has all metadata.
+matter which voter sent them. Nothing is stored on disk: a broker cannot start without reaching a voter, and
+every voter has all metadata.
+
+`member_log` runs the observer. The voter's end of the stream is `observer_feed`.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ from millpond_broker.storage.directory import DataDirectory
 _log: Final = logging.getLogger(__name__)
 
 SILENCE_SECONDS_MAX: Final = 3 * PROGRESS_SECONDS
-"""How long a voter may be silent; it reports its position every half second. The limit is half a session, so
-there is time to find another.
+"""How long a voter may be silent before another is tried. A voter reports its position every half second. The
+limit is half of a broker's session, so that there is time to find another voter before the session ends.
 """
 TRANSFER_SECONDS_MAX: Final = 10.0
 """How long a voter may be silent while it sends announced metadata, since an image may be large."""
@@ -226,14 +228,17 @@ class Observer:
         return since is not None and asyncio.get_running_loop().time() - since > LEADERLESS_SECONDS_MAX
 
     def _handle_refusal(self, refused: Refused) -> str:
+        """Remember the voters that a refusal names, and return its reason. Raises NotADataDirectory."""
         if refused.for_good:
             self._raise_unless_voter_may_lag(refused.reason)
         self._reported_voters.update(refused.voters)
         return refused.reason
 
     def _raise_unless_voter_may_lag(self, reason: str) -> None:
-        """Raise NotADataDirectory, because this broker's identity contradicts a voter's metadata. A broker
-        without metadata first tries the other voters: this one may not know its new disk yet (rule 46).
+        """Raise NotADataDirectory, because this broker's identity contradicts a voter's metadata.
+
+        A broker without metadata first tries the other voters for `REFUSED_SECONDS_MAX`: the refusing voter
+        may not know of its new disk yet (rule 46).
         """
         now = asyncio.get_running_loop().time()
         if self._refused_since is None:
@@ -242,9 +247,7 @@ class Observer:
             raise self._directory_error(reason) from None
 
     def _check_cluster_id(self, image: MetadataImage) -> None:
-        """Refuse the metadata of another cluster, which would delete all partitions of this data
-        directory.
-        """
+        """Refuse the metadata of another cluster. Following them would delete all partitions here."""
         if self._cluster_id is None:
             self._cluster_id = image.cluster_id
         if image.cluster_id != self._cluster_id:

@@ -1,7 +1,10 @@
 """Sends committed metadata from a voter to the brokers that observe it, in order and without delay (rule 44).
 
-If the commands that a broker lacks are no longer kept, it first gets a whole image. The data in transit are
-bounded by the stream, which is ended if the broker does not read; it then connects again and continues.
+If the commands that an observer lacks are no longer kept, it first gets a whole image. The stream bounds the
+data in transit: it is ended if the observer does not read. The observer then connects again, and continues
+from its version.
+
+`broker` hands the streams of observers to `Subscriptions.serve`. Their other end is `observer`.
 """
 
 from __future__ import annotations
@@ -86,6 +89,7 @@ class Subscriptions:
         return None
 
     async def _send_updates(self, stream: PeerStream, known: int) -> None:
+        """Send all changes after version `known`, for as long as this broker votes."""
         changed = asyncio.Event()
 
         def follow(_image: MetadataImage) -> None:

@@ -1,11 +1,15 @@
-"""The cluster's metadata for the other parts of this broker: the image, and changes whose result can be
-awaited.
+"""How the other parts of this broker use the cluster's metadata: they read the image, and await changes.
 
 A change is sent to the controller: to this broker's own log while it leads the voters, otherwise to the
-broker that does. The proposal has the name of this start and one sequence number through broken streams,
-unknown outcomes and changes of the controller, so that it is applied only once. It gets a new number only if
-it was refused because of the epoch of a controller that had been deposed. If an attempt may have been applied
-and then forgotten, because many other brokers have proposed since, the outcome stays unknown.
+broker that does. Retries must not apply a change twice (rule 12):
+
+- A proposal is named by this broker's incarnation and a sequence number. It keeps that name through broken
+  streams, unknown outcomes and changes of the controller, so that `apply` recognises a repetition.
+- It gets a new number only after it was refused for the epoch of a deposed controller.
+- If an attempt may have been applied and then forgotten, because many other brokers have proposed since, the
+  proposal is not repeated. Its outcome stays unknown.
+
+`broker` creates one `Metadata`, and hands it to every part that needs it.
 """
 
 from __future__ import annotations
@@ -92,8 +96,8 @@ class Metadata:
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether the image has this start's registration. Until then it may be as old as the last snapshot,
-        and no reason to refuse another broker's disk for good (rule 46).
+        """Whether the image has this start's registration. Until then, the image may be as old as the last
+        snapshot, and must not be the reason to refuse another broker's disk for good (rule 46).
         """
         own = self.image.brokers.get(self._broker_id)
         return own is not None and own.incarnation == self._proposer
@@ -167,7 +171,9 @@ class Metadata:
             raise attempts.error() from None
 
     async def propose_as_controller(self, command: Command, epoch: int, timeout: float) -> object:
-        """Propose a command as the controller of an epoch, on this broker only. Also raises Deposed."""
+        """Propose a command as the controller of an epoch, only to this broker's own log. Raises the errors
+        of `propose`, and Deposed if this broker does not lead in that epoch.
+        """
         attempts = _Attempts(type(command).__name__, timeout)
         try:
             async with asyncio.timeout(timeout):
@@ -214,7 +220,9 @@ class Metadata:
         )
 
     def _check_remembered(self, attempts: _Attempts, since: int) -> None:
-        """Raise OperationTimeout if a repetition may not be recognised as one."""
+        """Raise OperationTimeout if an attempt may have been applied after version `since`, and then
+        forgotten. A repetition would then be applied a second time.
+        """
         if attempts.is_unknown and may_have_forgotten(self.image, since):
             raise attempts.error()
 
@@ -224,7 +232,7 @@ class Metadata:
         """
         while True:
             self._check_remembered(attempts, since)
-            changed = self._changed
+            changed = self._changed  # taken first, so that a change during the attempt ends the pause below
             attempts.is_under_way = True
             if self.log.term:
                 term = self.log.term
@@ -236,14 +244,14 @@ class Metadata:
                 return outcome
             attempts.record_failure(outcome)
             if is_final and isinstance(outcome, NotApplied):
-                raise attempts.error()
+                raise attempts.error()  # a repetition would be declined too
             with suppress(TimeoutError):
                 async with asyncio.timeout(PROPOSAL_BACKOFF.fixed_s):
                     await changed.wait()
 
     async def _send_to_leader(self, envelope: Envelope, attempts: _Attempts) -> tuple[ProposeOutcome, bool]:
-        """Send a proposal to the leader of the voters. Return the outcome, and whether that broker was the
-        leader.
+        """Send a proposal to the leader of the voters. Return the outcome, and whether a NotApplied is final:
+        the broker that was asked does lead, or the command is too large.
         """
         asked = self.controller_elsewhere()
         if self._client is None or asked is None:
@@ -270,7 +278,9 @@ class _Attempts:
     def __init__(self, what: str, timeout: float) -> None:
         self.timeout: Final = timeout
         self.is_unknown = False
+        """Whether an earlier attempt may have been applied."""
         self.is_under_way = False
+        """Whether an attempt is in progress, or was applied but has not reached this broker's image."""
         self._what = what
         self._reason = f"no outcome within {timeout} s"
 

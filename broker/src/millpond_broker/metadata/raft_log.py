@@ -1,8 +1,10 @@
 """The Raft log of a metadata voter: its entries, term and vote on disk, with checksums.
 
-It serves a single voter as well as a library that runs several. The
-documentation of each method says what is durable when it returns. No message that relies on more may leave
-the process (rule 37). The entries are also kept in memory, which compaction bounds.
+A single voter and a member of a Raft group use the same file. Each method says what is durable when it
+returns. No message that relies on more may leave the process (rule 37). The entries are also kept in memory,
+where compaction bounds them.
+
+`store` opens the log. `single_voter` and `raft.log_view` append to it.
 
     <home>/journal         see `raft_log_records`; a compaction writes `journal.new` and renames it
 """
@@ -36,7 +38,9 @@ FORMAT: Final = 1
 RAFT_LOG_FILE: Final = "journal"
 """The stored name of the Raft log's file."""
 _BASE: Final = struct.Struct(">HQQQ")
-"""The format, the previous term, the commit index, and a reserved field; the term and the vote follow."""
+"""The payload of the first record: the format, the previous term, the commit index, and a reserved field. The
+term and the vote follow.
+"""
 _TERM: Final = struct.Struct(">Q")
 
 
@@ -84,8 +88,8 @@ class Base:
 class RaftLog:
     """A voter's Raft log, term and vote, in an append-only file. It must be used by one thread at a time.
 
-    first_index - 1 ≤ last_index and commit_index ≤ last_index; more entries than commit_index says may be
-    committed. After RaftLogFailed, every method except `close` raises it again.
+    Invariants: first_index - 1 ≤ last_index, and commit_index ≤ last_index. More entries may be committed
+    than `commit_index` says. After RaftLogFailed, every method that writes raises it again, except `close`.
     """
 
     def __init__(self, files: Files, path: Path, file: File, end: int) -> None:
@@ -94,7 +98,7 @@ class RaftLog:
         self._files = files
         self._path = path
         self._file = file
-        self._end = end
+        self._end = end  # the size of the file, and the position of the next record
         # Everything before this position is durable. Only a successful sync advances it.
         self._durable_end = end
         self._base = Base()
@@ -102,7 +106,7 @@ class RaftLog:
         self._term = 0
         self._vote: str | None = None
         self._commit_index = 0
-        self._commit_written = 0
+        self._commit_written = 0  # the commit index that the file has, which may lag
         self._failure: Exception | None = None
 
     # --- creating and opening ---------------------------------------------------------------------------
@@ -216,9 +220,7 @@ class RaftLog:
         return self._entries[start : None if count_max is None else start + count_max]
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry, also of the one before the first; None if it is not in the Raft
-        log.
-        """
+        """Return the term of an entry, or of the one before the first. None for any other index."""
         if index == self.first_index - 1:
             return self._base.previous_term
         if not self.first_index <= index <= self.last_index:
@@ -307,13 +309,12 @@ class RaftLog:
         self._rewrite(first_index, previous_term, [])
 
     def close(self) -> None:
-        """Make everything durable, mark the Raft log as closed, and close the file. Further calls do
-        nothing.
-        """
+        """Make everything durable, mark the Raft log as closed, and close the file. May be called again."""
         if self._failure is None:
             self._failure = ValueError("the Raft log is closed")
             with suppress(OSError):  # all promises are durable already, and the next start verifies the file
                 self._file.sync()
+                # Its `durable_end` lets the next start tell damage in the last records from a torn write.
                 record = pack(UnplacedRecord(Kind.CLOSED), self._end, self._end)
                 if self._file.write_at(self._end, [record]) == len(record):
                     self._file.sync()
@@ -327,6 +328,7 @@ class RaftLog:
     # --- internals --------------------------------------------------------------------------------------
 
     def _rewrite(self, first_index: int, previous_term: int, kept: Sequence[Entry]) -> None:
+        """Replace the file atomically and durably by one that has only these entries."""
         base = Base(first_index, previous_term, self._term, self._vote, self._commit_index)
         try:
             write_beside(self._files, self._path, _encode_file(base, kept))

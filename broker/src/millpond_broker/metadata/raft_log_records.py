@@ -9,9 +9,13 @@ spans two sectors of the disk:
     index
 
 Records are only appended, and what a start removes is gone durably before anything is written in its place.
-Therefore a crash leaves an unsynced write complete, shortened, or with sectors of zeros. Such a write is
-*torn* and removed. Anything else was durable before, as was everything below the `durable_end` of a valid
-record: it is *damaged*, and the Raft log does not open.
+Therefore a crash leaves an unsynced write complete, shortened, or with sectors of zeros. A shortened or
+partly zero write is *torn*, and is removed.
+
+Any other invalid record was durable once, and so was everything below the `durable_end` of a valid record. If
+that is invalid or missing, the file is *damaged*, and the Raft log does not open.
+
+`raft_log` gives the records their meaning.
 """
 
 from __future__ import annotations
@@ -51,6 +55,7 @@ class Kind(enum.IntEnum):
     TRUNCATE = 3
     """Entries from this index on are deleted."""
     TERM = 4
+    """The current term, and this voter's vote in it."""
     COMMIT = 5
     """Entries up to this index are committed."""
     CLOSED = 6

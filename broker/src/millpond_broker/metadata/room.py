@@ -1,8 +1,10 @@
 """Refuses changes that would make the metadata too large to send.
 
-Whole metadata travel in one message: of up to 60 MiB to a voter, 56 MiB to another broker, and 32 MiB to a
-client. Most parts are bounded by their number, but topics multiply with their notes and queues. The check
-comes before a proposal, since a command must have the same effect in every version.
+The whole metadata travel in one message: of up to 60 MiB to a voter, 56 MiB to another broker, and 32 MiB to
+a client. Most parts are bounded by their number, but each topic can have many notes and queues.
+
+`proposer` makes this check before a proposal. `apply` could not make it, since a command must have the same
+effect in every version.
 """
 
 from __future__ import annotations
@@ -27,7 +29,9 @@ from millpond_broker.core.metadata.snapshot import topic_bytes
 from millpond_broker.core.metadata.topic_config import NOTE
 
 TOPICS_BYTES_MAX: Final = 24 << 20
-"""What all topics may take in a snapshot. The rest is for rights, and what other brokers add meanwhile."""
+"""What all topics may take in a snapshot. The rest of a message is left for rights, and for what other
+brokers add at the same time.
+"""
 LETTERS_BYTES: Final = 4 << 20
 """Further room that only new dead-letter topics get, since failed jobs wait for them."""
 SETTING_CHARACTERS: Final = 32
@@ -41,6 +45,7 @@ class MetadataRoom:
         self._sizes: dict[bytes, tuple[TopicImage, int]] = {}
         """Each topic as it was last measured, so that only changed ones are measured again."""
         self._proposed_bytes = 0
+        """The estimated size of this broker's proposals in progress."""
 
     @contextmanager
     def held_for(self, command: Command, image: MetadataImage) -> Iterator[None]:

@@ -3,6 +3,8 @@
 The Raft log has the same format as for several voters, so this broker can become the first of several.
 Proposals wait in a queue. One task takes all of them, appends them, syncs once, applies them in order,
 replaces the image, and reports the results. Nothing is reported or visible before the sync.
+
+`broker` opens this log if it runs alone. `cluster.takeover` and `stopped` use `replayed`.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ class SoloMetadataLog(VoterLogBase):
         self._run_blocking = run_blocking
         self._options = options
         self._queue: dict[PendingOutcome, bytes] = {}  # in order; at most in_flight_max
-        self._writing: list[PendingOutcome] = []
+        self._writing: list[PendingOutcome] = []  # the proposals of the write in progress
         self._wake = asyncio.Event()
         # The last index and the size of the Raft log at which the next snapshot is due.
         self._compact_index_at = (
@@ -254,9 +256,7 @@ class SoloMetadataLog(VoterLogBase):
         self._compact_bytes_at = store.raft_log.size_bytes + options.compact_bytes
 
     def _fail(self, error: BaseException) -> None:
-        """Stop after an error: the entries may or may not be written, and nothing is written after them (rule
-        40).
-        """
+        """Stop for good after an error (rule 40). The write in progress may or may not be durable."""
         self._failure = error if isinstance(error, Exception) else MetadataLogFailed(repr(error))
         event(_log, logging.CRITICAL, "metadata_log_failed", error=str(error))
         for outcome in self._writing:
@@ -272,6 +272,10 @@ class SoloMetadataLog(VoterLogBase):
 def _open_in_new_term(
     files: Files, directory: Path, voter: Voter, cluster_id: bytes, opened: list[Store]
 ) -> MetadataImage:
+    """Open the store, formatting it if it is new, and begin the next term. Return the image.
+
+    The store is appended to `opened` as soon as it is open, so that the caller can close it after any error.
+    """
     with storage_errors(directory):
         if not is_formatted(files, directory):
             _format_new_cluster(files, directory, voter, cluster_id)

@@ -3,7 +3,8 @@ kept.
 
     <home>/snapshot-<last index>
 
-The older one is needed if the newer is damaged; the Raft log has the entries between them.
+The older snapshot is needed if the newer one is damaged. The Raft log has the entries between the two.
+`store` decides which snapshots are written and read.
 """
 
 from __future__ import annotations
@@ -25,9 +26,7 @@ _NAME: Final = re.compile(r"snapshot-([0-9]{20})")
 
 
 class Snapshot(NamedTuple):
-    """The image after entry `last_index` of term `last_term`, as `command_codec.encode_snapshot` writes
-    it.
-    """
+    """The image after entry `last_index` of term `last_term`, encoded by `command_codec.encode_snapshot`."""
 
     last_index: int
     last_term: int

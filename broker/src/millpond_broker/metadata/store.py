@@ -5,6 +5,8 @@ start.
 
 The start is refused if anything that was durable is missing. Raft relies on it: a voter that has forgotten
 entries or votes could make the cluster lose committed entries.
+
+`single_voter` and `voter_group` open a `Store`, and so do `cluster.takeover` and `stopped`.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ def is_formatted(files: Files, directory: Path) -> bool:
 
 
 def was_written_before(files: Files, directory: Path, time_ms: int) -> bool:
-    """Whether the last write to the Raft log is older than this time. Opening it may write. Raises
-    OSError.
+    """Whether the Raft log was last written before this time. Ask before opening the log, which writes to it.
+    Raises OSError.
     """
     raft_log = directory / METADATA / RAFT_LOG_FILE
     return files.exists(raft_log) and files.written_ms(raft_log) < time_ms
@@ -155,7 +157,7 @@ def _match_snapshot_to_raft_log(files: Files, home: Path, raft_log: RaftLog) -> 
             # it is valid. The term and the vote stay.
             raft_log.reset(index + 1, snapshot.last_term)
         return Store(files, home, raft_log, snapshot, tuple(damaged))
-    else:
+    else:  # there is no valid snapshot, and no damaged one goes beyond the Raft log
         if raft_log.first_index == 1:
             return Store(files, home, raft_log, None, tuple(damaged))
     raise RaftLogDamaged(

@@ -1,4 +1,4 @@
-"""What the metadata logs of a single voter and of a group share: proposals, their outcomes, and watchers."""
+"""What the logs in `single_voter` and `voter_group` share: proposals, their outcomes, and watchers."""
 
 from __future__ import annotations
 
@@ -31,8 +31,10 @@ class RunBlocking(Protocol):
 
 
 class VoterLogBase(ABC):
-    """Numbers proposals, limits how many are in flight, and waits for their outcomes. A subclass commits
-    them, sets `_image`, and tells the watchers.
+    """Numbers proposals, limits how many are in flight, and waits for their outcomes.
+
+    A subclass commits the proposals, sets `_image`, and notifies `_watchers`. `MetadataLog` documents the
+    public methods.
     """
 
     _FIRST_STEP: ClassVar[str]
@@ -63,9 +65,10 @@ class VoterLogBase(ABC):
         if sequence is None:
             sequence = self._next_sequence
             self._next_sequence += 1
-        number = sequence
+        number = sequence  # an int, also for the type checker inside the closure
 
         def envelope() -> Envelope:
+            # It is built once there is room, so that it has the controller's epoch of that moment.
             epoch = self._image.controller_epoch if controller_epoch is None else controller_epoch
             return Envelope(self._proposer, number, epoch, command)
 
@@ -107,7 +110,7 @@ class VoterLogBase(ABC):
                 except BaseException:  # frees the room in every case; re-raised
                     self._room.release()
                     raise
-                result = await asyncio.shield(outcome)
+                result = await asyncio.shield(outcome)  # a time-out must not cancel the proposal's future
         except CommandTooLarge as error:
             return NotApplied(str(error))
         except TimeoutError:
@@ -121,6 +124,7 @@ class VoterLogBase(ABC):
         return Unknown(result.reason, sequence) if isinstance(result, Unknown) else result
 
     def _enqueue(self, envelope: Envelope) -> PendingOutcome:
+        """Submit a proposal for which room was acquired. Its outcome frees the room."""
         data = encode(envelope)
         outcome: PendingOutcome = asyncio.get_running_loop().create_future()
         outcome.add_done_callback(lambda _: self._room.release())

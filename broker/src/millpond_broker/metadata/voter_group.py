@@ -3,6 +3,8 @@ loop.
 
 A voter proposes commands only while it leads; other brokers send theirs to the leader. Applied commands are
 passed to the event loop in the order of the log, and outcomes after them.
+
+`cluster_setup` opens this log for `member_log`.
 """
 
 from __future__ import annotations
@@ -80,7 +82,9 @@ class GroupMetadataLog(VoterLogBase):
         self._leader: int | None = None
         self._waiting: set[PendingOutcome] = set()  # at most in_flight_max
         self._committed: deque[CommittedEntry] = deque(maxlen=options.committed_kept)
+        """The latest applied entries, for observers."""
         self._committed_from = self._image.version + 1
+        """`_committed` has every applied command from this index on."""
         self._barrier_waiters: list[asyncio.Future[int]] = []
         self._barriers: asyncio.Task[None] | None = None
 
@@ -105,8 +109,10 @@ class GroupMetadataLog(VoterLogBase):
 
         `make_links` receives the object to notify; the links are closed together with the log. `configured`
         has the host:port of each voter by broker id, which is used until the log has the addresses. `address`
-        is that of this voter, which is not in the log if it was the only one. Raises NotADataDirectory,
-        StorageFailed, StorageFull, UnsupportedFormat, and the errors of `make_links`.
+        is that of this voter, which is not in the log if it was the only one. For `was_added`, see `Voter`.
+
+        Raises NotADataDirectory, StorageFailed, StorageFull, UnsupportedFormat, and the errors of
+        `make_links`.
         """
         options = options or GroupOptions()
 
@@ -222,6 +228,7 @@ class GroupMetadataLog(VoterLogBase):
         return False  # the voter's thread has the proposal
 
     async def _run_barriers(self) -> None:
+        """Propose one barrier after another, each for the callers that were waiting when it began."""
         while self._barrier_waiters:
             waiters = self._barrier_waiters
             self._barrier_waiters = []
@@ -240,7 +247,7 @@ class GroupMetadataLog(VoterLogBase):
         self._image_term = progress.image_term
         self._term = progress.term
         self._leader = progress.leader
-        if progress.installed_index >= self._committed_from:
+        if progress.installed_index >= self._committed_from:  # a snapshot has skipped entries
             self._committed.clear()
             self._committed_from = progress.installed_index + 1
         for entry in progress.entries:

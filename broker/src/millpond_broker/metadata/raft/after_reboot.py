@@ -1,4 +1,7 @@
-"""Keeps a voter whose disk may have forgotten entries from electing a leader that lacks them (rule 53)."""
+"""Keeps a voter whose disk may have forgotten entries from electing a leader that lacks them (rule 53).
+
+`pre_vote` uses a `LogEnds` from a reboot until the voter has caught up with a leader, or leads.
+"""
 
 from __future__ import annotations
 

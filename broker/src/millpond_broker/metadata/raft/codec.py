@@ -1,5 +1,6 @@
-"""Encodes the messages between voters. Decoding validates them, because a peer may have another version or be
-faulty.
+"""Encodes and decodes the messages between voters, for `voter`.
+
+Decoding validates them, because a peer may have another version or be faulty.
 """
 
 from __future__ import annotations
@@ -134,12 +135,13 @@ def _decode_append_entries(term: int, part: pb.AppendEntries) -> AppendEntries:
 
 
 def _check_numbers(message: Message) -> None:
+    """Raise BadMessage if a term or an index is out of range."""
     numbers: Iterable[int]
     match message:
         case AppendEntries():
             numbers = (message.commit_index, message.previous_index, message.previous_term)
         case Appended():
-            numbers = (message.next_index - 1,)
+            numbers = (message.next_index - 1,)  # it must be at least 1
         case RequestVote() | PreVote():
             numbers = (message.last_index, message.last_term)
         case InstallSnapshot(snapshot=snapshot):

@@ -1,5 +1,7 @@
-"""Decides when a voter takes a snapshot and deletes entries: not while another voter needs them, unless there
-are too many.
+"""Decides when a voter takes a snapshot, and deletes old entries of its Raft log.
+
+A leader keeps the entries that another voter still needs, unless there are too many. `voter` calls
+`compact_if_due` in each tick.
 """
 
 from __future__ import annotations
@@ -86,8 +88,6 @@ class Compaction:
         self._due_at_bytes = store.raft_log.size_bytes + options.raft_log_bytes
 
     def _would_delete_needed_entries(self, others: Collection[int], kept_from: int) -> bool:
-        """Whether this leader would delete entries that another voter lacks. Followers decide only for
-        themselves.
-        """
+        """Whether this voter leads, and would delete entries that another voter lacks."""
         library = self._library
         return library.is_leader and any(library.match_index(other) < kept_from for other in others)

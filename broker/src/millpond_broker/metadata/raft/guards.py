@@ -3,6 +3,8 @@
 Each method says what it does, and what happened without it. All of this was observed in PySyncObj 0.3.17, or
 follows from its source. The tests in `tests/sim/raft` remove each guard in turn, and must detect that. Other
 corrections cannot be removed separately; see `library` and `messages`.
+
+`voter`, `pre_vote` and `proposals` call the guards.
 """
 
 from __future__ import annotations
@@ -49,13 +51,16 @@ class Guards:
     def without_known_entries(
         self, term_at: Callable[[int], int | None], begins_after: int, ends_at: int, message: AppendEntries
     ) -> tuple[AppendEntries, int | None]:
-        """Return the message without the entries that this log already has. If no new ones are left, also
-        return the index up to which the log and the message agree.
+        """Remove from a message the entries that this log already has.
 
-        The library deletes everything after `previous_index` before it appends, and a leader repeats messages
-        under load. Acknowledged and committed entries were missing for a moment, and when another voter
-        crashed in it, 118 of 210 were lost. An entry may be deleted only if the leader has another one in its
-        place.
+        `begins_after` is the index before this log's first entry, and `ends_at` that of its last. Return the
+        message for the library, and None. If no new entries are left, return instead the original message and
+        the index up to which the log agrees with the leader's.
+
+        An entry may be deleted only if the leader has another one in its place. But the library deletes
+        everything after `previous_index` before it appends, and a leader repeats messages under load. So
+        acknowledged and committed entries were missing for a moment. When another voter crashed in that
+        moment, 118 of 210 were lost.
         """
         previous = message.previous_index
         previous_term = message.previous_term
@@ -86,31 +91,37 @@ class Guards:
         return message, ends_at if term_at(ends_at) == message.term else previous
 
     def safe_commit_index(self, message: AppendEntries, agrees_up_to: int) -> int:
-        """Return the index up to which a message without new entries commits the log. The library applies the
-        leader's commit index to its own log, whatever entries that log has: a deposed leader applied and
-        acknowledged five of its own commands, which the cluster never had.
+        """Return the index up to which a message without new entries commits the log.
+
+        The library applies the leader's commit index to its own log, whatever entries that log has. So a
+        deposed leader applied and acknowledged five of its own commands, which the cluster never had.
         """
         return min(message.commit_index, agrees_up_to)
 
     def resend_from(self, wanted_index: int, commit_index: int) -> int:
-        """Return the index from which a leader should resend entries after a rejected append. The library
-        goes back one entry at a time, and with more than one batch to send, two of its answers can repeat
-        each other forever. The leader has all entries that are committed here, so the next one is always
-        correct.
+        """Return the index from which a leader should resend entries after this voter has rejected an append.
+
+        The library goes back one entry at a time. With more than one batch to send, two of its answers can
+        alternate forever. The leader has all entries that are committed here, so it is always correct to
+        continue after those.
         """
         return min(wanted_index, commit_index + 1)
 
     def is_answer_of_term(self, message: Appended, term: int) -> bool:
-        """Whether an answer belongs to the current term. The library's answers have no term, so one to an
-        earlier leadership of the same voter was counted for new entries.
+        """Whether an answer belongs to the current term.
+
+        The library's answers have no term. So an answer from an earlier leadership of the same voter was
+        counted for new entries.
         """
         return message.term == term
 
     # --- snapshots (Raft §7) ----------------------------------------------------------------------------
 
     def image_of(self, message: InstallSnapshot) -> MetadataImage | None:
-        """Return the image in a snapshot, or None if it is damaged. The library ignores errors while it loads
-        a snapshot, and acknowledges it with its own log: seven entries of a deposed leader were applied.
+        """Return the image in a snapshot, or None if the snapshot is damaged.
+
+        The library ignores errors while it loads a snapshot, and acknowledges the snapshot although it still
+        has its own log. So seven entries of a deposed leader were applied.
         """
         if crc32c(message.snapshot.data) != message.checksum:
             return None
@@ -121,9 +132,10 @@ class Guards:
         return image if image.version == message.snapshot.last_index else None
 
     def is_snapshot_needed(self, message: InstallSnapshot, term_here: int | None, applied_index: int) -> bool:
-        """Whether a snapshot must be installed. The library installs all of them, even older ones than it has
-        applied, and deletes the entries after them, which it may have acknowledged (Raft paper, figure 13,
-        step 6).
+        """Whether a snapshot must be installed. `term_here` is this log's term at the snapshot's last index.
+
+        The library installs every snapshot, even one that is older than what it has applied. It then deletes
+        the entries after the snapshot, which it may have acknowledged (Raft paper, figure 13, step 6).
         """
         snapshot = message.snapshot
         return snapshot.last_index > applied_index and term_here != snapshot.last_term
@@ -157,16 +169,19 @@ class Guards:
         return broker_id in voters
 
     def knows_voters(self, cluster_id: bytes | None) -> bool:
-        """Whether this voter knows the other voters, because it has applied the first command. Before that,
-        whatever its log contains, it would see itself as the only voter after its own addition, and elect
-        itself. Three processes, one of them new, ended up with two different logs.
+        """Whether this voter knows who the voters are, because it has applied the cluster's first command.
+
+        Before that, a new voter whose log has its own addition would see itself as the only voter, and elect
+        itself. So three processes, one of them new, ended up with two different logs.
         """
         return cluster_id is not None
 
     def should_send_newer_term(self, term: int, current_term: int) -> bool:
-        """Whether to tell the sender of a message that its term is outdated. A voter in a newer term than the
-        leader's ignores its messages silently; since it may not start an election while others hear the
-        leader, it would be excluded forever.
+        """Whether to tell the sender of a message that its term is outdated.
+
+        In the library, a voter in a newer term than the leader's silently ignores the leader's messages.
+        Since the pre-vote keeps it from starting an election while the others hear the leader, it would be
+        excluded forever.
         """
         return term < current_term
 

@@ -3,6 +3,8 @@
 The library sends a follower everything that it lacks at once. If that exceeded the limit of a link, the link
 would break again and again. Therefore the unanswered entries are limited, and the library is told to continue
 from there later.
+
+`voter` adds its messages here, and takes them after it has synced its Raft log (rule 37).
 """
 
 from __future__ import annotations
@@ -69,6 +71,9 @@ class HeldMessages:
         self._in_flight.pop(peer, None)
 
     def _hold_back_if_over_limit(self, peer: int, message: AppendEntries) -> AppendEntries:
+        """Return the message, or a copy without entries if too many are unanswered. Once a peer's entries are
+        held back, all later ones are too, until `take_held_back`.
+        """
         in_flight = self._in_flight.setdefault(peer, deque())
         if peer in self._held_back or sum(size for _, size in in_flight) > UNANSWERED_BYTES_MAX:
             self._held_back.setdefault(peer, message.entries[0].index)

@@ -1,13 +1,16 @@
 """PySyncObj, with some of its parts replaced. This is the only module that imports it.
 
-The library decides on terms, votes, commits, and what to send to which voter; this code is not modified. The
-parts that are faulty or would communicate outside of the process are replaced by name: its journal, its
-serializer, its transport, and how commands are accepted and applied. Nothing is unpickled: commands are bytes
-in our own format, and the features that would use pickle are not in use (forwarded commands, partial
-transmissions, and its own membership changes).
+The library decides on terms, votes, commits, and what to send to which voter. That code is not modified. The
+parts that are faulty, or would communicate outside of the process, are replaced by name: the library's log
+(its "journal"), its serializer, its transport, and how commands are accepted and applied.
+
+Nothing is unpickled. Commands are bytes in our own format, and the features that would use pickle are not in
+use: forwarded commands, partial transmissions, and the library's own membership changes.
 
 Names that begin with `_SyncObj__` are private to the library. Therefore its version is asserted; for another
 version, run the fuzz tests again (`tests/sim/raft`). docs/internals/pysyncobj.md lists its faults.
+
+`voter` creates the `Library`, and shares it with `pre_vote`, `proposals` and `compaction`.
 """
 
 from __future__ import annotations
@@ -36,8 +39,8 @@ from millpond_broker.metadata.raft_log import EntryKind
 
 assert VERSION == "0.3.17", f"hardened for pysyncobj 0.3.17, not {VERSION}"
 
-# Its pipe wakes a thread that waits in the library's poller. There is none, and each pipe would leak two
-# descriptors.
+# The library's pipe wakes a thread that waits in its poller. There is no such thread here, and each pipe
+# would leak two descriptors.
 pysyncobj.syncobj.PIPE_NOTIFIER_ENABLED = False
 
 BATCH_BYTES: Final = 4 * COMMAND_BYTES_MAX
@@ -46,6 +49,7 @@ batch."""
 AT_ONCE: Final = 0.0
 NEVER: Final = float("inf")
 """Values of `Library.election_at`."""
+# The library's numbers for a voter's role, and for the outcome of a callback.
 _FOLLOWER = 0
 _LEADER = 2
 _SUCCESS: Final = 0
@@ -122,6 +126,7 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__raftLog = log
         self._SyncObj__serializer = _NoSerializer(outer)
         self._SyncObj__raftCurrentTerm = max(raft_log.term, raft_log.last_term)
+        # If the log has entries of a later term than the stored one, the stored vote is of an old term.
         voted = raft_log.vote if raft_log.term >= raft_log.last_term else None
         self._SyncObj__votedForNodeId = None if voted is None else int(voted)
         self._SyncObj__raftCommitIndex = max(raft_log.commit_index, applied_index)
@@ -205,7 +210,11 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__onMessageReceived(Node(peer), placeholder)
 
     def adopt_term(self, term: int) -> None:
-        """Become a follower in a newer term, by a vote request that no voter would grant."""
+        """Become a follower in a newer term.
+
+        The library has no call for that. So it gets a vote request in that term, with a log end for which no
+        voter would vote.
+        """
         request = {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1}
         self._SyncObj__onMessageReceived(Node(0), request)
 
@@ -265,9 +274,7 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     # --- replaced parts of the library, under the names by which it calls them ----------------------------
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802 - the library's name
-        """Replaces the library's queue, which forwards commands to the next leader, and syncs for each of
-        them.
-        """
+        """Replace the library's queue, which forwards commands to the next leader and syncs for each one."""
         self._outer.submit()
 
     def _SyncObj__getEntries(  # noqa: N802 - the library's name

@@ -1,8 +1,10 @@
 """The Raft log of a voter in the form that the library expects.
 
-The library treats a log as a list of (command, index, term) that is never empty. The first element stands for
-the entry before the first one in the Raft log, of which only the index and the term are known: the end of a
-snapshot, or index 0. A command consists of the library's byte for its kind, and the data.
+The library treats a log as a list of *rows* (command, index, term) that is never empty. The first row stands
+for the entry before the first one in the Raft log: the end of a snapshot, or index 0. Only its index and term
+are known. A command consists of the library's byte for its kind, and the data.
+
+`voter` creates the view, and `library` puts it in the place of the library's own log.
 """
 
 from __future__ import annotations
@@ -74,8 +76,8 @@ class LogView:
         return b"", index, term
 
     def rows(self, from_index: int | None, count: int | None, bytes_max: int | None) -> list[Row]:
-        """Return rows from an index on: at most `count`, and no more than fit into `bytes_max`, but at least
-        one. Empty if the index is before the first row.
+        """Return rows from an index on: at most `count`, and none after the one that reaches `bytes_max`.
+        Empty if the index is outside of the log.
         """
         raft_log = self.raft_log
         if from_index is None or not raft_log.first_index - 1 <= from_index <= raft_log.last_index:
@@ -112,8 +114,8 @@ class LogView:
             self._on_voters_changed()
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 - the library's name
-        """Record the commit index. The library counts its own log among those that have the entry, so it is
-        synced first.
+        """Record the commit index. The log is synced first, because the library counts this voter among those
+        that have the entry.
         """
         if index > self.raft_log.commit_index:
             self._sync_before_commit(self.raft_log, index)

@@ -1,9 +1,11 @@
 """Prevents elections that are useless or cannot succeed (Raft §9.6).
 
 The library starts an election in a new term as soon as it has not heard from a leader for a while, which
-deposes the leader. Here it must first ask the other voters, which refuse if they hear a leader or have a
-longer log. So a voter that can send but not receive, or that comes back after its link was broken, does not
-disturb the others.
+deposes the leader. Here a voter must first ask the others in a *pre-vote*. They refuse if they hear a leader,
+or have a longer log. So a voter that can send but not receive, or that comes back after its link was broken,
+does not disturb the others.
+
+`voter` passes the pre-vote messages to `Elections`, and calls it before each tick of the library.
 """
 
 from __future__ import annotations
@@ -46,11 +48,11 @@ class Elections:
         self._timing = timing
         self._random = random
         self._round: _Round | None = None
-        # The time for the next election that the library has set. The library itself sees NEVER except in a
-        # tick in which an election is allowed: it reads the clock again, so after a pause it would otherwise
-        # start one without asking.
+        # When the next election is due. This time is moved out of the library, which sees NEVER except in a
+        # tick in which an election is allowed. The library reads the clock again in its tick, so after a
+        # pause of the process it would otherwise start an election without a pre-vote.
         self._stand_at = library.election_at
-        self._not_before = 0.0
+        self._not_before = 0.0  # see `postpone`
         # After a start, assume a leader: this voter may have heard one just before, and must not help to
         # depose it.
         self._leader_heard_at = now
@@ -59,7 +61,7 @@ class Elections:
     @property
     def due_at(self) -> float:
         """When the next election is due, unless a leader is heard."""
-        armed = self._library.election_at
+        armed = self._library.election_at  # the library sets a new time when it hears a leader
         return self._stand_at if armed == NEVER else armed
 
     def postpone(self, until: float) -> None:
@@ -67,8 +69,8 @@ class Elections:
         self._not_before = until
 
     def before_tick(self, now: float, voters: Collection[int]) -> PreVote | None:
-        """Called before each tick of the library, to allow an election in it or not. Return the pre-vote
-        request for the other voters if one is due but not allowed yet.
+        """Decide whether the library may start an election in its next tick. If an election is due but has no
+        majority of pre-votes yet, return the request to send to the other voters.
         """
         library = self._library
         self._stand_at = self.due_at
@@ -104,7 +106,9 @@ class Elections:
         self._round = None
 
     def on_leader_commit(self, commit_index: int) -> None:
-        """Note how far the current leader has committed. A log that has all of that has forgotten nothing."""
+        """Note how far the current leader has committed. If this log has caught up with that, it has
+        forgotten nothing that matters, and rule 53 no longer applies.
+        """
         if self._log_ends is not None:
             end = self._library.log_end()
             if end.last_term == end.term and end.last_index >= commit_index:
@@ -128,8 +132,8 @@ class Elections:
         its next tick.
         """
         if answer.term > self._library.term:
-            # The other voter may need this one to win an election, because its own log is shorter. The term
-            # must then exceed that of the other voter.
+            # The other voter may have a shorter log, and need this one to win an election. This voter's next
+            # term must then exceed the other's.
             self._library.adopt_term(answer.term)
             return
         if self._round is None or not answer.granted or answer.asked_term != self._round.term:

@@ -3,6 +3,8 @@
 A proposal waits until the library accepts commands, is appended if this voter leads, and is Ok once its entry
 is applied here. The library's own results are not used: it reports some commands as discarded whose outcome
 is unknown, and nothing for entries that a snapshot has replaced.
+
+`voter` owns the `Proposals`.
 """
 
 from __future__ import annotations
@@ -55,8 +57,10 @@ class Proposals:
         self._queue.append(_Proposal(data, decode(data), done))
 
     def submit(self, image: MetadataImage, *, leads: bool) -> None:
-        """Append waiting proposals, or refuse them. `leads` means that everything from before this leadership
-        was applied. Raises StorageFull after all proposals have an outcome.
+        """Append waiting proposals, or refuse them. Raises StorageFull, but only after each was appended or
+        refused.
+
+        `leads` means that this voter leads, and has applied everything from before its leadership.
         """
         appended = False
         full: StorageFull | None = None

@@ -3,8 +3,11 @@
 Other threads add calls to an inbox. In each iteration, the thread takes them, runs a tick, and reports: first
 to the network, because other voters are waiting, and then to the event loop.
 
-While the thread waits, the thread of a link passes repeated heartbeats to the voter itself. Waking another
-thread for each would double the cost of an idle group. A voter that is busy or hangs answers none.
+While the voter's thread waits, the thread of a link passes repeated heartbeats directly to the voter. Waking
+the voter's thread for each would double the cost of an idle group. If the voter's thread is busy or hangs,
+heartbeats wait in the inbox like any message.
+
+`voter_group` owns the thread.
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ class _Inbox:
     by_peer: dict[int, _PeerBacklog] = field(default_factory=dict)
     stopping: bool = False
     is_awaited: bool = False
-    """Whether the voter's thread waits. Whoever holds the lock then has the voter to itself."""
+    """Whether the voter's thread is waiting. Another thread that holds the lock may then use the voter."""
 
 
 class VoterThread:
@@ -96,7 +99,7 @@ class VoterThread:
         self._entries: list[CommittedEntry] = []
         self._voter = make_voter(lambda entry, _result: self._entries.append(entry))
         self._links: PeerLinks | None = None
-        self._linked: dict[int, str] = {}
+        self._linked: dict[int, str] = {}  # by peer: the address to which `_links` connects
         self._on_progress: Callable[[Progress], None] = lambda _: None
         self._on_failed: Callable[[Exception], None] = lambda _: None
         self._outcomes: list[tuple[Callable[[ProposeOutcome], None], ProposeOutcome]] = []
@@ -127,7 +130,7 @@ class VoterThread:
         """Try to let another voter lead for up to `hand_over_seconds`, and end the thread in an orderly way.
         Blocks. The caller closes the links.
         """
-        if self._thread.ident is None:
+        if self._thread.ident is None:  # it was never started
             self._voter.close()
             return
         give_up_at = time.monotonic() + hand_over_seconds
@@ -235,6 +238,7 @@ class VoterThread:
             event(_log, logging.WARNING, "bad_message_of_voter", peer=peer, error=str(error))
 
     def _send_outgoing(self) -> None:
+        """Bring the links in line with the voter's peers, and send its messages."""
         links = self._links
         assert links is not None, "`start` has set the links"
         wanted = self._voter.peer_addresses

@@ -1,9 +1,15 @@
 """One voter of the metadata: it processes messages and time-outs, and returns messages and outcomes.
 
-It has no thread, clock, socket or randomness of its own. Its methods are called one at a time, in a cycle:
-first the inputs (`receive`, `propose`, `peer_connected` and others), then `tick`, then `take_outgoing`. In a
-tick the library decides, committed entries are applied, and one sync makes everything durable that the
-outgoing messages rely on. Between two cycles, `receive_repeat` takes the heartbeats of an idle group.
+The voter has no thread, clock, socket or randomness of its own. Its methods are called one at a time, in a
+cycle:
+
+1. The inputs: `receive`, `propose`, `peer_connected` and others.
+2. `tick`: the library decides, committed entries are applied, and one sync makes everything durable that the
+   outgoing messages rely on (rule 37).
+3. `take_outgoing`.
+
+Between two cycles, `receive_repeat` takes the heartbeats of an idle group. `thread` drives the cycle in a
+broker, and `tests/sim/raft` in simulations.
 """
 
 from __future__ import annotations
@@ -58,7 +64,7 @@ IDLE_SECONDS_MIN: Final = 0.001
 """The shortest pause between two ticks. The library acts only after a time has passed, not when it is
 reached."""
 FULL_DISK_LOG_SECONDS: Final = 60.0
-"""How often a full disk is logged, since the log may be on the same disk."""
+"""How often a full disk is logged. The broker's own log may be on the same disk."""
 POSTPONE_TIMEOUTS: Final = 10
 """How many election time-outs a voter with a full disk waits before it starts an election. Others may have
 space."""
@@ -114,11 +120,15 @@ class Voter:
         has_rebooted: bool = False,
         on_applied: Callable[[CommittedEntry, CommandResult], None] | None = None,
     ) -> None:
-        """`now` returns the time of the library's clock in seconds. `configured` has the addresses of voters,
-        and `address` that of this one; both are used until the log contains them. If the voter `was_added`,
-        the log may begin with another directory under its id. If the machine `has_rebooted` since the Raft
-        log was written, rule 53 applies. Raises VoterFailed, and NotADataDirectory for the metadata of
-        another broker or directory.
+        """Start from the store's snapshot, or from the first command of its Raft log.
+
+        `now` returns the time of the library's clock in seconds. `configured` has the addresses of voters,
+        and `address` that of this one; both are used until the log contains them.
+
+        If the voter `was_added` to an existing cluster, its log may list another data directory under its id.
+        If the machine `has_rebooted` since the Raft log was written, rule 53 applies.
+
+        Raises VoterFailed, and NotADataDirectory for the metadata of another broker or directory.
         """
         self._store = store
         self._broker_id = broker_id
@@ -189,9 +199,11 @@ class Voter:
 
     @property
     def leader(self) -> int | None:
-        """The leader as far as this voter knows. None if it has not heard the leader for the time of two
-        elections: a voter that is cut off starts no election (pre-vote), and the library would still name the
-        previous leader.
+        """The leader as far as this voter knows, or None if it has not been heard for the time of two
+        elections.
+
+        Because of the pre-vote, a voter that is cut off starts no election. The library would therefore go on
+        naming the previous leader.
         """
         leader = self._library.leader
         if leader in (None, self._broker_id) or self._elections.has_heard_leader(self._now()):
@@ -221,8 +233,10 @@ class Voter:
 
     @property
     def idle_seconds(self) -> float:
-        """How long until the next tick is due, without further input. A repeated heartbeat sets another time
-        for the election, which is never earlier than this.
+        """How long the caller may wait for input before the next tick.
+
+        It is at most the shortest election time-out. A heartbeat that `receive_repeat` takes meanwhile moves
+        the next election at least that far ahead, so the caller need not ask again.
         """
         due_at = self._library.heartbeat_at() if self._library.is_leader else self._elections.due_at
         return min(self._options.timing.election_min, max(IDLE_SECONDS_MIN, due_at - self._now()))
@@ -285,9 +299,11 @@ class Voter:
                 self._handle_full_disk(error)
 
     def receive_repeat(self, peer: int, data: bytes) -> bool:
-        """Process a message that repeats the peer's last one, and only shows that the peer runs. It needs no
-        tick and no disk, and its answer can be taken at once. For any other message, return False without
-        having changed anything.
+        """Process a message that repeats the peer's last one, and only shows that the peer runs. Return
+        whether it was such a message.
+
+        A repetition needs no tick and no disk, and its answer can be taken at once. Any other message changes
+        nothing here, and must be passed to `receive`.
         """
         last = self._last_received.get(peer)
         is_between_cycles = not (self._is_tick_due or self._held_messages or self._failure)
@@ -412,7 +428,9 @@ class Voter:
                 pass  # from a peer that does not vote, or outdated
 
     def _accept_leader_term(self, peer: int, term: int) -> bool:
-        """Whether the term of a leader's message is current. A leader of an earlier term is informed."""
+        """Whether the term of a leader's message is current. If so, note that the leader was heard. A leader
+        of an earlier term is told the current one.
+        """
         if self._guards.should_send_newer_term(term, self._library.term):
             self.send(peer, NewerTerm(self._library.term))
         if term < self._library.term:
@@ -431,6 +449,7 @@ class Voter:
         if agrees_up_to is None:
             self._library.deliver(peer, message)
             return
+        # The message has no new entries. The library gets only a heartbeat, so that it deletes nothing.
         self._library.deliver_heartbeat(
             peer, message.term, self._guards.safe_commit_index(message, agrees_up_to)
         )
@@ -507,13 +526,14 @@ class Voter:
             # The peer is still installing a snapshot and cannot append, so it gets only a heartbeat.
             message = replace(message, entries=())
         if isinstance(message, Appended):
+            # The library's answers have no term: see `Guards.is_answer_of_term`.
             message = replace(message, term=self._library.term)
             if not message.success:
                 wanted = self._guards.resend_from(message.next_index, self._library.commit_index)
                 message = replace(message, next_index=wanted)
         if not self._held_messages.add(peer, message):
-            # Otherwise the library would create messages for all further entries. The tick ends by correcting
-            # this index.
+            # The entries were held back. Tell the library that everything was sent, or it would create
+            # messages for all further entries. The end of the tick corrects this index.
             self._library.send_again_from(peer, self._store.raft_log.last_index + 1)
 
     def _is_installing_snapshot(self, peer: int) -> bool:
@@ -602,6 +622,7 @@ class Voter:
     # --- disk -----------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
+        """Sync the Raft log, and release the held messages to `take_outgoing`."""
         if not self._held_messages:
             return
         self._guards.sync_before_sending(self._store.raft_log)
