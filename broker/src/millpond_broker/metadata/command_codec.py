@@ -66,9 +66,9 @@ def decode(data: bytes) -> Envelope:
         return _undecodable("these bytes are not a command")
     if message.format != FORMAT:
         return _undecodable(f"a command of format {message.format}; this version has {FORMAT}")
-    whole = message.ByteSize()
+    size_with_unknown_fields = message.ByteSize()
     message.DiscardUnknownFields()
-    if message.ByteSize() != whole:
+    if message.ByteSize() != size_with_unknown_fields:
         return _undecodable("a command, or a field of one, that this version does not know")
     field = message.WhichOneof("command")
     if field is None:

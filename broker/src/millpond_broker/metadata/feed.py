@@ -39,12 +39,12 @@ class Feed:
             wake.set()
 
     def poll(self, known: MetadataImage | None) -> MetadataImage | None:
-        """Return an image that is newer than `known`, if there is one. Raises the error that ended the
-        feed.
-        """
+        """Return the image if it is newer than `known`, else None. Raises the error that ended the feed."""
         if self._error is not None:
             raise self._error
-        return self.image if known is None or self.image.version > known.version else None
+        if known is None or self.image.version > known.version:
+            return self.image
+        return None
 
     async def newer_than(self, known: MetadataImage | None) -> MetadataImage:
         """Wait for an image that is newer than `known`. Raises the error that ended the feed."""

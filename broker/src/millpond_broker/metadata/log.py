@@ -50,10 +50,10 @@ class Watchers:
         token = object()
         self._callbacks[token] = callback
 
-        def end() -> None:
+        def remove() -> None:
             self._callbacks.pop(token, None)
 
-        return end
+        return remove
 
     def notify(self, image: MetadataImage) -> None:
         """Pass a new image to every callback. Those that are added or removed meanwhile are considered from

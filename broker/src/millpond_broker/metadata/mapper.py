@@ -85,7 +85,10 @@ class Mapper:
             pairs = zip(fields.items(), values, strict=True)
             return message_type(**{name: field.encode(value) for (name, field), value in pairs})
 
-        return Conversion(encode, lambda message: tuple([field.decode(message) for field in fields.values()]))
+        def decode(message: Message) -> tuple[Any, ...]:
+            return tuple([field.decode(message) for field in fields.values()])
+
+        return Conversion(encode, decode)
 
     def _field_conversion(self, hint: Any, field: Any) -> Conversion:
         """Return the conversion of one field. Its `decode` takes the message that has the field."""

@@ -161,7 +161,7 @@ class MemberLog:
         The cluster of the data directory is recorded durably by then. Raises NotADataDirectory,
         UnsupportedFormat, StorageFailed, StorageFull.
         """
-        is_voters, cluster_record, partitions = await on_disk(
+        has_raft_log, cluster_record, partitions = await on_disk(
             disk,
             directory,
             lambda: (
@@ -170,13 +170,15 @@ class MemberLog:
                 files.list(directory.partitions),
             ),
         )
-        if partitions and cluster_record is None and not is_voters:
+        role = None if cluster_record is None else cluster_record.part
+        was_in_cluster = role is not None or has_raft_log
+        if partitions and not was_in_cluster:
             raise NotADataDirectory(
                 path=str(directory.path), reason="it contains partitions, but its metadata are missing"
             )
-        if cluster_record is not None and cluster_record.part is DirectoryRole.SUPERSEDED:
+        if role is DirectoryRole.SUPERSEDED:
             raise NotADataDirectory(path=str(directory.path), reason=SUPERSEDED)
-        if cluster_record is not None and cluster_record.part is DirectoryRole.VOTER and not is_voters:
+        if role is DirectoryRole.VOTER and not has_raft_log:
             reason = "it voted, but its metadata are missing"
             raise NotADataDirectory(path=str(directory.path), reason=reason)
         self = cls(
@@ -189,7 +191,7 @@ class MemberLog:
             cluster_record=cluster_record,
         )
         try:
-            if is_voters and (cluster_record is None or cluster_record.part is not DirectoryRole.REMOVED):
+            if has_raft_log and role is not DirectoryRole.REMOVED:
                 await self._start_voting()
             self._task = asyncio.Task(self._run(), name="metadata member")
             await self._wait_for_first_image()
@@ -202,8 +204,10 @@ class MemberLog:
         await self._has_image.wait()
         if self._failure is not None:
             raise self._failure
-        if self._cluster_record is None:  # recorded, so that a voter never starts without its log
-            await self._record_role(DirectoryRole.FOLLOWER if self._voter is None else DirectoryRole.VOTER)
+        if self._cluster_record is None:
+            # With the role recorded, a later start notices if a voter has lost its Raft log.
+            role = DirectoryRole.FOLLOWER if self._voter is None else DirectoryRole.VOTER
+            await self._record_role(role)
 
     # --- interface --------------------------------------------------------------------------------------
 
@@ -218,8 +222,8 @@ class MemberLog:
     @property
     def leader(self) -> int | None:
         """The leader according to the voter on this broker, or to the one that is observed."""
-        voted = None if self._voter is None else self._voter.leader
-        return self._observer.leader if voted is None else voted
+        known_to_voter = None if self._voter is None else self._voter.leader
+        return self._observer.leader if known_to_voter is None else known_to_voter
 
     async def propose(
         self,
@@ -285,15 +289,16 @@ class MemberLog:
         with the voters that it can reach, or Failed.
         """
         async with self._changing:
-            image, part = self._image, None if self._cluster_record is None else self._cluster_record.part
+            image = self._image
+            role = None if self._cluster_record is None else self._cluster_record.part
             if self._closing:
                 return Failed("this broker is stopping")
-            if part is DirectoryRole.REMOVED:
+            if role is DirectoryRole.REMOVED:
                 return Failed("its data directory is that of a removed voter; add a new broker id")
             if self._voter is None:
                 path = self._directory.path
                 await on_disk(self._disk, self._directory, lambda: _format_if_needed(self._files, path))
-            if part is not DirectoryRole.VOTER:
+            if role is not DirectoryRole.VOTER:
                 # Recorded after the log is created and before the voter can send anything: a directory that
                 # has voted and has no log is refused at the next start.
                 await self._record_role(DirectoryRole.VOTER, added_as=self._options.broker_id)
@@ -303,15 +308,14 @@ class MemberLog:
         return Ready(self._directory.directory_id, await self._reachable_voters(image))
 
     def has_observed_voter(self, broker_id: int, directory_id: str) -> bool:
-        """Whether that directory is a voter in an observed image that is newer than this voter's own. May be
-        called from any thread.
+        """Whether another broker with that directory is a voter in an observed image that is newer than this
+        voter's own. May be called from any thread.
         """
         voter = self._voter
         image = self._image
-        is_newer = voter is not None and image.version > voter.image.version
-        return (
-            is_newer and broker_id != self._options.broker_id and is_voter_in(image, broker_id, directory_id)
-        )
+        if voter is None or image.version <= voter.image.version:
+            return False
+        return broker_id != self._options.broker_id and is_voter_in(image, broker_id, directory_id)
 
     def supersede(self) -> None:
         """End this broker, and keep it from starting again: another has taken the cluster over (rule 47)."""
@@ -414,7 +418,8 @@ class MemberLog:
                         await self._retire()
                 except (StorageFull, StorageFailed) as error:  # the next round tries again
                     event(_log, logging.WARNING, "not_retired", error=str(error))
-            if self._has_leader and not is_observing and not self._was_removed():
+            is_steady_voter = self._has_leader and not is_observing
+            if is_steady_voter and not self._was_removed():
                 await self._wake.wait()  # the voter reports each change of its leader or image
             else:
                 await event_or_tick(self._wake, POLL_SECONDS)
@@ -431,17 +436,19 @@ class MemberLog:
         if voter is None or not self._is_voter_in(voter.image):
             return True
         self._has_leader = voter.leader is not None
-        if had_leader or self._has_leader:
+        if had_leader or self._has_leader:  # with a leader, no check runs until something changes
             self._led_at = now
-        return now - self._led_at > self._options.grace_seconds or now < self._doubt_until
+        is_cut_off = now - self._led_at > self._options.grace_seconds
+        return is_cut_off or now < self._doubt_until
 
     def _was_removed(self) -> bool:
         """Whether this broker was a voter and was removed. One that is about to be added has never voted."""
         votes_now = self._is_voter_in(self._image)
         self._has_voted |= votes_now
-        if self._voter is not None:
-            self._has_voted |= self._is_voter_in(self._voter.image)
-        return self._voter is not None and self._has_voted and not votes_now
+        if self._voter is None:
+            return False
+        self._has_voted |= self._is_voter_in(self._voter.image)
+        return self._has_voted and not votes_now
 
     async def _retire(self) -> None:
         """Stop voting permanently. This is recorded durably before the log is closed."""
@@ -450,11 +457,11 @@ class MemberLog:
         event(_log, logging.INFO, "votes_no_more", broker=self._options.broker_id)
         self._adopt_newest_image()
 
-    async def _record_role(self, part: DirectoryRole, added_as: int = 0) -> None:
+    async def _record_role(self, role: DirectoryRole, added_as: int = 0) -> None:
         """Durably record the data directory's cluster id and role."""
         cluster_id = self._image.cluster_id
         assert cluster_id is not None, "there is an image"
-        cluster_record = ClusterRecord(cluster_id, part, added_as)
+        cluster_record = ClusterRecord(cluster_id, role, added_as)
         await on_disk(
             self._disk,
             self._directory,

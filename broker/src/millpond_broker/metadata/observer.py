@@ -87,10 +87,10 @@ class Observer:
         self._wanted = asyncio.Event()
         self._stream: PeerStream | None = None
         self._reported_voters: dict[int, str] = {}  # voters that were named by a broker that does not vote
-        self._leaderless_since: float | None = None
-        self._refused_since: float | None = None
+        self._leaderless_since: float | None = None  # since when the observed voter has known no leader
+        self._refused_since: float | None = None  # when a voter first refused this broker's identity
         self._announced_version = 0  # the version that the voter has announced
-        self._last_waits: dict[str, str] = {}
+        self._logged_failures: dict[str, str] = {}
         self._log_again_at = 0.0
 
     def set_wanted(self, *, wanted: bool) -> None:
@@ -120,7 +120,7 @@ class Observer:
         cluster, or if the broker id belongs to another directory; UnsupportedFormat.
         """
         turn = self._broker_id  # so that brokers begin with different voters
-        waits: dict[str, str] = {}
+        failures: dict[str, str] = {}  # by voter: why it has sent nothing, since any voter last did
         while True:
             await self._wanted.wait()
             candidates = self._candidate_voters()
@@ -131,16 +131,16 @@ class Observer:
             target = candidates[turn % len(candidates)]
             turn += 1
             began = asyncio.get_running_loop().time()
-            why = await self._follow(target)
-            if why is None:
-                waits = {}
+            failure = await self._follow(target)
+            if failure is None:
+                failures = {}
                 # After a voter that has sent metadata for a while, the next one is tried at once.
                 if asyncio.get_running_loop().time() - began < NEXT_VOTER_BACKOFF.fixed_s:
                     await asyncio.sleep(NEXT_VOTER_BACKOFF.fixed_s)
                 continue
-            waits[str(target.broker_id)] = why
-            if len(waits) >= len(candidates):
-                self._log_unavailable_voters(waits)
+            failures[str(target.broker_id)] = failure
+            if len(failures) >= len(candidates):
+                self._log_unavailable_voters(failures)
             await asyncio.sleep(NEXT_VOTER_BACKOFF.fixed_s)
 
     def _candidate_voters(self) -> list[Target]:
@@ -164,12 +164,13 @@ class Observer:
         self._leaderless_since = None
         self._announced_version = 0
         has_served = False
-        why = "the stream broke"
+        end_reason = "the stream broke"
         try:
             stream.send(Subscribe(self.image.version))
             while self._wanted.is_set():
-                is_late = self.image.version < self._announced_version
-                async with asyncio.timeout(TRANSFER_SECONDS_MAX if is_late else SILENCE_SECONDS_MAX):
+                is_transferring = self.image.version < self._announced_version
+                seconds_max = TRANSFER_SECONDS_MAX if is_transferring else SILENCE_SECONDS_MAX
+                async with asyncio.timeout(seconds_max):
                     messages = await stream.receive()
                 for message in messages:
                     if isinstance(message, Refused):
@@ -181,18 +182,18 @@ class Observer:
                 has_served = True
                 self._on_update()
                 if self._is_leaderless():
-                    why = "it knows no leader"
+                    end_reason = "it knows no leader"
                     break
         except StreamClosed:
             pass
         except TimeoutError:
-            why = "it is silent"
+            end_reason = "it is silent"
         finally:
             self._stream = None
             stream.close()
         if self._wanted.is_set():
-            event(_log, logging.INFO, "subscription_over", voter=target.broker_id, reason=why)
-        return None if has_served else why
+            event(_log, logging.INFO, "subscription_over", voter=target.broker_id, reason=end_reason)
+        return None if has_served else end_reason
 
     def _apply_message(self, message: FromVoter) -> bool:
         """Apply a voter's message to the image. Return False if earlier commands are missing."""
@@ -251,17 +252,17 @@ class Observer:
         if self._cluster_id is None:
             self._cluster_id = image.cluster_id
         if image.cluster_id != self._cluster_id:
-            found = "none" if image.cluster_id is None else image.cluster_id.hex()
-            known = "none" if self._cluster_id is None else self._cluster_id.hex()
-            raise self._directory_error(f"it belongs to cluster {known}, but the voters to cluster {found}")
+            theirs = "none" if image.cluster_id is None else image.cluster_id.hex()
+            ours = "none" if self._cluster_id is None else self._cluster_id.hex()
+            raise self._directory_error(f"it belongs to cluster {ours}, but the voters to cluster {theirs}")
 
     def _directory_error(self, reason: str) -> NotADataDirectory:
         return NotADataDirectory(path=str(self._directory.path), reason=reason)
 
-    def _log_unavailable_voters(self, waits: dict[str, str]) -> None:
+    def _log_unavailable_voters(self, failures: dict[str, str]) -> None:
         now = asyncio.get_running_loop().time()
-        if waits == self._last_waits and now < self._log_again_at:
+        if failures == self._logged_failures and now < self._log_again_at:
             return
-        self._last_waits = dict(waits)
+        self._logged_failures = dict(failures)
         self._log_again_at = now + LOG_SECONDS
-        event(_log, logging.INFO, "no_voter_serves", brokers=waits)
+        event(_log, logging.INFO, "no_voter_serves", brokers=failures)

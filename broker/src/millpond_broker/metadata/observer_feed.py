@@ -13,9 +13,10 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond_broker.core.metadata.apply import MetadataImage
+from millpond_broker.core.metadata.brokers import bound_directory_id
 from millpond_broker.core.metadata.commands import Undecodable
 from millpond_broker.metadata.command_codec import encode, encode_snapshot
 from millpond_broker.metadata.proposer import Metadata
@@ -33,6 +34,14 @@ FIRST_SECONDS_MAX: Final = 2.0
 """How long the observer may take to send its position, or to read a refusal."""
 
 
+class _CachedDeltas(NamedTuple):
+    """The messages that bring an observer from one version to another."""
+
+    from_version: int
+    to_version: int
+    deltas: Sequence[Delta]
+
+
 class Subscriptions:
     """Streams committed metadata from this voter to its observers. `serve` handles one stream."""
 
@@ -42,8 +51,8 @@ class Subscriptions:
         self._directory_id = directory_id
         # The last whole image that was sent, which is shared by brokers that start together.
         self._last_snapshot = SnapshotMessage(0, b"")
-        # The last commands that were sent, between two versions: most observers need the same.
-        self._last_deltas: tuple[int, int, Sequence[Delta]] = (0, 0, ())
+        # The last commands that were sent. Most observers need the same.
+        self._last_deltas = _CachedDeltas(0, 0, ())
 
     async def serve(self, stream: PeerStream) -> None:
         """Send committed metadata until the stream ends."""
@@ -76,11 +85,12 @@ class Subscriptions:
         """
         image = self._metadata.image
         peer = stream.peer
-        broker = image.brokers.get(peer.broker_id)
-        voter = image.voters.get(peer.broker_id)
-        disk = broker.directory_id if broker else voter.directory_id if voter else peer.directory_id
-        if disk != peer.directory_id:
-            reason = f"broker id {peer.broker_id} belongs to data directory {disk}, not {peer.directory_id}"
+        directory_id = bound_directory_id(image, peer.broker_id)
+        if directory_id is not None and directory_id != peer.directory_id:
+            reason = (
+                f"broker id {peer.broker_id} belongs to data directory {directory_id},"
+                f" not {peer.directory_id}"
+            )
             if not self._metadata.has_caught_up:
                 return Refused(f"{reason}, by metadata that may be old")
             return Refused(f"{reason}: a broker with a new disk needs a new id", for_good=True)
@@ -95,7 +105,7 @@ class Subscriptions:
         def follow(_image: MetadataImage) -> None:
             changed.set()
 
-        end = self._metadata.subscribe(follow)
+        unsubscribe = self._metadata.subscribe(follow)
         # Sent first to show that the voter is alive, because preparing an image may take time.
         stream.send(Progress(self._metadata.image.version, self._metadata.log.leader))
         try:
@@ -114,24 +124,24 @@ class Subscriptions:
         except Exception as error:  # the top level of a task: a bug must end only this stream
             event(_log, logging.ERROR, "subscription_failed", peer=stream.peer.broker_id, trace=error)
         finally:
-            end()
+            unsubscribe()
             stream.close()
 
     def _updates_since(self, image: MetadataImage, known: int) -> Sequence[SnapshotMessage | Delta]:
         """Return the messages that bring an observer from version `known` up to `image`."""
         if known >= image.version:
             return []
-        if self._last_deltas[:2] == (known, image.version):
-            return self._last_deltas[2]
-        commands = self._deltas_since(image, known)
-        if commands is not None:
-            self._last_deltas = known, image.version, commands
-            return commands
-        if (
-            self._last_snapshot.version > known
-            and (since := self._deltas_since(image, self._last_snapshot.version)) is not None
-        ):
-            return [self._last_snapshot, *since]
+        cached = self._last_deltas
+        if cached.from_version == known and cached.to_version == image.version:
+            return cached.deltas
+        deltas = self._deltas_since(image, known)
+        if deltas is not None:
+            self._last_deltas = _CachedDeltas(known, image.version, deltas)
+            return deltas
+        if self._last_snapshot.version > known:  # reusing it saves encoding the image again
+            deltas = self._deltas_since(image, self._last_snapshot.version)
+            if deltas is not None:
+                return [self._last_snapshot, *deltas]
         self._last_snapshot = SnapshotMessage(image.version, encode_snapshot(image))
         return [self._last_snapshot]
 
@@ -152,7 +162,7 @@ class Subscriptions:
                 data = encode(entry.envelope)
                 if entries and size + len(data) > COMMANDS_BYTES_MAX:
                     messages.append(Delta(after, tuple(entries)))
-                    after = entries[-1][0]
+                    after, _ = entries[-1]
                     entries = []
                     size = 0
                 entries.append((entry.index, data))
@@ -161,7 +171,7 @@ class Subscriptions:
             return None
         if entries:
             messages.append(Delta(after, tuple(entries)))
-            after = entries[-1][0]
+            after, _ = entries[-1]
         return messages if after == image.version else None
 
 
@@ -172,12 +182,15 @@ def is_voter_in(image: MetadataImage, broker_id: int, directory_id: str) -> bool
 
 
 def voter_addresses(image: MetadataImage) -> tuple[tuple[int, str], ...]:
-    """Return the known (broker id, host:port) of all voters. If a voter was the only one at first, the log
-    does not contain its address, and that of its registration is used.
+    """Return (broker id, host:port) of all voters whose address is known.
+
+    The address in a voter's registration comes first. The list of voters lacks the address of a voter that
+    was the only one at first.
     """
-    found = []
+    addresses = []
     for voter in image.voters.values():
         broker = image.brokers.get(voter.broker_id)
-        if address := (broker.peer_address if broker else "") or voter.address:
-            found.append((voter.broker_id, address))
-    return tuple(found)
+        registered = "" if broker is None else broker.peer_address
+        if address := registered or voter.address:
+            addresses.append((voter.broker_id, address))
+    return tuple(addresses)

@@ -77,9 +77,9 @@ class Metadata:
         self.streams: Final = streams
         self._broker_id = broker_id
         self._proposer = incarnation
-        self._client = (
-            None if streams is None else ControlClient(streams, self.controller_elsewhere, Purpose.CONTROLLER)
-        )
+        self._client: ControlClient | None = None
+        if streams is not None:
+            self._client = ControlClient(streams, self.controller_elsewhere, Purpose.CONTROLLER)
         # The sequences of the proposals in progress. The state machine remembers PROPOSALS_IN_FLIGHT_MAX
         # results, so none may be further than that behind the latest.
         self._in_flight: dict[int, None] = {}
@@ -87,7 +87,7 @@ class Metadata:
         self.room: Final = MetadataRoom()
         # Each event is used once: it is set by the next change and then replaced.
         self._changed = asyncio.Event()
-        self._end = log.subscribe(self._on_new_image)
+        self._unsubscribe = log.subscribe(self._on_new_image)
 
     @property
     def image(self) -> MetadataImage:
@@ -110,23 +110,27 @@ class Metadata:
 
     async def close(self) -> None:
         """Stop sending requests. The caller closes the log."""
-        self._end()
+        self._unsubscribe()
         if self._client is not None:
             await self._client.close()
 
     def controller_elsewhere(self) -> Target | None:
         """Return the leader of the voters with its address; None if it is this broker or not known."""
         leader = self.log.leader
-        address = None if leader is None or leader == self._broker_id else self.address_of(leader)
-        return None if leader is None or address is None else Target(leader, address)
+        if leader is None or leader == self._broker_id:
+            return None
+        address = self.address_of(leader)
+        return None if address is None else Target(leader, address)
 
     def address_of(self, broker_id: int) -> str | None:
-        """Return the address for other brokers from the broker's last registration, or from the list of
-        voters.
-        """
+        """Return a broker's peer address: from its last registration, or else from the list of voters."""
         broker = self.image.brokers.get(broker_id)
+        if broker is not None and broker.peer_address:
+            return broker.peer_address
         voter = self.image.voters.get(broker_id)
-        return (broker.peer_address if broker else "") or (voter.address if voter else "") or None
+        if voter is not None and voter.address:
+            return voter.address
+        return None
 
     async def wait(self, until: Callable[[MetadataImage], bool]) -> MetadataImage:
         """Wait for an image that satisfies the condition. The caller sets the time-out."""
@@ -163,10 +167,13 @@ class Metadata:
                         await self._wait_for_version(outcome.index)
                     finally:
                         self._release_sequence(envelope.sequence)
-                    self._check_remembered(attempts, since)  # else this may be the result of a second time
+                    # If the first result was forgotten, this one may come from a second application.
+                    self._check_remembered(attempts, since)
                     if not self._had_stale_epoch(outcome, envelope):
                         return _value_or_raise(outcome)
-                    attempts.is_under_way = attempts.is_unknown = False  # refused permanently
+                    # The refusal is final, so this envelope has had no effect. The next round uses a new one.
+                    attempts.is_under_way = False
+                    attempts.is_unknown = False
         except TimeoutError:
             raise attempts.error() from None
 
@@ -195,15 +202,20 @@ class Metadata:
 
     async def _new_envelope(self, command: Command, epoch: int | None) -> Envelope:
         """Wait for room, and wrap the command in an envelope with the next sequence number."""
-        while (
-            self._in_flight and self._next_sequence - next(iter(self._in_flight)) >= PROPOSALS_IN_FLIGHT_MAX
-        ):
+        while self._is_window_full():
             await self._changed.wait()
         sequence = self._next_sequence
         self._next_sequence += 1
         self._in_flight[sequence] = None
         epoch = self.image.controller_epoch if epoch is None else epoch
         return Envelope(self._proposer, sequence, epoch, command)
+
+    def _is_window_full(self) -> bool:
+        """Whether one more proposal could push the oldest one in progress out of the remembered results."""
+        if not self._in_flight:
+            return False
+        oldest_sequence = next(iter(self._in_flight))
+        return self._next_sequence - oldest_sequence >= PROPOSALS_IN_FLIGHT_MAX
 
     def _release_sequence(self, sequence: int) -> None:
         del self._in_flight[sequence]
@@ -212,12 +224,14 @@ class Metadata:
 
     def _had_stale_epoch(self, outcome: Ok, envelope: Envelope) -> bool:
         """Whether a proposal was refused only because of the epoch of a deposed controller."""
-        error = outcome.result.error if isinstance(outcome.result, Refused) else None
-        return (
-            isinstance(error, FencedEpoch)
-            and error.epoch == envelope.controller_epoch
-            and envelope.controller_epoch < self.image.controller_epoch
-        )
+        if not isinstance(outcome.result, Refused):
+            return False
+        error = outcome.result.error
+        if not isinstance(error, FencedEpoch):
+            return False
+        # Broker epochs and leader epochs are refused with the same error.
+        is_controller_epoch = error.epoch == envelope.controller_epoch
+        return is_controller_epoch and envelope.controller_epoch < self.image.controller_epoch
 
     def _check_remembered(self, attempts: _Attempts, since: int) -> None:
         """Raise OperationTimeout if an attempt may have been applied after version `since`, and then

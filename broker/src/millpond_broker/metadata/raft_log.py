@@ -127,14 +127,14 @@ class RaftLog:
         file = files.open(path)
         try:
             data = file.read_at(0, file.size())
-            found = scan(data)
-            raft_log = cls(files, path, file, found.end)
-            raft_log._replay(found)
-            _make_durable(file, data[: found.end])
+            scanned = scan(data)
+            raft_log = cls(files, path, file, scanned.end)
+            raft_log._replay(scanned)
+            _make_durable(file, data[: scanned.end])
             # The name must be durable too: otherwise a crash could bring back the file before the last
             # rename.
             files.sync_directory(home)
-            raft_log.cut_bytes = len(data) - found.end
+            raft_log.cut_bytes = len(data) - scanned.end
         except (ValueError, struct.error) as error:
             file.close()
             raise RaftLogDamaged(f"{path} has a record that this version cannot read: {error}") from None
@@ -143,10 +143,10 @@ class RaftLog:
             raise
         return raft_log
 
-    def _replay(self, found: Scan) -> None:
-        if not found.records or found.records[0].kind is not Kind.BASE:
+    def _replay(self, scanned: Scan) -> None:
+        if not scanned.records or scanned.records[0].kind is not Kind.BASE:
             raise RaftLogDamaged(f"{self._path} does not begin with the header of a Raft log")
-        for record in found.records:
+        for record in scanned.records:
             self._replay_record(record)
 
     def _replay_record(self, record: Record) -> None:
@@ -163,7 +163,8 @@ class RaftLog:
             case Kind.TERM:
                 self._term, self._vote = _read_term(record.payload)
             case Kind.COMMIT:
-                self._commit_index = self._commit_written = record.index
+                self._commit_index = record.index
+                self._commit_written = record.index
             case Kind.CLOSED:
                 pass
 
@@ -172,7 +173,8 @@ class RaftLog:
         self._entries = []
         self._term = base.term
         self._vote = base.vote
-        self._commit_index = self._commit_written = base.commit_index
+        self._commit_index = base.commit_index
+        self._commit_written = base.commit_index
 
     def _remember_entry(self, entry: Entry) -> None:
         assert entry.index == self.last_index + 1, "indexes have no gaps"
@@ -217,7 +219,8 @@ class RaftLog:
     def entries(self, from_index: int, count_max: int | None = None) -> list[Entry]:
         """Return the entries from `from_index` on, at most `count_max`."""
         start = max(0, from_index - self.first_index)
-        return self._entries[start : None if count_max is None else start + count_max]
+        end = None if count_max is None else start + count_max
+        return self._entries[start:end]
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry, or of the one before the first. None for any other index."""
@@ -344,7 +347,8 @@ class RaftLog:
             raise self._fail(error) from None
         self._file.close()
         self._file = file
-        self._end = self._durable_end = file.size()
+        self._end = file.size()
+        self._durable_end = self._end
         self._start_from_base(base)
         self._entries = list(kept)
 
@@ -396,11 +400,11 @@ def _encode_file(base: Base, entries: Sequence[Entry]) -> bytes:
     """Encode a whole Raft log file. Its records are marked as durable, because the file is renamed into place
     only after a sync.
     """
-    payload = _BASE.pack(FORMAT, base.previous_term, base.commit_index, 0) + _term_payload(
-        base.term, base.vote
-    )
+    payload = _BASE.pack(FORMAT, base.previous_term, base.commit_index, 0)
+    payload += _term_payload(base.term, base.vote)
     drafts = [UnplacedRecord(Kind.BASE, base.first_index, payload), *map(_entry_record, entries)]
-    return _pack_records(drafts, 0, len(_pack_records(drafts, 0, 0)))
+    file_bytes = len(_pack_records(drafts, position=0, durable_end=0))
+    return _pack_records(drafts, position=0, durable_end=file_bytes)
 
 
 def _read_base(record: Record) -> Base:
@@ -417,13 +421,17 @@ def _entry_record(entry: Entry) -> UnplacedRecord:
 
 def _term_payload(term: int, vote: str | None) -> bytes:
     """Encode the term and the vote. A prefix distinguishes an empty vote from none."""
-    return _TERM.pack(term) + (b"" if vote is None else b"=" + vote.encode())
+    if vote is None:
+        return _TERM.pack(term)
+    return _TERM.pack(term) + b"=" + vote.encode()
 
 
 def _read_term(payload: bytes) -> tuple[int, str | None]:
     (term,) = _TERM.unpack_from(payload)
     vote = payload[_TERM.size :]
-    return term, vote[1:].decode() if vote else None
+    if not vote:
+        return term, None
+    return term, vote[1:].decode()  # without the prefix
 
 
 def _make_durable(file: File, data: bytes) -> None:

@@ -119,7 +119,8 @@ class _InvalidRecord(Exception):
 def scan(data: bytes) -> Scan:
     """Parse a Raft log file up to its end, or to the first interrupted write. Raises RaftLogDamaged."""
     records: list[Record] = []
-    position = durable_end = 0
+    position = 0
+    durable_end = 0  # the greatest that any valid record shows
     torn = None
     while position < len(data):
         try:
@@ -150,10 +151,9 @@ def _read_record(data: bytes, position: int) -> Record:
         raise _InvalidRecord("half a header", is_torn=True)
     crc, kind, flags, _, size, body_crc, durable_end, index = HEADER.unpack(header)
     if crc != _header_crc(header, position):
-        never_written = header == _ZEROS[:UNIT_BYTES]
-        raise _InvalidRecord(
-            "zeros" if never_written else "a header with a wrong checksum", is_torn=never_written
-        )
+        if header == _ZEROS[:UNIT_BYTES]:  # it was never written
+            raise _InvalidRecord("zeros", is_torn=True)
+        raise _InvalidRecord("a header with a wrong checksum", is_torn=False)
     end = position + _record_size(size)
     body = data[position + UNIT_BYTES : end]
     if end > len(data):

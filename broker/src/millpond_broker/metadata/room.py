@@ -50,8 +50,12 @@ class MetadataRoom:
     @contextmanager
     def held_for(self, command: Command, image: MetadataImage) -> Iterator[None]:
         """Count a command for the length of the block. Raises InvalidRequest if there is no room for it."""
-        size = len(ascii(command)) if _is_growth(command, image) else 0  # about what it adds
-        bytes_max = TOPICS_BYTES_MAX + (LETTERS_BYTES if _creates_dead_letters(command, image) else 0)
+        size = 0
+        if _is_growth(command, image):
+            size = len(ascii(command))  # an estimate of what it adds
+        bytes_max = TOPICS_BYTES_MAX
+        if _creates_dead_letters(command, image):
+            bytes_max += LETTERS_BYTES
         if size and self._measure(image) + self._proposed_bytes + size > bytes_max:
             raise InvalidRequest(
                 reason=f"all topics with their notes and queues may take {TOPICS_BYTES_MAX >> 20} MiB"
@@ -71,8 +75,10 @@ class MetadataRoom:
         before = self._sizes
         self._sizes = {}
         for topic_id, topic in image.topics.items():
-            known = before.get(topic_id)
-            self._sizes[topic_id] = known if known and known[0] is topic else (topic, topic_bytes(topic))
+            measured_topic, size = before.get(topic_id, (None, 0))
+            if measured_topic is not topic:
+                size = topic_bytes(topic)
+            self._sizes[topic_id] = topic, size
         return sum(size for _, size in self._sizes.values())
 
 
@@ -84,21 +90,28 @@ def _creates_dead_letters(command: Command, image: MetadataImage) -> bool:
 
 
 def _is_growth(command: Command, image: MetadataImage) -> bool:
-    """Whether a command adds something that the cluster, and the programs that run, can do without."""
+    """Whether a command adds to the metadata, and may be refused for that.
+
+    The commands that the cluster and running programs depend on are never refused, such as the creation of a
+    topic with a reserved name.
+    """
     match command:
         case CreateTopic():
             return not is_reserved_name(command.name) and command.name not in image.topic_ids
         case AddPartitions():
             return True
-        case SetTopicConfig() if topic := image.topics.get(command.topic_id):
-            had = dict(topic.config_set)
-            return any(
-                key.startswith(NOTE) and (key not in had or len(ascii(text)) > len(ascii(had[key])))
-                for key, text in command.set
-            )
-        case SetQueue() if topic := image.topics.get(command.topic_id):
-            return command.group not in topic.queues or any(
-                len(text) > SETTING_CHARACTERS for _, text in command.set
-            )
+        case SetTopicConfig() if command.topic_id in image.topics:
+            current = dict(image.topics[command.topic_id].config_set)
+            return any(_is_note_growing(key, text, current) for key, text in command.set)
+        case SetQueue() if command.topic_id in image.topics:
+            is_new_queue = command.group not in image.topics[command.topic_id].queues
+            return is_new_queue or any(len(text) > SETTING_CHARACTERS for _, text in command.set)
         case _:
             return False
+
+
+def _is_note_growing(key: str, text: str, current: dict[str, str]) -> bool:
+    """Whether a setting is a note that is new, or longer than its current text."""
+    if not key.startswith(NOTE):
+        return False
+    return key not in current or len(ascii(text)) > len(ascii(current[key]))

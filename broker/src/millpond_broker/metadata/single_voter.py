@@ -87,9 +87,8 @@ class SoloMetadataLog(VoterLogBase):
         self._writing: list[PendingOutcome] = []  # the proposals of the write in progress
         self._wake = asyncio.Event()
         # The last index and the size of the Raft log at which the next snapshot is due.
-        self._compact_index_at = (
-            store.snapshot.last_index if store.snapshot else 0
-        ) + options.compact_entries
+        snapshot_index = store.snapshot.last_index if store.snapshot else 0
+        self._compact_index_at = snapshot_index + options.compact_entries
         self._compact_bytes_at = options.compact_bytes
         # This object owns the task: `close` awaits it.
         self._task: asyncio.Task[None] = asyncio.Task(self._run(), name="metadata log")
@@ -241,10 +240,9 @@ class SoloMetadataLog(VoterLogBase):
         store = self._store
         options = self._options
         image = self._image
-        if (
-            store.raft_log.last_index <= self._compact_index_at
-            and store.raft_log.size_bytes <= self._compact_bytes_at
-        ):
+        has_many_entries = store.raft_log.last_index > self._compact_index_at
+        has_many_bytes = store.raft_log.size_bytes > self._compact_bytes_at
+        if not has_many_entries and not has_many_bytes:
             return
         try:
             await self._run_blocking(lambda: store.compact(_make_snapshot(store, image)))
@@ -282,15 +280,14 @@ def _open_in_new_term(
         store = Store.open(files, directory)
         opened.append(store)
         image = replayed(store)
-        if [(known.broker_id, known.directory_id) for known in image.voters.values()] != [
-            (voter.broker_id, voter.directory_id)
-        ]:
-            stated = ", ".join(
-                f"broker {v.broker_id} of directory {v.directory_id}" for v in image.voters.values()
+        voters = [(known.broker_id, known.directory_id) for known in image.voters.values()]
+        if voters != [(voter.broker_id, voter.directory_id)]:
+            owners = ", ".join(
+                f"broker {broker_id} of directory {directory_id}" for broker_id, directory_id in voters
             )
             raise NotADataDirectory(
                 path=str(directory),
-                reason=f"its metadata belong to {stated}, not to broker {voter.broker_id} of directory"
+                reason=f"its metadata belong to {owners}, not to broker {voter.broker_id} of directory"
                 f" {voter.directory_id}",
             )
         term = max(store.raft_log.term, image.controller_epoch) + 1
@@ -308,7 +305,7 @@ def _format_new_cluster(files: Files, directory: Path, voter: Voter, cluster_id:
         reason = "it contains partitions, but its metadata are missing"
         raise NotADataDirectory(path=str(directory), reason=reason)
     command = InitCluster(cluster_id, (voter,))
-    first = encode(Envelope(cluster_id, 1, 0, command))
+    first = encode(Envelope(proposer=cluster_id, sequence=1, controller_epoch=0, command=command))
     format_directory(files, directory, first, term=1, vote=str(voter.broker_id))
 
 

@@ -21,6 +21,9 @@ from millpond_broker.storage.atomic_file import put_in_place, write_beside
 from millpond_broker.storage.files import Files
 
 _HEADER: Final = struct.Struct(">8sIIQQQ")
+"""The magic bytes, a checksum, a reserved field, the last index, the last term, and the size of the data."""
+_CHECKED_FROM: Final = 12
+"""The checksum covers everything from this byte on, which is all that follows the checksum itself."""
 _MAGIC: Final = b"MPSNAP\0\1"
 _NAME: Final = re.compile(r"snapshot-([0-9]{20})")
 
@@ -35,8 +38,8 @@ class Snapshot(NamedTuple):
 
 def write_snapshot(files: Files, home: Path, snapshot: Snapshot) -> None:
     """Write a snapshot durably. After an OSError, there is no new snapshot or a valid one."""
-    body = _HEADER.pack(_MAGIC, 0, 0, snapshot.last_index, snapshot.last_term, len(snapshot.data))[12:]
-    body += snapshot.data
+    header = _HEADER.pack(_MAGIC, 0, 0, snapshot.last_index, snapshot.last_term, len(snapshot.data))
+    body = header[_CHECKED_FROM:] + snapshot.data
     path = _path(home, snapshot.last_index)
     write_beside(files, path, _MAGIC + crc32c(body).to_bytes(4, "big") + body)
     put_in_place(files, path)
@@ -52,8 +55,11 @@ def read_snapshot(files: Files, home: Path, last_index: int) -> Snapshot | None:
     if len(data) < _HEADER.size:
         return None
     magic, checksum, _, index, term, size = _HEADER.unpack_from(data)
-    is_intact = magic == _MAGIC and checksum == crc32c(data[12:]) and size == len(data) - _HEADER.size
-    return Snapshot(index, term, data[_HEADER.size :]) if is_intact and index == last_index else None
+    if magic != _MAGIC or checksum != crc32c(data[_CHECKED_FROM:]):
+        return None
+    if size != len(data) - _HEADER.size or index != last_index:
+        return None
+    return Snapshot(index, term, data[_HEADER.size :])
 
 
 def snapshot_indexes(files: Files, home: Path) -> list[int]:

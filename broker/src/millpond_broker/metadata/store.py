@@ -70,14 +70,14 @@ def format_joiner(files: Files, directory: Path) -> None:
 
 def _format(files: Files, directory: Path, base: Base, entries: Sequence[Entry]) -> None:
     assert not is_formatted(files, directory), "existing metadata are never overwritten"
-    making = directory / (METADATA + ".new")
-    if files.exists(making):
-        for name in files.list(making):
-            files.unlink(making / name)
+    temporary = directory / (METADATA + ".new")
+    if files.exists(temporary):  # left by an interrupted attempt
+        for name in files.list(temporary):
+            files.unlink(temporary / name)
     else:
-        files.make_directory(making)
-    RaftLog.create(files, making, base, entries)
-    files.rename(making, directory / METADATA)
+        files.make_directory(temporary)
+    RaftLog.create(files, temporary, base, entries)
+    files.rename(temporary, directory / METADATA)
     files.sync_directory(directory)
 
 
@@ -118,10 +118,11 @@ class Store:
             return
         write_snapshot(self.files, self.home, snapshot)
         self.snapshot = snapshot
+        kept = {snapshot.last_index}
         if previous is not None:
             # Keep two entries that are also in the older snapshot, by which the log is matched with it.
             self.raft_log.delete_to(max(self.raft_log.first_index, previous.last_index - 1))
-        kept = {snapshot.last_index, *((previous.last_index,) if previous else ())}
+            kept.add(previous.last_index)
         remove_other_snapshots(self.files, self.home, kept)
 
     def install(self, snapshot: Snapshot) -> None:
@@ -150,8 +151,11 @@ def _match_snapshot_to_raft_log(files: Files, home: Path, raft_log: RaftLog) -> 
                 break  # nothing else here has the entries of that snapshot
             continue
         agrees = raft_log.term_at(index) == snapshot.last_term
-        if index + 1 < raft_log.first_index or (index + 1 == raft_log.first_index and not agrees):
-            break
+        leaves_gap = index + 1 < raft_log.first_index
+        # A Raft log that begins right after a snapshot was written with that snapshot's term.
+        is_contradicted = index + 1 == raft_log.first_index and not agrees
+        if leaves_gap or is_contradicted:
+            break  # older snapshots would leave a gap too
         if not agrees:
             # The Raft log ends before the snapshot or differs from it. The snapshot came from the leader, so
             # it is valid. The term and the vote stay.

@@ -116,12 +116,17 @@ class VoterLogBase(ABC):
         except TimeoutError:
             if outcome is None or self._withdraw(outcome):
                 return NotApplied(f"the proposal was not {self._FIRST_STEP} within {timeout} s")
-            result = outcome.result() if outcome.done() else Unknown(f"no outcome within {timeout} s")
+            if outcome.done():
+                result = outcome.result()
+            else:
+                result = Unknown(f"no outcome within {timeout} s")
         except asyncio.CancelledError:
             if outcome is not None:
                 self._withdraw(outcome)
             raise
-        return Unknown(result.reason, sequence) if isinstance(result, Unknown) else result
+        if isinstance(result, Unknown):
+            return Unknown(result.reason, sequence)  # the caller needs the sequence for a retry
+        return result
 
     def _enqueue(self, envelope: Envelope) -> PendingOutcome:
         """Submit a proposal for which room was acquired. Its outcome frees the room."""

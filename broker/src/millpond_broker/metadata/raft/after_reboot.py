@@ -27,10 +27,15 @@ class LogEnds:
         self._ends[voter] = asked.last_term, asked.last_index
 
     def allow(self, asked: PreVote, voters: Collection[int], now: float) -> bool:
-        """Whether this voter may support a candidate. A committed entry was on a majority, so one of the
-        voters that were heard must have it even if this one has forgotten it.
+        """Whether this voter may support the candidate that has sent `asked`.
+
+        A committed entry was on a majority of the voters. So once enough of them were heard, one must have
+        the entry, even if this voter has forgotten it. The candidate's log must be as long as all of theirs.
+        After `ABSENT_SECONDS_MAX`, any candidate is allowed.
         """
+        if now >= self._until:
+            return True
         absent = set(voters) - {self._broker_id, *self._ends}
         has_heard_enough = not absent or len(absent) < len(voters) // 2
         is_longest = all(end <= (asked.last_term, asked.last_index) for end in self._ends.values())
-        return now >= self._until or (has_heard_enough and is_longest)
+        return has_heard_enough and is_longest

@@ -65,15 +65,19 @@ class Compaction:
         """
         store = self._store
         options = self._options
-        taken = store.snapshot.last_index if store.snapshot else 0
-        grown = image.version - taken
+        snapshot_index = store.snapshot.last_index if store.snapshot else 0
+        new_entries = image.version - snapshot_index
         size_bytes = store.raft_log.size_bytes
-        is_due = grown > options.entries or size_bytes > self._due_at_bytes
-        if grown <= 0 or not (is_due or self._is_wanted) or now < self._not_before:
+        if new_entries <= 0 or now < self._not_before:
             return
-        may_wait = grown <= options.entries_max and size_bytes <= POSTPONED_BYTES_FACTOR * self._due_at_bytes
-        if may_wait and not self._is_wanted and self._would_delete_needed_entries(others, taken):
-            return
+        if not self._is_wanted:
+            is_due = new_entries > options.entries or size_bytes > self._due_at_bytes
+            if not is_due:
+                return
+            bytes_max = POSTPONED_BYTES_FACTOR * self._due_at_bytes
+            may_wait = new_entries <= options.entries_max and size_bytes <= bytes_max
+            if may_wait and self._would_delete_needed_entries(others, snapshot_index):
+                return
         self._is_wanted = False
         term = store.raft_log.term_at(image.version)
         assert term is not None, "the Raft log has the last applied entry, or begins after it"

@@ -83,12 +83,13 @@ class Guards:
             previous_term = entries[repeated - 1].term
             entries = entries[repeated:]
         if entries:
-            return replace(
-                message, previous_index=previous, previous_term=previous_term, entries=entries
-            ), None
-        # There are no new entries. Existing entries after `previous` may be older than the leader's. Only an
-        # entry of the leader's own term came from it, together with all entries before.
-        return message, ends_at if term_at(ends_at) == message.term else previous
+            trimmed = replace(message, previous_index=previous, previous_term=previous_term, entries=entries)
+            return trimmed, None
+        # There are no new entries. This log's entries after `previous` may be left from an earlier leader.
+        # But an entry of the leader's own term came from that leader, together with all entries before it.
+        if term_at(ends_at) == message.term:
+            return message, ends_at
+        return message, previous
 
     def safe_commit_index(self, message: AppendEntries, agrees_up_to: int) -> int:
         """Return the index up to which a message without new entries commits the log.
@@ -156,11 +157,15 @@ class Guards:
         return 2 * len(set(granted) & set(voters)) > len(voters)
 
     def grants_pre_vote(self, message: PreVote, log_end: RequestVote, *, hears_leader: bool) -> bool:
-        """Whether this voter would vote for the sender. `log_end` is the end of its own log with its own
-        term. It hears a leader if a message arrived within the shortest election time-out.
+        """Whether this voter would vote for the sender.
+
+        `log_end` has this voter's term and the end of its log. It `hears_leader` if a leader's message has
+        arrived within the shortest election time-out.
         """
-        ends = (message.last_term, message.last_index) >= (log_end.last_term, log_end.last_index)
-        return ends and message.term > log_end.term and not hears_leader
+        if hears_leader:
+            return False
+        is_log_up_to_date = (message.last_term, message.last_index) >= (log_end.last_term, log_end.last_index)
+        return is_log_up_to_date and message.term > log_end.term
 
     def is_member(self, broker_id: int, voters: Collection[int]) -> bool:
         """Whether a broker is a voter according to the log. Otherwise it may not be a candidate: a new voter

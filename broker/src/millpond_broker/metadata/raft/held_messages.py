@@ -11,13 +11,22 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond_broker.metadata.raft.library import BATCH_BYTES
 from millpond_broker.metadata.raft.messages import AppendEntries, Message
 
 UNANSWERED_BYTES_MAX: Final = 4 * BATCH_BYTES
 """The limit for unanswered entries to one peer: half of what a link holds, and enough to keep it busy."""
+_ENTRY_OVERHEAD_BYTES: Final = 16
+"""What each entry counts towards that limit in addition to its data, so that empty entries count too."""
+
+
+class _Unanswered(NamedTuple):
+    """The entries of one message that a peer has not acknowledged yet."""
+
+    last_index: int
+    size_bytes: int
 
 
 class HeldMessages:
@@ -26,10 +35,10 @@ class HeldMessages:
     """
 
     def __init__(self) -> None:
-        self._messages: list[tuple[int, Message]] = []
-        self._last_append: dict[int, int] = {}  # by peer: position of an append to extend
-        self._in_flight: dict[int, deque[tuple[int, int]]] = {}  # by peer: (last index, bytes), unanswered
-        self._held_back: dict[int, int] = {}
+        self._messages: list[tuple[int, Message]] = []  # (peer, message), in order
+        self._last_append: dict[int, int] = {}  # by peer: the position in `_messages` of an append to extend
+        self._in_flight: dict[int, deque[_Unanswered]] = {}  # by peer, the oldest first
+        self._held_back: dict[int, int] = {}  # by peer: the index of the first entry that was not sent
 
     def __bool__(self) -> bool:
         return bool(self._messages)
@@ -63,7 +72,7 @@ class HeldMessages:
     def mark_acknowledged(self, peer: int, next_index: int) -> None:
         """Note that the peer has all entries before `next_index`."""
         in_flight = self._in_flight.get(peer)
-        while in_flight and in_flight[0][0] < next_index:
+        while in_flight and in_flight[0].last_index < next_index:
             in_flight.popleft()
 
     def forget_unanswered(self, peer: int) -> None:
@@ -75,10 +84,11 @@ class HeldMessages:
         held back, all later ones are too, until `take_held_back`.
         """
         in_flight = self._in_flight.setdefault(peer, deque())
-        if peer in self._held_back or sum(size for _, size in in_flight) > UNANSWERED_BYTES_MAX:
+        if peer in self._held_back or sum(sent.size_bytes for sent in in_flight) > UNANSWERED_BYTES_MAX:
             self._held_back.setdefault(peer, message.entries[0].index)
             return replace(message, entries=())  # still a heartbeat
-        in_flight.append((message.entries[-1].index, sum(len(entry.data) + 16 for entry in message.entries)))
+        size_bytes = sum(len(entry.data) + _ENTRY_OVERHEAD_BYTES for entry in message.entries)
+        in_flight.append(_Unanswered(message.entries[-1].index, size_bytes))
         return message
 
     def _merge_with_last_append(self, peer: int, message: AppendEntries) -> bool:
@@ -91,11 +101,9 @@ class HeldMessages:
         _, earlier = self._messages[position]
         assert isinstance(earlier, AppendEntries), "only these are recorded"
         size = sum(len(entry.data) for entry in (*earlier.entries, *message.entries))
-        if (
-            earlier.term != message.term
-            or earlier.previous_index + len(earlier.entries) != message.previous_index
-            or size > BATCH_BYTES
-        ):
+        earlier_end = earlier.previous_index + len(earlier.entries)
+        continues_earlier = earlier.term == message.term and earlier_end == message.previous_index
+        if not continues_earlier or size > BATCH_BYTES:
             return False
         joined = replace(
             earlier, commit_index=message.commit_index, entries=earlier.entries + message.entries

@@ -262,14 +262,14 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self._SyncObj__raftLastApplied = index
         self._SyncObj__raftCommitIndex = index
         waiting = self._SyncObj__commandsWaitingCommit  # has commands that will never be applied individually
-        for covered in [at for at in waiting if at <= index]:
+        for covered in [waiting_index for waiting_index in waiting if waiting_index <= index]:
             del waiting[covered]
 
     def give_up_leadership(self) -> bool:
         """Ask the most advanced other voter to take over. Return False if it has not caught up."""
-        refused = []
-        self.transferLeadership(callback=lambda _result, reason: refused.append(reason != _SUCCESS))
-        return refused == [False]
+        refusals = []  # the library calls back at once
+        self.transferLeadership(callback=lambda _result, reason: refusals.append(reason != _SUCCESS))
+        return refusals == [False]
 
     # --- replaced parts of the library, under the names by which it calls them ----------------------------
 

@@ -64,12 +64,15 @@ class LogView:
     # --- called by the library ----------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        return 1 + self.raft_log.last_index - (self.raft_log.first_index - 1)
+        return 1 + len(self.raft_log)
 
     def __getitem__(self, position: int) -> Row:
         """Return index and term of a row, which is all that the library reads from single rows."""
         raft_log = self.raft_log
-        index = raft_log.last_index if position == -1 else raft_log.first_index - 1 + position
+        if position == -1:
+            index = raft_log.last_index
+        else:
+            index = raft_log.first_index - 1 + position
         term = raft_log.term_at(index)
         if term is None:
             raise IndexError(index)
@@ -86,8 +89,12 @@ class LogView:
         if from_index == raft_log.first_index - 1:
             rows.append(self[0])
             from_index += 1
-        # Without limits, the library only needs the first row, and whether there are more.
-        wanted = (2 if bytes_max is None else raft_log.last_index) if count is None else count
+        if count is not None:
+            wanted = count
+        elif bytes_max is not None:
+            wanted = raft_log.last_index  # no limit by count
+        else:
+            wanted = 2  # without limits, the library only needs the first row, and whether there are more
         total = 0
         for entry in raft_log.entries(from_index, max(0, wanted - len(rows))):
             rows.append((command_of(entry.kind, entry.data), entry.index, entry.term))
@@ -107,10 +114,10 @@ class LogView:
         """Delete the entries from this row on. If StorageFull is raised, nothing was deleted."""
         index = self.raft_log.first_index - 1 + position
         self.raft_log.delete_from(index)
-        gone = [at for at in self.voter_changes if at >= index]
-        for at in gone:
-            del self.voter_changes[at]
-        if gone:
+        deleted = [change_index for change_index in self.voter_changes if change_index >= index]
+        for change_index in deleted:
+            del self.voter_changes[change_index]
+        if deleted:
             self._on_voters_changed()
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 - the library's name
@@ -132,8 +139,8 @@ class LogView:
 
     def forget_voter_changes(self, through_index: int) -> None:
         """Forget the voter changes up to `through_index`, which a snapshot now contains."""
-        for at in [at for at in self.voter_changes if at <= through_index]:
-            del self.voter_changes[at]
+        for covered in [index for index in self.voter_changes if index <= through_index]:
+            del self.voter_changes[covered]
 
     def restart(self) -> None:
         """Forget all voter changes, because a snapshot has replaced the Raft log."""
@@ -141,9 +148,10 @@ class LogView:
 
     def changes_after(self, index: int) -> Sequence[VoterChange]:
         """Return the changes of voters in entries after an index."""
-        return [change for at, change in self.voter_changes.items() if at > index]
+        return [change for change_index, change in self.voter_changes.items() if change_index > index]
 
     def _record_voter_change(self, entry: Entry) -> bool:
+        """Remember the entry if it changes the voters. Return whether it is of that kind."""
         if entry.kind is not EntryKind.VOTERS:
             return False
         command = decode(entry.data).command

@@ -76,7 +76,8 @@ class Elections:
         self._stand_at = self.due_at
         library.election_at = NEVER
         if library.is_leader:
-            self._round = self._log_ends = None
+            self._round = None
+            self._log_ends = None
             return None
         if set(voters) == {self._broker_id}:
             self._stand_at = min(self._stand_at, now)  # there are no other voters to ask
@@ -92,7 +93,10 @@ class Elections:
         question = PreVote(log_end.term + 1, log_end.last_index, log_end.last_term)
         # The question is asked in any case, since it tells the others where this log ends.
         may_lead = self._may_support(question, voters, now)
-        self._round = _Round(question.term, {self._broker_id}) if may_lead else None
+        if may_lead:
+            self._round = _Round(question.term, granted={self._broker_id})
+        else:
+            self._round = None
         if self._has_pre_vote_majority(voters):
             library.election_at = AT_ONCE
             return None
@@ -136,7 +140,9 @@ class Elections:
             # term must then exceed the other's.
             self._library.adopt_term(answer.term)
             return
-        if self._round is None or not answer.granted or answer.asked_term != self._round.term:
+        if self._round is None or answer.asked_term != self._round.term:
+            return  # the answer to an earlier round
+        if not answer.granted:
             return
         self._round.granted.add(voter)
         if self._has_pre_vote_majority(voters):
@@ -146,5 +152,7 @@ class Elections:
         return self._log_ends is None or self._log_ends.allow(asked, voters, now)
 
     def _has_pre_vote_majority(self, voters: Collection[int]) -> bool:
-        granted = self._round.granted if self._round and self._round.term == self._library.term + 1 else ()
+        granted: Collection[int] = ()
+        if self._round is not None and self._round.term == self._library.term + 1:
+            granted = self._round.granted
         return self._guards.may_start_election(granted, voters)

@@ -63,7 +63,7 @@ class Proposals:
         `leads` means that this voter leads, and has applied everything from before its leadership.
         """
         appended = False
-        full: StorageFull | None = None
+        disk_full: StorageFull | None = None
         while self._queue:
             proposal = self._queue.popleft()
             reason, kind = self._why_not_append(proposal.envelope, image, leads=leads)
@@ -72,13 +72,14 @@ class Proposals:
                     self._append(proposal, kind)
                     appended = True
                 except StorageFull as error:
-                    full, reason = error, str(error)
+                    disk_full = error
+                    reason = str(error)
             if reason is not None:
                 self._settle(proposal, NotApplied(reason))
         if appended:
             self._library.send_entries()
-        if full is not None:
-            raise full
+        if disk_full is not None:
+            raise disk_full
 
     def record_result(self, index: int, result: CommandResult) -> None:
         """Record the result of an applied entry."""
@@ -130,7 +131,9 @@ class Proposals:
             return reason, EntryKind.VOTERS
         # The change takes effect with the entry, so it must not be refused when it is applied.
         _, result = apply(image, image.version + 1, envelope)
-        return str(result.error) if isinstance(result, Refused) else None, EntryKind.VOTERS
+        if isinstance(result, Refused):
+            return str(result.error), EntryKind.VOTERS
+        return None, EntryKind.VOTERS
 
     def _append(self, proposal: _Proposal, kind: EntryKind) -> None:
         def settle(applied: bool) -> None:

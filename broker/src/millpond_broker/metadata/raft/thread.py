@@ -103,7 +103,10 @@ class VoterThread:
         self._on_progress: Callable[[Progress], None] = lambda _: None
         self._on_failed: Callable[[Exception], None] = lambda _: None
         self._outcomes: list[tuple[Callable[[ProposeOutcome], None], ProposeOutcome]] = []
-        self._reported: tuple[MetadataImage, int, int | None] = (self._voter.image, 0, None)
+        # What the last `Progress` has said.
+        self._reported_image = self._voter.image
+        self._reported_term = 0
+        self._reported_leader: int | None = None
         self._thread = threading.Thread(target=self._run, name="metadata voter", daemon=True)
 
     @property
@@ -135,7 +138,9 @@ class VoterThread:
             return
         give_up_at = time.monotonic() + hand_over_seconds
         others = self._voter.voters.keys() - {self._voter.identity().broker_id}
-        while others and self._voter.is_leader and self._thread.is_alive() and time.monotonic() < give_up_at:
+        while others and self._voter.is_leader:
+            if not self._thread.is_alive() or time.monotonic() >= give_up_at:
+                break
             self.call(self._voter.transfer_leadership)
             time.sleep(HAND_OVER_BACKOFF.fixed_s)
         with self._inbox.ready:
@@ -182,7 +187,8 @@ class VoterThread:
     def on_message(self, broker_id: int, message: bytes) -> bool:
         inbox = self._inbox
         with inbox.ready:
-            if inbox.is_awaited and not inbox.calls and self._voter.receive_repeat(broker_id, message):
+            is_voter_idle = inbox.is_awaited and not inbox.calls
+            if is_voter_idle and self._voter.receive_repeat(broker_id, message):
                 self._send_messages()
                 return True
             waiting = inbox.by_peer.setdefault(broker_id, _PeerBacklog())
@@ -261,16 +267,22 @@ class VoterThread:
             self._links.send(peer, messages)
 
     def _report_progress(self) -> None:
+        """Pass a `Progress` to `on_progress`, unless nothing has changed."""
         voter = self._voter
-        image, term, leader = state = (voter.image, voter.term, voter.leader)
-        is_old = image is self._reported[0] and (term, leader) == self._reported[1:]
-        if is_old and not self._outcomes and not self._entries:
+        image = voter.image
+        term = voter.term
+        leader = voter.leader
+        has_same_leadership = term == self._reported_term and leader == self._reported_leader
+        is_state_reported = image is self._reported_image and has_same_leadership
+        if is_state_reported and not (self._outcomes or self._entries):
             return
         entries = tuple(self._entries)
         self._entries.clear()
         outcomes = tuple(self._outcomes)
         self._outcomes = []
-        self._reported = state
+        self._reported_image = image
+        self._reported_term = term
+        self._reported_leader = leader
         self._on_progress(
             Progress(image, voter.image_term, entries, voter.installed_index, term, leader, outcomes)
         )

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
@@ -72,7 +72,6 @@ HEARD_ADDRESSES_MAX: Final = 64
 """The limit for addresses of peers that this voter does not know as voters."""
 SNAPSHOT_BYTES_MAX: Final = 60 << 20
 """The size limit for snapshots, which must fit into one message of a link."""
-NEVER_SENT: Final = float("-inf")
 SNAPSHOT_SECONDS: Final = 5.0
 """How long a peer may take to install a snapshot before it is sent again."""
 
@@ -99,6 +98,16 @@ class _Received:
     message: AppendEntries | Appended
     answer: bytes = b""
     """For a heartbeat, the encoded answer of a follower whose log is the same as the leader's."""
+
+
+class _SentSnapshot(NamedTuple):
+    """A snapshot that was sent to a peer, and is not acknowledged yet."""
+
+    last_index: int
+    sent_at: float
+
+
+_NEVER_SENT: Final = _SentSnapshot(last_index=0, sent_at=float("-inf"))
 
 
 class Voter:
@@ -153,7 +162,7 @@ class Voter:
         self._connected: set[int] = set()
         self._told_address = ""  # the own address that was sent to the connected voters
         self._heard_addresses: dict[int, str] = {}  # by peer, as they sent it; at most HEARD_ADDRESSES_MAX
-        self._snapshots_out: dict[int, tuple[int, float]] = {}  # by peer: last index, and when it was sent
+        self._snapshots_out: dict[int, _SentSnapshot] = {}  # by peer
         self._votes_counted: tuple[int, set[int]] = (0, set())  # a term, and the voters counted in it
         self._log = LogView(
             store.raft_log,
@@ -194,8 +203,9 @@ class Voter:
         """The term in which this voter leads and has applied all earlier entries, or 0."""
         library = self._library
         since = library.leads_since_index
-        leads = library.is_leader and since is not None and library.applied_index >= since
-        return library.term if leads else 0
+        if not library.is_leader or since is None:
+            return 0
+        return library.term if library.applied_index >= since else 0
 
     @property
     def leader(self) -> int | None:
@@ -221,8 +231,8 @@ class Voter:
         their address, which may be missing in this log.
         """
         # If a voter was the only one at first, the log does not contain its address.
-        told = {voter.broker_id: voter.address for voter in self._voters.values() if voter.address}
-        addresses = {**self._configured, **self._heard_addresses, **told}
+        in_log = {voter.broker_id: voter.address for voter in self._voters.values() if voter.address}
+        addresses = {**self._configured, **self._heard_addresses, **in_log}
         addresses.pop(self._broker_id, None)
         return addresses
 
@@ -253,7 +263,8 @@ class Voter:
         pinned = self._voters.get(peer.broker_id)
         if peer.broker_id == self._broker_id:
             return f"it has the id of this broker, {peer.broker_id}"
-        if cluster_id and peer.cluster_id and cluster_id != peer.cluster_id:
+        # A new voter knows no cluster yet, and a new peer names none.
+        if cluster_id and peer.cluster_id not in (b"", cluster_id):
             return f"it belongs to cluster {peer.cluster_id.hex()}, not {cluster_id.hex()}"
         if pinned is not None and pinned.directory_id != peer.directory_id:
             return (
@@ -306,8 +317,10 @@ class Voter:
         nothing here, and must be passed to `receive`.
         """
         last = self._last_received.get(peer)
-        is_between_cycles = not (self._is_tick_due or self._held_messages or self._failure)
-        if last is None or last.data != data or not is_between_cycles:
+        if last is None or last.data != data:
+            return False
+        is_in_cycle = self._is_tick_due or bool(self._held_messages)
+        if is_in_cycle or self._failure is not None:
             return False
         library = self._library
         message = last.message
@@ -467,7 +480,7 @@ class Voter:
         else:
             self._held_messages.forget_unanswered(peer)
         sent = self._snapshots_out.get(peer)
-        if sent is not None and message.next_index > sent[0]:
+        if sent is not None and message.next_index > sent.last_index:
             del self._snapshots_out[peer]
         self._library.deliver(peer, message)
 
@@ -491,7 +504,7 @@ class Voter:
             return
         library = self._library
         snapshot = message.snapshot
-        library.deliver_heartbeat(peer, message.term, 0)
+        library.deliver_heartbeat(peer, message.term, commit_index=0)  # only the term and the leader count
         term_here = self._store.raft_log.term_at(snapshot.last_index)
         if self._guards.is_snapshot_needed(message, term_here, library.applied_index):
             image = self._guards.image_of(message)
@@ -537,17 +550,18 @@ class Voter:
             self._library.send_again_from(peer, self._store.raft_log.last_index + 1)
 
     def _is_installing_snapshot(self, peer: int) -> bool:
-        return self._now() - self._snapshots_out.get(peer, (0, NEVER_SENT))[1] <= SNAPSHOT_SECONDS
+        sent = self._snapshots_out.get(peer, _NEVER_SENT)
+        return self._now() - sent.sent_at <= SNAPSHOT_SECONDS
 
     def send_snapshot(self, peer: int) -> None:
         """Send the snapshot, unless the peer is still installing it."""
         snapshot = self._store.snapshot
         now = self._now()
         assert snapshot is not None, "a log that does not begin with the first entry has a snapshot"
-        index, _ = self._snapshots_out.get(peer, (0, NEVER_SENT))
-        if index == snapshot.last_index and self._is_installing_snapshot(peer):
+        sent = self._snapshots_out.get(peer, _NEVER_SENT)
+        if sent.last_index == snapshot.last_index and self._is_installing_snapshot(peer):
             return
-        self._snapshots_out[peer] = (snapshot.last_index, now)
+        self._snapshots_out[peer] = _SentSnapshot(snapshot.last_index, now)
         if len(snapshot.data) > SNAPSHOT_BYTES_MAX:
             event(_log, logging.ERROR, "snapshot_too_large", peer=peer, size_bytes=len(snapshot.data))
         else:
@@ -575,33 +589,38 @@ class Voter:
         self._proposals.submit(self._image, leads=self.term != 0)
 
     def state_changed(self) -> None:
-        """The library has changed its role. It is in the middle of a tick, so the consequences are handled at
-        its end.
-        """
-        stands_for_something = self._guards.is_member(self._broker_id, self._voters)
-        assert not self._library.is_leader or stands_for_something, "only a voter leads"
+        """Check the library's new role. Its consequences are handled at the end of the tick."""
+        is_voter = self._guards.is_member(self._broker_id, self._voters)
+        assert not self._library.is_leader or is_voter, "only a voter leads"
 
     # --- voters ---------------------------------------------------------------------------------------------
 
     def _update_voters(self) -> None:
-        """Determine the voters: those of the image, with the later changes in the log, which take effect with
-        their entry.
+        """Determine the voters, and tell the library.
+
+        They are those of the image, with the later changes in the Raft log. Such a change takes effect when
+        its entry is appended, before it is committed.
         """
         voters = dict(self._image.voters)
-        known = self._guards.knows_voters(self._image.cluster_id)
-        for change in self._log.changes_after(self._image.version) if known else ():
-            if isinstance(change, AddVoter):
-                voters[change.voter.broker_id] = change.voter
-            else:
-                voters.pop(change.broker_id, None)
+        if self._guards.knows_voters(self._image.cluster_id):
+            for change in self._log.changes_after(self._image.version):
+                if isinstance(change, AddVoter):
+                    voters[change.voter.broker_id] = change.voter
+                else:
+                    voters.pop(change.broker_id, None)
         own = voters.get(self._broker_id)
         if own is not None and own.directory_id != self._directory_id:
             del voters[self._broker_id]  # the vote belongs to another data directory
         self._voters = dict(sorted(voters.items()))
         self._library.set_other_voters(self._other_voters(), self._now())
+        self._announce_address()
 
-        own_place = self._voters.get(self._broker_id)
-        address = "" if own_place is None else own_place.address or self._address
+    def _announce_address(self) -> None:
+        """Send this voter's address to the connected peers, if it votes and the address is new."""
+        own = self._voters.get(self._broker_id)
+        if own is None:
+            return
+        address = own.address or self._address
         if address and address != self._told_address:
             self._told_address = address
             for peer in sorted(self._connected):
@@ -639,10 +658,16 @@ class Voter:
             event(_log, logging.WARNING, "metadata_disk_full", error=str(error))
         self._elections.postpone(now + POSTPONE_TIMEOUTS * self._options.timing.election_max)
         library = self._library
-        began = library.log_end().last_term == library.term
-        is_alone = began and not self._other_voters()
-        if library.is_leader and not is_alone and not (began and library.give_up_leadership()):
-            library.step_down()
+        if not library.is_leader:
+            return
+        # A leader begins its term by appending an entry. If even that failed, it just resigns.
+        has_begun_term = library.log_end().last_term == library.term
+        if has_begun_term:
+            if not self._other_voters():
+                return  # nobody else could lead
+            if library.give_up_leadership():
+                return
+        library.step_down()
 
     @contextmanager
     def _fail_on_error(self) -> Iterator[None]:
@@ -673,5 +698,6 @@ def _image_at_start(store: Store) -> MetadataImage:
     for entry in store.raft_log.entries(FIRST_COMMAND_INDEX, 1):
         envelope = decode(entry.data)
         assert isinstance(envelope.command, InitCluster), "every log begins with this command"
-        return apply(EMPTY, entry.index, envelope)[0]
+        image, _ = apply(EMPTY, entry.index, envelope)
+        return image
     return EMPTY

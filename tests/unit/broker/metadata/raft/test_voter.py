@@ -28,7 +28,7 @@ from millpond_broker.metadata.raft.messages import (
     RequestVote,
     Vote,
 )
-from millpond_broker.metadata.raft.voter import Voter, VoterFailed, VoterOptions
+from millpond_broker.metadata.raft.voter import Voter, VoterFailed, VoterOptions, _SentSnapshot
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store
 from tests.unit.broker.metadata.raft.ring import DIRECTORY, Ring, ring
@@ -461,7 +461,8 @@ def test_a_lost_snapshot_does_not_delay_a_later_leadership() -> None:
         late, other = (key for key in one.voters if key != leader)
         one.take_ids(leader, 60)
         one.settle()
-        one.voters[leader]._snapshots_out[late] = (10**6, one.now + 1000.0)  # whatever it was, for long
+        # Whatever it was, for long.
+        one.voters[leader]._snapshots_out[late] = _SentSnapshot(10**6, one.now + 1000.0)
         one.isolate(leader)
         one.controller(besides=leader)
         one.cut.clear()
