@@ -122,8 +122,8 @@ class ClusterClock:
         return None if behind is None else range(behind[0] - SKEW_MS_MAX, behind[1] + SKEW_MS_MAX)
 
     def told(self, time: ClusterTime | None) -> None:
-        """Adjust this clock to the cluster's time from the controller, as `Correction.told`."""
-        self._correction.told(time, self.own_ms(), self.steady_ms())
+        """Adjust this clock to the cluster's time from the controller, as `Correction.adjust`."""
+        self._correction.adjust(time, self.own_ms(), self.steady_ms())
 
 
 class Blocking(Protocol):

@@ -256,7 +256,7 @@ class _ControllerTerm:
     async def _expire_sessions(self) -> None:
         while True:
             seconds = seconds_to_tick(REST_SECONDS)
-            if not self._sessions.rest(int(seconds * 1000)):
+            if not self._sessions.request_pause(int(seconds * 1000)):
                 seconds = self._host.sessions.tick_ms / 1000
             await asyncio.sleep(seconds)
             for _ in range(DRAIN_TURNS):

@@ -153,7 +153,7 @@ class Correction:
                 self._set_correction(0, steady_ms)
         return own_ms + self.ms
 
-    def told(self, time: ClusterTime | None, own_ms: int, steady_ms: int) -> None:
+    def adjust(self, time: ClusterTime | None, own_ms: int, steady_ms: int) -> None:
         """Adjust the correction to the cluster's time from the controller.
 
         `time` is None if the controller compares no clocks. The machine's clock is then trusted.

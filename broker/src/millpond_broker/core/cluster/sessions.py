@@ -6,8 +6,8 @@ are passed to `planner.plan`, which fences and unfences brokers. Safety does not
 only on epochs: a false alarm costs an election, and a late one some seconds.
 
 `cluster.controller` has one `Sessions` for each controller epoch that it claims. It calls `tick` every
-`tick_ms`, or less often if `rest` allows that. Before each tick it passes on all heartbeats that have
-arrived, so that no session expires while its heartbeat is waiting in a queue.
+`tick_ms`, or less often if `request_pause` allows that. Before each tick it passes on all heartbeats that
+have arrived, so that no session expires while its heartbeat is waiting in a queue.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class SessionOptions:
     handshakes_ms: int = 10
     """For the same reason, a probe may take this much longer for each broker beyond `few_brokers`."""
     tick_ms: int = 100
-    """The interval at which `tick` is called, unless `Sessions.rest` allows a longer one."""
+    """The interval at which `tick` is called, unless `Sessions.request_pause` allows a longer one."""
     calm_ms: int = 1_000
     """While no broker has been silent for this long, no session can end soon, and ticks may be left out."""
     tick_gap_ms_max: int = 300
@@ -188,7 +188,7 @@ class Sessions:
         self._known: dict[int, _TrackedBroker] = {}
         self._now_ms = now_ms
         self._ticked_at_ms = now_ms
-        """When the last tick was. `rest` moves this ahead, so that a planned pause is no gap."""
+        """When the last tick was. `request_pause` moves this ahead, so that its pause is no gap."""
         self._voters = image.voters
         self.follow(image, now_ms)
 
@@ -302,7 +302,7 @@ class Sessions:
         self._ticked_at_ms = now_ms
         return tuple(ended)
 
-    def rest(self, pause_ms: int) -> bool:
+    def request_pause(self, pause_ms: int) -> bool:
         """Ask to make the next tick `pause_ms` after the last one, instead of `tick_ms`. Return whether that
         is allowed; if so, the longer pause will not count as a gap.
 

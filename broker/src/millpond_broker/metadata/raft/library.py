@@ -101,9 +101,9 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     """
 
     def __init__(
-        self, broker_id: int, log: LogView, applied_index: int, *, timing: Timing, outer: RaftHost
+        self, broker_id: int, log: LogView, applied_index: int, *, timing: Timing, host: RaftHost
     ) -> None:
-        self._outer = outer
+        self._host = host
         self._log = log
         settings = SyncObjConf(
             autoTick=False,
@@ -119,12 +119,12 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             useFork=False,
             commandsWaitLeader=False,
             dynamicMembershipChange=False,  # `Voter` determines the voters by the log and the image
-            onStateChanged=lambda _old, _new: outer.state_changed(),
+            onStateChanged=lambda _old, _new: host.state_changed(),
         )
-        super().__init__(Node(broker_id), [], settings, transport=_Transport(outer))
+        super().__init__(Node(broker_id), [], settings, transport=_Transport(host))
         raft_log = log.raft_log
         self._SyncObj__raftLog = log
-        self._SyncObj__serializer = _NoSerializer(outer)
+        self._SyncObj__serializer = _NoSerializer(host)
         self._SyncObj__raftCurrentTerm = max(raft_log.term, raft_log.last_term)
         # If the log has entries of a later term than the stored one, the stored vote is of an old term.
         voted = raft_log.vote if raft_log.term >= raft_log.last_term else None
@@ -275,7 +275,7 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802 - the library's name
         """Replace the library's queue, which forwards commands to the next leader and syncs for each one."""
-        self._outer.submit()
+        self._host.submit()
 
     def _SyncObj__getEntries(  # noqa: N802 - the library's name
         self,
@@ -286,21 +286,21 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return self._log.rows(fromIDx, count, maxSizeBytes)
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802 - the library's name
-        self._outer.execute(self.applied_index + 1, kind_of(command), command[1:])
+        self._host.execute(self.applied_index + 1, kind_of(command), command[1:])
 
 
 class _NoSerializer:
     """Replaces the library's serializer: it never creates or loads snapshots, since `Voter` does."""
 
-    def __init__(self, outer: RaftHost) -> None:
-        self._outer = outer
+    def __init__(self, host: RaftHost) -> None:
+        self._host = host
 
     def checkSerializing(self) -> tuple[int, None]:  # noqa: N802 - the library's name
         return 0, None  # not serializing
 
     def getTransmissionData(self, node: Node) -> tuple[bytes, bool, bool]:  # noqa: N802 - the library's name
         """Send the whole snapshot in one message, so that a broken link cannot leave it incomplete."""
-        self._outer.send_snapshot(node.id)
+        self._host.send_snapshot(node.id)
         return b"", True, True
 
     def cancelTransmisstion(self, _node: Node) -> None:  # noqa: N802 - the library's name
@@ -310,15 +310,15 @@ class _NoSerializer:
 class _Transport(Transport):  # type: ignore[misc]  # pysyncobj has no types
     """Replaces the library's transport. It is called only through `Library`."""
 
-    def __init__(self, outer: RaftHost) -> None:
+    def __init__(self, host: RaftHost) -> None:
         super().__init__(None, None, [])
-        self._outer = outer
+        self._host = host
 
     ready = True
 
     def send(self, node: Node, message: dict[str, Any]) -> None:
         if "serialized" not in message:  # a snapshot, which `send_snapshot` has sent already
-            self._outer.send(node.id, _from_library(message))
+            self._host.send(node.id, _from_library(message))
 
     def addNode(self, _node: Node) -> None:  # noqa: N802 - the library's name
         """Do nothing: the voter manages the links."""

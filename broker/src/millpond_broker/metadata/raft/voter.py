@@ -160,7 +160,7 @@ class Voter:
         self._is_tick_due = True  # a message was received since the last tick
         self._log_full_disk_at = 0.0
         self._connected: set[int] = set()
-        self._told_address = ""  # the own address that was sent to the connected voters
+        self._announced_address = ""  # the own address that was sent to the connected voters
         self._heard_addresses: dict[int, str] = {}  # by peer, as they sent it; at most HEARD_ADDRESSES_MAX
         self._snapshots_out: dict[int, _SentSnapshot] = {}  # by peer
         self._votes_counted: tuple[int, set[int]] = (0, set())  # a term, and the voters counted in it
@@ -170,7 +170,7 @@ class Voter:
             on_voters_changed=self._update_voters,
         )
         self._library = Library(
-            broker_id, self._log, self._image.version, timing=self._options.timing, outer=self
+            broker_id, self._log, self._image.version, timing=self._options.timing, host=self
         )
         self._elections = Elections(
             self._library,
@@ -279,8 +279,8 @@ class Voter:
         """Note that messages can be sent to the peer."""
         self._connected.add(peer)
         self._library.set_connected(peer, connected=True)
-        if self._told_address:
-            self.send(peer, Address(self._library.term, self._told_address))
+        if self._announced_address:
+            self.send(peer, Address(self._library.term, self._announced_address))
 
     def peer_disconnected(self, peer: int) -> None:
         """Note that messages can no longer be sent to the peer, and that those in transit are lost."""
@@ -621,8 +621,8 @@ class Voter:
         if own is None:
             return
         address = own.address or self._address
-        if address and address != self._told_address:
-            self._told_address = address
+        if address and address != self._announced_address:
+            self._announced_address = address
             for peer in sorted(self._connected):
                 self.send(peer, Address(self._library.term, address))
 

@@ -91,7 +91,7 @@ def test_a_snapshot_has_the_floor_only_if_there_is_one():
 
 def test_a_jump_has_no_effect_before_the_controller_has_answered():
     correction = Correction(NOW, 0, is_alone=False)
-    correction.told(ClusterTime(NOW, is_confirmed=True), NOW, 0)
+    correction.adjust(ClusterTime(NOW, is_confirmed=True), NOW, 0)
     assert correction.read(NOW + WEEK + 100, 100) == NOW + 100
 
 
@@ -103,7 +103,7 @@ def test_a_clock_near_the_limit_is_not_right_and_wrong_by_turns():
         (SKEW_MS_MAX - 1, True),
         (9, False),
     ]:
-        correction.told(ClusterTime(NOW + skew_ms, is_confirmed=True), NOW, 0)
+        correction.adjust(ClusterTime(NOW + skew_ms, is_confirmed=True), NOW, 0)
         assert bool(correction.ms) == is_corrected
 
 

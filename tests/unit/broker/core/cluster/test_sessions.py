@@ -244,7 +244,7 @@ def test_resting_between_ticks_ends_a_session_no_later() -> None:
     _, sessions = claimed(1)
     now_ms, ticks = START_MS, 0
     while sessions.open:
-        now_ms += 500 if sessions.rest(500) else OPTIONS.tick_ms
+        now_ms += 500 if sessions.request_pause(500) else OPTIONS.tick_ms
         sessions.tick(now_ms)
         ticks += 1
     assert now_ms == START_MS + OPTIONS.session_ms
@@ -254,7 +254,7 @@ def test_resting_between_ticks_ends_a_session_no_later() -> None:
 def test_a_pause_beyond_a_rest_does_not_count_as_silence() -> None:
     """Rule 39."""
     _, sessions = claimed(1)
-    assert sessions.rest(500)
+    assert sessions.request_pause(500)
     assert ticked(sessions, START_MS + 10_500, START_MS + 20_000) == {
         1: START_MS + 10_000 + OPTIONS.session_ms
     }
@@ -263,4 +263,4 @@ def test_a_pause_beyond_a_rest_does_not_count_as_silence() -> None:
 def test_the_controller_does_not_rest_during_a_probe() -> None:
     _, sessions = claimed(1)
     assert sessions.connection_closed(1, START_MS) is not None
-    assert not sessions.rest(500)
+    assert not sessions.request_pause(500)
