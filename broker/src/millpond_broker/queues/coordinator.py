@@ -1,7 +1,8 @@
 """The coordinators of work queues, and how the leaders of partitions reach them (rule Q1).
 
 A leader that delivers messages stores their outcomes with the group's coordinator, which may be on another
-broker.
+broker. `Queues.ask` hides where it is. Dispatchers call that through `registry.py`, and `rates.py` and
+`backup.py` use it too. `core/queues/machine.py` decides the requests.
 """
 
 from __future__ import annotations
@@ -85,7 +86,10 @@ class QueueCoordinator:
         await self.host.run(self._purge_deleted_topics)
 
     async def _purge_deleted_topics(self) -> None:
-        """Periodically delete the stored progress of queues whose topics were deleted (rule G9)."""
+        """Periodically delete the stored progress of queues whose topics were deleted (rule G9).
+
+        A topic must be missing at two checks in a row, because this broker's metadata may lack a new topic.
+        """
         missing: set[tuple[str, str]] = set()
         while True:
             await asyncio.sleep(FORGET_SECONDS)
@@ -111,7 +115,7 @@ class Queues:
         others: OtherBrokers,
         groups: Groups,
     ) -> None:
-        """`groups` owns the names of groups."""
+        """`groups` owns the names of all groups, also those of queues (rule G2)."""
         self._groups = groups
         self._metadata = metadata
         self._broker_id = broker_id
@@ -135,20 +139,24 @@ class Queues:
         await self._coordinators.run()
 
     async def ask(self, request: messages.Request) -> messages.Answer:
-        """Return the reply of the group's coordinator. Raises NotLeader if another leader of the partition
-        has taken over, and retriable errors, after which the outcome is unknown: repeat the request.
+        """Return the reply of the group's coordinator, on whichever broker that is.
+
+        Raises NotLeader if another leader of the queue's partition has taken over. After a retriable error
+        the outcome is unknown, and the caller repeats the request.
         """
         self._check_level()
         leader = self._leader_of(request)
-        if leader is None or leader == self._broker_id:
+        if leader is None or leader == self._broker_id:  # None: serving it here has the topic created
             return await self._serve(request)
         group = messages.group_of(request)
         encoded = self._encode(request)
         return await whole_reply(lambda data: self._others.ask(leader, Coordinate(group, data)), encoded)
 
     async def read_part(self, request: ReadProgress, rest: bytes) -> bytes:
-        """Return one encoded part of a state (see `transfers`): the first, or the one that `rest` names.
-        Raises as `ask`.
+        """Return one encoded part of a state (see `transfers.py`). Raises as `ask`.
+
+        `rest` is empty for the first part. For a later part, it is the line with which the previous part
+        began.
         """
         self._check_level()
         leader = self._leader_of(request)
@@ -167,6 +175,7 @@ class Queues:
             raise BrokerNotReady(reason="work queues are available once all brokers have been upgraded")
 
     async def _serve_encoded(self, request: bytes) -> bytes:
+        """Serve an encoded request here, and return the next part of its encoded reply."""
         if request.startswith(MORE):
             return self._transfers.more(request)
         return self._transfers.first(await self._serve(messages.decode_request(request)))
@@ -179,6 +188,7 @@ class Queues:
             await self.ask(ReleaseName(group))
 
     async def _serve(self, request: messages.Request) -> messages.Answer:
+        """Serve a request with a coordinator on this broker."""
         if isinstance(request, AskShare):
             return self._coordinators.of(request.group).share(request)
         async with asyncio.timeout(ASK_SECONDS_MAX):
@@ -190,6 +200,7 @@ class Queues:
         return reply
 
     def _leader_of(self, request: messages.Request) -> int | None:
+        """Return the broker that coordinates a request; None if its internal topic does not exist yet."""
         kind = GROUPS if isinstance(request, ClaimName | ReleaseName) else QUEUES
         topic = self._metadata.image.topics.get(kind.topic_id)
         if topic is None:

@@ -1,4 +1,8 @@
-"""Counts of the outcomes of queue messages, for metrics."""
+"""Counts of the outcomes of queue messages, for metrics.
+
+A broker has one `QueueCounters` for each group and partition, which outlives the dispatchers that count in
+it. `metrics.py` and `figures.py` read the counts.
+"""
 
 from __future__ import annotations
 
@@ -36,20 +40,27 @@ class QueueCounters:
     lost: OffsetSet = field(default_factory=OffsetSet)
     """Unsettled offsets whose records were given up, or went missing with their files."""
     delivered: int = 0
+    """Messages that were leased, once for each attempt."""
     waits: list[int] = field(default_factory=lambda: [0] * (len(WAITS_MS) + 1))
     """First deliveries by their bucket of WAITS_MS. The last bucket has no bound."""
     waited_ms: int = 0
     """The sum of the times that `waits` counts."""
     runs: int = 0
-    """How many dispatchers have ended. Only a dispatcher changes a queue."""
+    """How many dispatchers of the queue have ended here. Only a dispatcher changes a queue, so a state that
+    was read stays true while none runs and this count stays the same.
+    """
     dead: Counter[str] = field(default_factory=Counter)
     """Messages that have failed for good, by cause."""
     was_visited: bool = False
-    """Whether a worker or a caller has asked for messages since that was last recorded (rule Q12)."""
+    """Whether a worker or a caller has asked for messages since the metadata last recorded a use of the queue
+    (rule Q12).
+    """
 
     def count_delivery(self, lease: Lease, waited_ms: int) -> None:
-        """Count the messages of a lease, which were sent this long ago. The age of a message that a handler
-        may have begun, as after a failure or a snooze, is no wait for a worker.
+        """Count the messages of a lease, which were sent `waited_ms` ago.
+
+        Only a fresh lease counts as a wait for a worker. After a failure or a snooze, a message's age is no
+        such wait.
         """
         messages = lease.records.end - lease.records.start
         self.delivered += messages

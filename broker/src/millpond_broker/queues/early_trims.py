@@ -1,4 +1,8 @@
-"""Deletes finished jobs from their queues before their retention, when the disk runs short (rule 73)."""
+"""Deletes finished jobs from their queues before their retention, when the disk runs short (rule 73).
+
+Only the queues of an app and of Celery are trimmed, and not if a consumer group reads the partition too.
+`broker.py` decides when the disk is short.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +22,17 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 LEADING_SECONDS_MIN: Final = 15.0
-"""Coordinators ask a leader for the lag of each consumer group every five seconds. Within this time, a new
+"""How long a broker must have led a partition before it trims it.
+
+Coordinators ask a leader for the lag of each consumer group every five seconds. So after this time, a new
 leader has learned whether a group reads its partition.
 """
 GROUP_SECONDS: Final = 600.0
-"""For how long after such a question a partition counts as read by a group."""
+"""For how long after a coordinator has asked for a lag the partition counts as read by a group."""
 
 
 class EarlyTrims:
-    """Call `tend` about once a second."""
+    """Trims the settled jobs off the partitions that this broker leads. Call `tend` about once a second."""
 
     def __init__(self, partitions: ReplicaManager, backlogs: Backlogs, clock: Clock) -> None:
         self._partitions = partitions
@@ -50,6 +56,7 @@ class EarlyTrims:
         return knows_its_groups and now - partition.lag_asked_at >= GROUP_SECONDS
 
     def _has_jobs(self, partition: Partition) -> bool:
+        """Whether a partition belongs to a queue of an app, to its dead letters, or to a queue of Celery."""
         topic = partition.name.topic
         if is_queue_of_app(topic.removesuffix(DEAD_LETTERS)):
             return True

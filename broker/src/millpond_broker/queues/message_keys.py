@@ -1,5 +1,10 @@
-"""The keys of messages in a queue with an order, which its table needs when a worker dies and for
-descriptions. A look-up never waits for the disk: a cold key is fetched, and the step is repeated (rule 70).
+"""Looks up the keys of messages in a queue with an order, without waiting for the disk (rule 70).
+
+The lease table needs keys when a worker dies, and `core/queues/administration.py` needs them for
+descriptions. Both are synchronous. So a key that is not cached is reported as *cold*, and is fetched in the
+background; the caller then repeats its step.
+
+The dispatcher owns one `MessageKeys` for its partition.
 """
 
 from __future__ import annotations
@@ -16,7 +21,7 @@ from millpond_broker.core.queues.order import COLD_KEY
 from millpond_broker.replication.partition import Partition
 
 KEEP_SECONDS: Final = 5.0
-"""The key of a message that has stayed for so long is fetched unasked, so that few steps find one cold."""
+"""The key of a message that has been needed for this long is fetched ahead, so that few keys are cold."""
 
 T = TypeVar("T")
 
@@ -27,10 +32,11 @@ class MessageKeys:
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
         self._batch: dict[int, bytes | None] = {}
-        """The keys of the batch that was decoded last."""
+        """The keys of the batch that was decoded last, by offset."""
         self._kept: dict[int, bytes | None] = {}
+        """The digests of the keys that were looked up and may be needed again, by offset."""
         self._unreadable: set[int] = set()
-        """No step waits for these keys, whose last read has failed."""
+        """The offsets whose last read has failed. They are not called cold, so no step waits for them."""
         self._missed: set[int] = set()
         """The offsets that were found cold, until they are fetched."""
         self._misses = 0
@@ -38,8 +44,10 @@ class MessageKeys:
         self._has_missed = asyncio.Event()
 
     def find(self, offset: int) -> object:
-        """Return the digest of a record's key; None if it has none or cannot be read, and COLD_KEY if that
-        would wait for the disk.
+        """Return the digest of a record's key.
+
+        Returns None if the record has no key or cannot be read, and COLD_KEY if reading would wait for the
+        disk.
         """
         if offset in self._kept:
             return self._kept[offset]
@@ -54,8 +62,10 @@ class MessageKeys:
         return self._kept.get(offset)
 
     async def answer(self, question: Callable[[], T]) -> T:
-        """Call `question`, which changes nothing. If it finds keys cold, fetch them and call it once more: a
-        busy queue could have new ones every time. Raises BrokerNotReady if the disk hangs.
+        """Return the result of `question`, which looks up keys and must change nothing.
+
+        If it finds keys cold, they are fetched and it is called again. That happens only once, because a busy
+        queue could have new cold keys every time. Raises BrokerNotReady if the disk hangs.
         """
         misses = self._misses
         answer = question()
@@ -65,10 +75,11 @@ class MessageKeys:
         return question()
 
     async def keep(self, needed: Callable[[], set[int]]) -> None:
-        """Until cancelled, fetch the keys that were found cold or are `needed` twice in a row, and drop those
-        that are no longer needed.
+        """Fetch the keys that are wanted and drop the others, until cancelled.
 
-        The table bounds their number (rule Q13), and takes more memory for each of them than its key does.
+        A key is fetched if it was found cold, or if `needed` returns it twice in a row. It is dropped once
+        `needed` does not return it. So the bound on open messages (rule Q13) also bounds the keys, and the
+        lease table takes more memory for a message than its key does.
         """
         before: set[int] = set()
         while True:

@@ -1,7 +1,10 @@
 """A broker's share of the rate of each work queue (rule Q13).
 
-If all topics of a queue are spread alike, the share follows the partitions that the broker leads. Otherwise
-it has to follow the priorities that have messages, and the group's coordinator hands it out.
+If all priority topics of a queue have the same leaders, a broker's share is its fraction of the partitions.
+Otherwise the queue is *uneven*: the share has to follow the priorities that have messages, so the broker
+keeps asking the group's coordinator for it (`core/queues/rate_shares.py`).
+
+Dispatchers call `Rates.find` before they lease.
 """
 
 from __future__ import annotations
@@ -28,30 +31,39 @@ SHARES_LEVEL: Final = 11
 ASK_SECONDS: Final = 0.25
 """The pause between two requests for a share."""
 IDLE_SECONDS: Final = 10.0
-"""A broker stops asking after this long without a message."""
+"""A broker stops asking for a share once its dispatchers have not needed the queue's rate for this long."""
 OWN: Final = 0.02
-"""The part of a rate that always follows the partitions, so that a rare message need not wait for a share.
-It is more, up to half, if a low priority would otherwise wait for longer than STARVATION_SECONDS.
+"""The fraction of an uneven queue's rate that still follows the partitions, so that a rare message need not
+wait for a share. It is raised, up to half, if a low priority would otherwise wait for longer than
+STARVATION_SECONDS.
 """
 
 
 class _Layout(NamedTuple):
+    """How the partitions of a queue, in all its priorities, are spread over the brokers."""
+
     share: float
-    """This broker's part of all partitions of a queue."""
+    """The fraction of all partitions that this broker leads."""
     is_uneven: bool
+    """Whether the priorities have different leaders, so that the coordinator hands out the shares."""
     topics: int
+    """The number of priorities."""
     led: dict[str, tuple[int, int]]
     """By priority: how many partitions this broker leads, and how many there are."""
 
 
 @dataclass(slots=True)
 class _Queue:
+    """One queue's token bucket on this broker, and its share if it is uneven."""
+
     bucket: SharedBucket
     layout: _Layout
     rate: float = 0.0
+    """The rate of the whole queue."""
     used_at: float = 0.0
     is_asking: bool = False
     share: float = 0.0
+    """The fraction of the rate that the coordinator has given to this broker, valid until `share_until`."""
     share_until: float = 0.0
 
 
@@ -70,9 +82,12 @@ class Rates:
         self._ask = ask
         self._clock = clock
         self._queues: dict[tuple[str, bytes], _Queue] = {}
+        """By group and the id of the topic that has the queue's settings."""
         self._layouts: dict[bytes, _Layout] = {}
+        """By topic id, as of the metadata version `_version`."""
         self._version = -1
         self._has_news = asyncio.Event()
+        """Set when a queue needs a share for which no task asks yet."""
 
     def find(self, group: str, topic_id: bytes, rate: float, now: float) -> tuple[SharedBucket, float]:
         """Return a queue's token bucket, and this broker's share of its `rate`."""
@@ -123,6 +138,7 @@ class Rates:
         return queue.layout.is_uneven and self._clock.monotonic() - queue.used_at < IDLE_SECONDS
 
     async def _keep_asking(self, group: str, topic_id: bytes, queue: _Queue) -> None:
+        """Report the demand of an uneven queue, and renew its share, while the queue is in use."""
         while self._needs_share(queue):
             began = self._clock.monotonic()
             needs = []
@@ -136,6 +152,7 @@ class Rates:
                 reply = await self._ask(request)
                 assert isinstance(reply, Share), "it asked for one"
                 queue.share = reply.parts / WHOLE
+                # Counted from before the request, so that the share ends here first.
                 queue.share_until = began + SHARE_SECONDS
             await asyncio.sleep(ASK_SECONDS)
         queue.is_asking = False

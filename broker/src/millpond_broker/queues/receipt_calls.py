@@ -1,4 +1,10 @@
-"""A unary call to one dispatcher: it waits until the state is loaded, and until its change is stored."""
+"""A unary call to one dispatcher: it waits until the state is loaded, and until its change is stored.
+
+The call joins the dispatcher like a worker's stream. So the dispatcher keeps running during the call, and
+passes it the answers to its changes. Despite the name, administrators' calls work this way too.
+
+The calls are made by `service.py`, `single_messages.py` and `transactions.py`.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +52,10 @@ class ReceiptCall:
         return self._dispatcher.table
 
     async def answers(self, count: int = 1, interval_ms: int = AWAITED_MS) -> list[Answer]:
-        """Wait until `count` changes made with `caller` are stored, and return their answers."""
+        """Wait until `count` changes that were made with `caller` are stored, and return their answers.
+
+        `interval_ms` says how soon the dispatcher is to store them (see `FlushTimer.hurry`).
+        """
         self._dispatcher.flush_timer.hurry(interval_ms)
         self._dispatcher.look()
         while len(self._answers) < count:
@@ -65,6 +74,7 @@ class ReceiptCall:
     # --- called by the dispatcher ---------------------------------------------------------------------
 
     def ready(self) -> int:
+        """Wake the call, since there may be messages or a table, and return how many messages it wants."""
         self._changed.set()
         return self.credit
 

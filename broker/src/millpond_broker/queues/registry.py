@@ -1,4 +1,9 @@
-"""The queue groups of topics: registered before their first lease, and changed by administrators (Q0)."""
+"""Keeps the queue groups of topics, and their settings, in the cluster's metadata (rule Q0).
+
+A group is registered before its first lease: its name is reserved with the coordinator of consumer groups
+(rule G2), and then a command enters it in its topic's metadata. Dispatchers cause that by sending their
+requests through `QueueRegistry.ask`. Administrators change and delete queues through `rpc/`.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +53,7 @@ REFUSED: Final = {
     "seen": "is set by brokers",
     "since": "is set by brokers",
 }
-"""Settings that administrators do not change."""
+"""The settings that administrators may not put, each with the reason that they are given."""
 WEBHOOK_KEYS: Final = frozenset(("webhook", "webhook_secret"))
 
 
@@ -59,14 +64,15 @@ class QueueRegistry:
         self._clock = clock
         self._metadata = metadata
         self._queues = queues
-        # The partitions of a topic are loaded at the same time, and one registration is enough.
+        # All partitions of a topic are loaded at about the same time. Only the first need register the group.
         self._registering = asyncio.Lock()
 
     # --- for dispatchers ------------------------------------------------------------------------------
 
     async def ask(self, request: Request) -> Answer:
-        """Send a request to the queue's coordinator, as `Queues.ask`; a load also registers the group. Raises
-        InvalidRequest for a new group whose name belongs to a consumer group (rule G2).
+        """Send a request to the queue's coordinator, as `Queues.ask` does. A load also registers a new group.
+
+        Raises InvalidRequest for a new group whose name belongs to a consumer group (rule G2).
         """
         # A group that is deleted while its state is loading stays deleted.
         is_new = isinstance(request, LoadProgress) and not self._is_registered(*request.key[:2])
@@ -77,6 +83,7 @@ class QueueRegistry:
         return reply
 
     async def _register(self, key: Key, *, has_begun: bool) -> None:
+        """Reserve a group's name and enter it in the metadata. `has_begun`: it has leased messages before."""
         group, topic_id, _ = key
         if self._is_registered(group, topic_id):
             return
@@ -88,7 +95,8 @@ class QueueRegistry:
             try:
                 await self._queues.ask(ClaimName(group, WORKERS))
             except InvalidRequest:
-                if not has_begun:  # before level 4, both kinds of group could share a name; that stays
+                # Before feature level 4, a consumer group and a queue could share a name. Such a queue stays.
+                if not has_begun:
                     raise
             await self._metadata.propose(SetQueue(topic.topic_id, group, (self._seen_today_setting,)))
 
@@ -115,8 +123,10 @@ class QueueRegistry:
         may_create: bool,
         fallbacks: Sequence[str] = (),
     ) -> tuple[TopicImage, int]:
-        """Change settings of a queue group; with `may_create`, also before its first worker. Return its
-        topic, and the version of the metadata that has the change.
+        """Change the settings of a queue group; with `may_create`, also before its first worker.
+
+        `fallbacks`: the keys of `put` that yield to settings which exist already (see `over_fallbacks`).
+        Returns the group's topic, and the version of the metadata that has the change.
 
         Raises UnknownTopic, UnknownGroup, InvalidConfig, and InvalidRequest for the name of a consumer group.
         """
@@ -151,13 +161,15 @@ class QueueRegistry:
         for topic_id in of_it:
             if group in image.topics[topic_id].queues:
                 await self._metadata.propose(DeleteQueue(topic_id, group))
-        with suppress(MillpondError, TimeoutError):  # if this fails, workers will find the name taken
+        with suppress(MillpondError, TimeoutError):  # if this fails, the name stays reserved for workers
             await self._queues.release(group)
         return self._metadata.image.version
 
     async def set_defaults(self, pattern: str, put: Mapping[str, str]) -> int:
-        """Set the default settings of new queues on topics whose names match the pattern; an empty `put`
-        removes them. Return the metadata version that has the change. Raises InvalidConfig.
+        """Set the default settings of new queues on topics whose names match the pattern.
+
+        An empty `put` removes the defaults. Returns the version of the metadata that has the change. Raises
+        InvalidConfig.
         """
         self._check_feature_level()
         self._validate_settings(DEFAULTS, put)
@@ -165,8 +177,9 @@ class QueueRegistry:
         return self._metadata.image.version
 
     async def _await_coordinator(self, asking: Awaitable[object]) -> None:
-        """Await a coordinator's reply. Retriable failures become BrokerNotReady, which the client retries on
-        any broker.
+        """Await a coordinator's reply.
+
+        Retriable failures become BrokerNotReady, which the client retries on any broker.
         """
         try:
             await asking
@@ -193,8 +206,9 @@ class QueueRegistry:
     def _validate_settings(
         self, settings: QueueSettings, put: Mapping[str, str], unset: Sequence[str] = ()
     ) -> None:
-        """Validate a change as far as possible before it is proposed. Raises InvalidConfig and
-        BrokerNotReady.
+        """Make the checks of a change that applying its command does not make.
+
+        These refusals are not replicated, so their words may change. Raises InvalidConfig and BrokerNotReady.
         """
         for key, reason in REFUSED.items():
             if key in put:

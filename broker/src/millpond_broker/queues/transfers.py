@@ -1,7 +1,9 @@
 """Sends a queue's state to another broker in parts, since any number of messages may be deferred (rule Q17).
 
-A reply that is not complete begins with a line that starts with `+`. Sent as a request, that line returns the
-next part. A transfer that fails begins again.
+A part that is not the last one begins with a *continuation line*, which starts with `+`. The receiver sends
+that line back as a request to get the next part. If a transfer fails, the receiver begins it again.
+
+`coordinator.py` has both sides, and `backup.py` passes the parts on to a backup.
 """
 
 from __future__ import annotations
@@ -16,15 +18,17 @@ from millpond_broker.core.queues.messages import Answer, add_pages, decode_reply
 from millpond_broker.system import Clock
 
 MORE: Final = b"+"
+"""The beginning of a continuation line. No encoded request or reply begins with it."""
 PARTS_MAX: Final = 32
-"""How many pages go together. Packing one that has changed takes a millisecond or two."""
+"""How many lines, which are mostly pages, make one part. Packing a changed page takes 1 or 2 ms."""
 KEEP_SECONDS: Final = 10.0
 """How long the rest of a reply waits for its next request."""
 TRANSFERS_MAX: Final = 256
+"""The most unfinished transfers of one broker. Each keeps a copy of a state."""
 
 
 class Transfers:
-    """The rests of a coordinator's replies."""
+    """Keeps what is left to send of the replies of this broker's coordinators."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -47,6 +51,9 @@ class Transfers:
         return self._part_of(self._rests.pop(line)[1], PARTS_MAX)
 
     def _part_of(self, rest: Iterator[bytes], most: int) -> bytes:
+        """Return the next lines of a reply. If more may follow, keep them, and begin with a continuation
+        line.
+        """
         lines = list(islice(rest, most))
         if len(lines) == most:
             if len(self._rests) >= TRANSFERS_MAX:
@@ -69,5 +76,5 @@ async def whole_reply(ask: Callable[[bytes], Awaitable[bytes]], request: bytes) 
 
 
 def split_part(data: bytes) -> tuple[bytes, bytes]:
-    """Return the request for the next part, which is empty after the last one, and the lines of this one."""
+    """Split a part into its continuation line, which is empty for the last part, and its other lines."""
     return data.partition(b"\n")[::2] if data.startswith(MORE) else (b"", data)

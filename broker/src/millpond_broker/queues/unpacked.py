@@ -1,4 +1,8 @@
-"""The large batches from which a broker has lately leased single messages, so that each is read only once."""
+"""A cache of the large batches from which a broker has lately leased single messages.
+
+With it, such a batch is read and decoded only once. A lease gets a *block*: a part of the batch around its
+message. `batches.py` fills and reads the cache, which all dispatchers of a broker share.
+"""
 
 from __future__ import annotations
 
@@ -11,18 +15,24 @@ from millpond.wire.excerpts import Unpacked
 BLOCK_BYTES: Final = 16 << 10
 """The decoded size of a block."""
 BYTES_MAX: Final = 16 << 20
-"""For the batches of all queues of a broker, and again for blocks. The latest is kept whatever its size."""
+"""The size of the cached batches of all queues of a broker, and again that of the cached blocks. The latest
+one is kept whatever its size.
+"""
 IDLE_SECONDS: Final = 2.0
 """A batch that nobody has needed for this long is dropped."""
 
 
 class Recent:
-    """Batches by leadership and offset. What is committed does not change during a leadership."""
+    """A cache of batches, by leadership and offset, which drops the least recently used.
+
+    The leadership is part of the key because committed records change only when the leader does.
+    """
 
     def __init__(self) -> None:
         self._batches: OrderedDict[tuple[object, int], tuple[Unpacked, float]] = OrderedDict()
-        """With the time of their last use, the oldest first."""
+        """Each batch with the time of its last use, by leadership and base offset. The oldest comes first."""
         self._offsets: dict[object, list[int]] = {}
+        """The sorted base offsets of each leadership's batches."""
         self.size_bytes = 0
 
     def find(self, leader: object, offset: int, now: float) -> Unpacked | None:
@@ -60,8 +70,10 @@ class Recent:
 
 
 class UnpackedBatches:
-    """Hands out blocks of large batches. A block outlasts its batch here, since hundreds of keys may take
-    turns, each in a batch of its own.
+    """Hands out blocks of large batches.
+
+    Blocks are cached apart from their batches, and can outlast them. That matters when hundreds of keys take
+    turns, each in a batch of its own: all their blocks fit, but not all their batches.
     """
 
     def __init__(self) -> None:

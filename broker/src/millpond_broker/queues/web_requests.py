@@ -2,6 +2,8 @@
 
 Only the status of the response is read, redirects are not followed, and connections are made only to allowed
 addresses, which are checked after the name is resolved. The caller enforces the deadline.
+
+`webhooks.py` makes the requests. `registry.py` checks a webhook's URL with `target_of` before it is stored.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Each queue has at most one request in flight. Messages that fail meanwhile go into the next request, so an
 address that hangs blocks nothing, and a queue in which everything fails sends few requests. Notifications are
 not stored: dead letters are the durable record, and a broker that ends may drop a notification.
+
+Dispatchers call `Webhooks.died`. `core/queues/webhook.py` has the request's body and signature.
 """
 
 from __future__ import annotations
@@ -48,6 +50,7 @@ class _Notice:
 
     dead: list[Dead] = field(default_factory=list)
     count: int = 0
+    """The number of all failed messages. `dead` lists at most LISTED_MAX of them."""
 
 
 class Webhooks:
@@ -67,7 +70,9 @@ class Webhooks:
         self._new_id = new_id
         self._networks = networks
         self._waiting: dict[Place, _Notice] = {}
+        """The failures that no request has taken yet, by queue."""
         self._telling: dict[Place, None] = {}
+        """The queues that have a task which sends their notices."""
         self._room = asyncio.Semaphore(REQUESTS_MAX)
         self._tasks: asyncio.TaskGroup | None = None
 
