@@ -94,9 +94,11 @@ class QueueCoordinator:
         while True:
             await asyncio.sleep(FORGET_SECONDS)
             self._shares.forget_idle(self._clock.monotonic())
-            before = missing
-            missing = {found for found in self._machine.topics() if not self._exists(found[1])}
-            for group, topic_id in missing & before:  # the metadata here may be older than a new topic
+            missing_before = missing
+            missing = {
+                (group, topic_id) for group, topic_id in self._machine.topics() if not self._exists(topic_id)
+            }
+            for group, topic_id in missing & missing_before:
                 with suppress(MillpondError, TimeoutError):  # the next check tries again
                     await self._release(group)
                     await self.host.ask(DeleteProgress(group, topic_id))
@@ -162,7 +164,8 @@ class Queues:
         leader = self._leader_of(request)
         if leader is None or leader == self._broker_id:
             return await self._serve_encoded(rest or messages.encode_request(request))
-        return await self._others.ask(leader, Coordinate(request.key[0], rest or self._encode(request)))
+        group, _, _ = request.key
+        return await self._others.ask(leader, Coordinate(group, rest or self._encode(request)))
 
     def _encode(self, request: messages.Request) -> bytes:
         """Encode a request for another broker, which may have an earlier version."""
@@ -184,7 +187,8 @@ class Queues:
         """Release the name of a group if no topic uses it any more. Raises as `ask`."""
         image = self._metadata.image
         is_used = any(group in topic.queues for topic in image.topics.values())
-        if not is_used and image.feature_level >= QUEUE_SETTINGS_LEVEL and GROUPS.topic_id in image.topics:
+        may_be_claimed = image.feature_level >= QUEUE_SETTINGS_LEVEL and GROUPS.topic_id in image.topics
+        if may_be_claimed and not is_used:
             await self.ask(ReleaseName(group))
 
     async def _serve(self, request: messages.Request) -> messages.Answer:
@@ -201,11 +205,12 @@ class Queues:
 
     def _leader_of(self, request: messages.Request) -> int | None:
         """Return the broker that coordinates a request; None if its internal topic does not exist yet."""
-        kind = GROUPS if isinstance(request, ClaimName | ReleaseName) else QUEUES
-        topic = self._metadata.image.topics.get(kind.topic_id)
+        internal_topic = GROUPS if isinstance(request, ClaimName | ReleaseName) else QUEUES
+        topic = self._metadata.image.topics.get(internal_topic.topic_id)
         if topic is None:
             return None
-        leader = topic.partitions[partition_for(messages.group_of(request).encode(), kind.partitions)].leader
+        number = partition_for(messages.group_of(request).encode(), internal_topic.partitions)
+        leader = topic.partitions[number].leader
         if leader is None:
             raise CoordinatorLoading(reason="its partition has no leader now")
         return leader

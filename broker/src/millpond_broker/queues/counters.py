@@ -80,6 +80,8 @@ class QueueCounters:
     def count(self, change: Change, rejected: int = 0) -> None:
         """Count a change that has been stored, without the records that a filter has rejected."""
         self.settled += sum(end - start for start, end in change.settled) - rejected
-        self.redelivered += sum(
-            each.failures > 0 and not (each.is_dead or each.is_out) for _, each in change.redeliveries
-        )
+        for _, entry in change.redeliveries:
+            if entry.is_dead or entry.is_out:
+                continue
+            if entry.failures > 0:
+                self.redelivered += 1

@@ -14,7 +14,6 @@ from millpond.wire.errors import MillpondError
 from millpond.wire.jobs import celery_group_of, is_queue_of_app
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.backlog import Backlogs
-from millpond_broker.replication import deletion
 from millpond_broker.replication.partition import Partition, State
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
@@ -42,11 +41,15 @@ class EarlyTrims:
     def tend(self) -> None:
         """Trim each queue of an app that is led here, and its dead letters, as far as they are settled."""
         for partition in self._partitions:
-            if self._may_trim(partition) and (end := self._backlogs.settled_end(partition)) is not None:
-                try:
-                    deletion.trim_settled(partition, end, self._clock)
-                except MillpondError as error:  # the next round tries again
-                    event(_log, logging.WARNING, "not_retained", log=str(partition.name), error=str(error))
+            if not self._may_trim(partition):
+                continue
+            end = self._backlogs.settled_end(partition)
+            if end is None:
+                continue
+            try:
+                partition.trim_settled(end)
+            except MillpondError as error:  # the next round tries again
+                event(_log, logging.WARNING, "not_retained", log=str(partition.name), error=str(error))
 
     def _may_trim(self, partition: Partition) -> bool:
         if partition.state is not State.LEADING or not self._has_jobs(partition):

@@ -51,8 +51,11 @@ class MessageKeys:
         """
         if offset in self._kept:
             return self._kept[offset]
-        # A step that lacks one key may lack thousands, and does not probe for each.
-        if offset in self._batch or (not self._missed and self._partition.is_cached(offset)):
+        is_at_hand = offset in self._batch
+        # A step that lacks one key may lack thousands. So after a miss, the page cache is not probed again.
+        if not is_at_hand and not self._missed:
+            is_at_hand = self._partition.is_cached(offset)
+        if is_at_hand:
             self._read(offset)
         elif offset not in self._unreadable:
             self._missed.add(offset)
@@ -81,17 +84,17 @@ class MessageKeys:
         `needed` does not return it. So the bound on open messages (rule Q13) also bounds the keys, and the
         lease table takes more memory for a message than its key does.
         """
-        before: set[int] = set()
+        needed_before: set[int] = set()
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(KEEP_SECONDS):
                     await self._has_missed.wait()
             self._has_missed.clear()
-            now = needed()
-            staying = now & before
-            before = now
-            self._kept = {offset: key for offset, key in self._kept.items() if offset in now}
-            self._unreadable &= now
+            needed_now = needed()
+            staying = needed_now & needed_before
+            needed_before = needed_now
+            self._kept = {offset: key for offset, key in self._kept.items() if offset in needed_now}
+            self._unreadable &= needed_now
             with suppress(BrokerNotReady):  # the next round tries again
                 await self._fetch(self._missed | (staying - self._kept.keys()))
 

@@ -96,13 +96,17 @@ class Rates:
         if image.version != self._version:
             self._version = image.version
             self._layouts.clear()
-            self._queues = {key: queue for key, queue in self._queues.items() if key[1] in image.topics}
+            self._forget_deleted_topics(image)
         if topic is None:  # the topic was deleted
             return SharedBucket(now), rate
-        if (layout := self._layouts.get(topic.topic_id)) is None:
-            layout = self._layouts[topic.topic_id] = self._layout_of(image, topic)
-        if (queue := self._queues.get((group, topic.topic_id))) is None:
-            queue = self._queues[group, topic.topic_id] = _Queue(SharedBucket(now), layout)
+        layout = self._layouts.get(topic.topic_id)
+        if layout is None:
+            layout = self._layout_of(image, topic)
+            self._layouts[topic.topic_id] = layout
+        queue = self._queues.get((group, topic.topic_id))
+        if queue is None:
+            queue = _Queue(SharedBucket(now), layout)
+            self._queues[group, topic.topic_id] = queue
         queue.layout = layout
         queue.rate = rate
         queue.used_at = now
@@ -114,14 +118,33 @@ class Rates:
         given = queue.share if now < queue.share_until else 0.0
         return queue.bucket, rate * (own * layout.share + (1 - own) * given)
 
+    def _forget_deleted_topics(self, image: MetadataImage) -> None:
+        self._queues = {
+            (group, topic_id): queue
+            for (group, topic_id), queue in self._queues.items()
+            if topic_id in image.topics
+        }
+
     def _layout_of(self, image: MetadataImage, topic: TopicImage) -> _Layout:
-        own = [each for each in companions_of(image, topic) if each.name.rpartition(".")[0] == topic.name]
-        topics = {"normal": topic} | {each.name.rpartition(".")[2]: each for each in own}
-        leaders = {name: sorted(it.leader or 0 for it in each.partitions) for name, each in topics.items()}
-        led = {name: (each.count(self._broker_id), len(each)) for name, each in leaders.items()}
-        here, count = map(sum, zip(*led.values(), strict=True))
-        is_uneven = here < count and any(each != leaders["normal"] for each in leaders.values())
-        return _Layout(max(1, here) / count, is_uneven and image.feature_level >= SHARES_LEVEL, len(led), led)
+        by_priority = {"normal": topic}
+        for companion in companions_of(image, topic):
+            owner_name, _, priority = companion.name.rpartition(".")
+            if owner_name == topic.name:
+                by_priority[priority] = companion
+        leaders = {
+            priority: sorted(partition.leader or 0 for partition in priority_topic.partitions)
+            for priority, priority_topic in by_priority.items()
+        }
+        led = {priority: (ids.count(self._broker_id), len(ids)) for priority, ids in leaders.items()}
+        led_here = sum(here for here, _ in led.values())
+        partitions = sum(count for _, count in led.values())
+        is_uneven = led_here < partitions and any(ids != leaders["normal"] for ids in leaders.values())
+        return _Layout(
+            share=max(1, led_here) / partitions,
+            is_uneven=is_uneven and image.feature_level >= SHARES_LEVEL,
+            topics=len(led),
+            led=led,
+        )
 
     async def run(self) -> None:
         """Keep asking for the shares of the queues that need one, until cancelled."""
@@ -145,7 +168,9 @@ class Rates:
             weights = []
             for priority, (weight, messages) in queue.bucket.take_demand().items():
                 here, count = queue.layout.led.get(priority, (1, 1))
-                needs.append(math.ceil(WHOLE * min(1.0, messages / ASK_SECONDS / queue.rate)))
+                fraction_needed = min(1.0, messages / ASK_SECONDS / queue.rate)
+                needs.append(math.ceil(WHOLE * fraction_needed))
+                # A priority's weight is divided among the brokers by the partitions that they lead.
                 weights.append(math.ceil(WHOLE * min(weight, WHOLE) * max(1, here) / count))
             request = AskShare(group, topic_id.hex(), self._broker_id, tuple(needs), tuple(weights))
             with suppress(MillpondError, TimeoutError):  # the last share runs out meanwhile

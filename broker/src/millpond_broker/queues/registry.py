@@ -74,10 +74,13 @@ class QueueRegistry:
 
         Raises InvalidRequest for a new group whose name belongs to a consumer group (rule G2).
         """
-        # A group that is deleted while its state is loading stays deleted.
-        is_new = isinstance(request, LoadProgress) and not self._is_registered(*request.key[:2])
+        if not isinstance(request, LoadProgress):
+            return await self._queues.ask(request)
+        group, topic_id, _ = request.key
+        # Checked before the load, so that a group that is deleted during the load is not registered again.
+        is_new = not self._is_registered(group, topic_id)
         reply = await self._queues.ask(request)
-        if is_new and isinstance(request, LoadProgress):
+        if is_new:
             assert isinstance(reply, Loaded), "it was a request to load"
             await self._register(request.key, has_begun=reply.progress.leased_to > 0)
         return reply
@@ -109,7 +112,9 @@ class QueueRegistry:
         """Whether the group is registered. Always True while older brokers run, which have no registry."""
         image = self._metadata.image
         topic = queue_topic(image, bytes.fromhex(topic_id), group)
-        return image.feature_level < QUEUE_SETTINGS_LEVEL or (topic is not None and group in topic.queues)
+        if image.feature_level < QUEUE_SETTINGS_LEVEL:
+            return True
+        return topic is not None and group in topic.queues
 
     # --- for administrators ---------------------------------------------------------------------------
 
@@ -155,10 +160,12 @@ class QueueRegistry:
         if group not in topic.queues:
             raise UnknownGroup(group=group)
         image = self._metadata.image
-        of_it = [each for each in image.topics if queue_topic(image, each, group) is topic]
-        for topic_id in of_it:  # first: after an interruption, the queue can be deleted again
+        # The topic, and those of its companions that share its queue.
+        topic_ids = [topic_id for topic_id in image.topics if queue_topic(image, topic_id, group) is topic]
+        # The progress goes first: if this is interrupted, the queue still exists and can be deleted again.
+        for topic_id in topic_ids:
             await self._await_coordinator(self._queues.ask(DeleteProgress(group, topic_id.hex())))
-        for topic_id in of_it:
+        for topic_id in topic_ids:
             if group in image.topics[topic_id].queues:
                 await self._metadata.propose(DeleteQueue(topic_id, group))
         with suppress(MillpondError, TimeoutError):  # if this fails, the name stays reserved for workers
@@ -216,7 +223,7 @@ class QueueRegistry:
         for key in (*put, *unset):
             if self._metadata.image.feature_level < level_of(key):
                 raise InvalidConfig(key=key, reason="is available once all brokers have been upgraded")
-        if not put.keys() & WEBHOOK_KEYS and not WEBHOOK_KEYS & {*unset}:
+        if WEBHOOK_KEYS.isdisjoint((*put, *unset)):
             return
         if self._metadata.image.feature_level < LETTERS_LEVEL:
             raise BrokerNotReady(reason="queues have webhooks once all brokers have been upgraded")

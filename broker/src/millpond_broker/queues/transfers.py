@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import count, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond.wire.errors import BrokerNotReady
 from millpond_broker.core.queues.machine import Loaded
@@ -27,40 +27,54 @@ TRANSFERS_MAX: Final = 256
 """The most unfinished transfers of one broker. Each keeps a copy of a state."""
 
 
+class _Unsent(NamedTuple):
+    """The lines of a reply that are not sent yet."""
+
+    lines: Iterator[bytes]
+    expires_at: float
+
+
 class Transfers:
     """Keeps what is left to send of the replies of this broker's coordinators."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._numbers = count()
-        self._rests: dict[bytes, tuple[float, Iterator[bytes]]] = {}
+        self._rests: dict[bytes, _Unsent] = {}
+        """By continuation line."""
 
     def first(self, reply: Answer) -> bytes:
         """Return a reply, or its beginning. Raises BrokerNotReady if too many are under way."""
         if self._rests:
             now = self._clock.monotonic()
-            self._rests = {line: rest for line, rest in self._rests.items() if rest[0] > now}
-        # A backup holds commits while it waits for the first part (rule 60).
-        is_urgent = isinstance(reply, Loaded) and not reply.load and len(reply.progress.deferred.pages) > 1
-        return self._part_of(reply_parts(reply), 1 if is_urgent else PARTS_MAX)
+            self._rests = {line: rest for line, rest in self._rests.items() if rest.expires_at > now}
+        lines_max = PARTS_MAX
+        # A reply without a load is that of a read. A backup holds up commits while it waits for the first
+        # part of its read (rule 60), so that part has no pages if there are several.
+        if isinstance(reply, Loaded):
+            is_read = not reply.load
+            if is_read and len(reply.progress.deferred.pages) > 1:
+                lines_max = 1
+        return self._part_of(reply_parts(reply), lines_max)
 
     def more(self, line: bytes) -> bytes:
         """Return the next part of a reply. Raises BrokerNotReady if it was dropped."""
         if line not in self._rests:
             raise BrokerNotReady(reason="the transfer of a queue's state was interrupted")
-        return self._part_of(self._rests.pop(line)[1], PARTS_MAX)
+        return self._part_of(self._rests.pop(line).lines, PARTS_MAX)
 
-    def _part_of(self, rest: Iterator[bytes], most: int) -> bytes:
+    def _part_of(self, rest: Iterator[bytes], lines_max: int) -> bytes:
         """Return the next lines of a reply. If more may follow, keep them, and begin with a continuation
         line.
         """
-        lines = list(islice(rest, most))
-        if len(lines) == most:
+        lines = list(islice(rest, lines_max))
+        if len(lines) == lines_max:
             if len(self._rests) >= TRANSFERS_MAX:
                 raise BrokerNotReady(reason=f"{TRANSFERS_MAX} states of queues are being transferred")
             # The time tells this transfer from those before a restart.
-            lines.insert(0, b"%s%d.%d" % (MORE, self._clock.now_ms(), next(self._numbers)))
-            self._rests[lines[0]] = self._clock.monotonic() + KEEP_SECONDS, rest
+            continuation = b"%s%d.%d" % (MORE, self._clock.now_ms(), next(self._numbers))
+            lines.insert(0, continuation)
+            self._rests[continuation] = _Unsent(rest, self._clock.monotonic() + KEEP_SECONDS)
         return b"\n".join(lines)
 
 
@@ -77,4 +91,7 @@ async def whole_reply(ask: Callable[[bytes], Awaitable[bytes]], request: bytes) 
 
 def split_part(data: bytes) -> tuple[bytes, bytes]:
     """Split a part into its continuation line, which is empty for the last part, and its other lines."""
-    return data.partition(b"\n")[::2] if data.startswith(MORE) else (b"", data)
+    if not data.startswith(MORE):
+        return b"", data
+    continuation, _, lines = data.partition(b"\n")
+    return continuation, lines

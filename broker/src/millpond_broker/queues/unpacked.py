@@ -38,9 +38,11 @@ class Recent:
     def find(self, leader: object, offset: int, now: float) -> Unpacked | None:
         """Return the batch with this offset, if it is here."""
         offsets = self._offsets.get(leader, ())
-        if not (at := bisect_right(offsets, offset)):
+        at = bisect_right(offsets, offset)
+        if not at:
             return None
-        batch, _ = self._batches[key := (leader, offsets[at - 1])]
+        key = leader, offsets[at - 1]
+        batch, _ = self._batches[key]
         if offset >= batch.header.next_offset:
             return None
         self._batches[key] = batch, now
@@ -49,9 +51,10 @@ class Recent:
 
     def add(self, leader: object, batch: Unpacked, now: float) -> None:
         """Keep a batch, and drop others to make room."""
-        if (key := (leader, batch.header.base_offset)) not in self._batches:
-            self._batches[key] = batch, now
-            insort(self._offsets.setdefault(leader, []), key[1])
+        base_offset = batch.header.base_offset
+        if (leader, base_offset) not in self._batches:
+            self._batches[leader, base_offset] = batch, now
+            insort(self._offsets.setdefault(leader, []), base_offset)
             self.size_bytes += batch.size_bytes
         self.trim(now)
 
@@ -59,7 +62,8 @@ class Recent:
         """Drop the batches that are idle, or beyond the bound."""
         while self._batches:
             (leader, offset), (batch, used_at) = next(iter(self._batches.items()))
-            if now - used_at < IDLE_SECONDS and (self.size_bytes <= BYTES_MAX or len(self._batches) == 1):
+            fits = self.size_bytes <= BYTES_MAX or len(self._batches) == 1
+            if fits and now - used_at < IDLE_SECONDS:
                 return
             del self._batches[leader, offset]
             self.size_bytes -= batch.size_bytes
@@ -82,10 +86,13 @@ class UnpackedBatches:
 
     def find(self, leader: object, offset: int, now: float) -> Unpacked | None:
         """Return the block with this offset, if that needs no read."""
-        if (block := self._blocks.find(leader, offset, now)) is not None:
+        block = self._blocks.find(leader, offset, now)
+        if block is not None:
             return block
         batch = self._batches.find(leader, offset, now)
-        return None if batch is None else self._cut(leader, batch, offset, now)
+        if batch is None:
+            return None
+        return self._cut(leader, batch, offset, now)
 
     def add(self, leader: object, batch: Unpacked, offset: int, now: float) -> Unpacked:
         """Keep a batch, and return its block with this offset."""
@@ -93,7 +100,10 @@ class UnpackedBatches:
         return self._cut(leader, batch, offset, now)
 
     def _cut(self, leader: object, batch: Unpacked, offset: int, now: float) -> Unpacked:
-        block = batch if batch.size_bytes <= BLOCK_BYTES else Unpacked(batch.block(offset, BLOCK_BYTES))
+        """Cut the block with this offset out of a batch, and cache it. A small batch is one block."""
+        block = batch
+        if batch.size_bytes > BLOCK_BYTES:
+            block = Unpacked(batch.block(offset, BLOCK_BYTES))
         self._blocks.add(leader, block, now)
         return block
 

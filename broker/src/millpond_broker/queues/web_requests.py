@@ -45,23 +45,29 @@ class Target(NamedTuple):
     def authority(self) -> str:
         """The host and the port, as the header `host` has them."""
         host = f"[{self.host}]" if ":" in self.host else self.host
-        return host if self.port == PORTS[self.scheme] else f"{host}:{self.port}"
+        if self.port == PORTS[self.scheme]:
+            return host
+        return f"{host}:{self.port}"
 
 
 def target_of(url: str) -> Target:
     """Parse a URL. Raises ValueError, whose text continues a sentence that begins with the URL's name."""
-    if not url.isascii() or not url.isprintable() or " " in url:
+    is_printable_ascii = url.isascii() and url.isprintable()
+    if not is_printable_ascii or " " in url:
         raise ValueError("has characters that an address cannot have")
     try:
         parts = urlsplit(url)
         port = parts.port
     except ValueError as error:
         raise ValueError(f"is not a valid address: {error}") from None
-    if parts.scheme not in PORTS or not parts.hostname or port == 0:
+    are_scheme_and_port_valid = parts.scheme in PORTS and port != 0
+    if not are_scheme_and_port_valid or not parts.hostname:
         raise ValueError("is not a URL with http:// or https://, a host and an optional port")
     if parts.username is not None:
         raise ValueError("has a name or a password; requests are signed instead")
-    path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+    path = parts.path or "/"
+    if parts.query:
+        path += f"?{parts.query}"
     return Target(parts.scheme, parts.hostname, port or PORTS[parts.scheme], path)
 
 
@@ -74,25 +80,25 @@ async def look_up(host: str, port: int) -> Sequence[str]:
     loop = asyncio.get_running_loop()
     done: asyncio.Future[Sequence[str]] = loop.create_future()
 
-    def tell(found: Sequence[str] | OSError) -> None:
+    def report(outcome: Sequence[str] | OSError) -> None:
         if done.done():
             return  # the caller has given up
-        if isinstance(found, OSError):
-            done.set_exception(found)
+        if isinstance(outcome, OSError):
+            done.set_exception(outcome)
         else:
-            done.set_result(found)
+            done.set_result(outcome)
 
     def ask() -> None:
-        found: Sequence[str] | OSError
+        outcome: Sequence[str] | OSError
         try:
             answers = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            found = list(dict.fromkeys(str(answer[4][0]) for answer in answers))
+            outcome = list(dict.fromkeys(str(socket_address[0]) for *_, socket_address in answers))
         except OSError as error:
-            found = error
+            outcome = error
         except UnicodeError:
-            found = OSError(f"{host} is not a valid host name")
+            outcome = OSError(f"{host} is not a valid host name")
         with suppress(RuntimeError):  # the loop has ended
-            loop.call_soon_threadsafe(tell, found)
+            loop.call_soon_threadsafe(report, outcome)
 
     threading.Thread(target=ask, name="look-up", daemon=True).start()
     return await done
@@ -106,11 +112,11 @@ async def post(
     look_up: LookUp = look_up,
 ) -> int:
     """POST the body and return the status. Raises OSError, and ValueError if the response is not HTTP."""
-    found = await look_up(target.host, target.port)
-    allowed = [address for address in found if is_allowed(address, networks)]
+    addresses = await look_up(target.host, target.port)
+    allowed = [address for address in addresses if is_allowed(address, networks)]
     if not allowed:
         reason = "neither public nor in the broker's setting queues.webhook_networks"
-        raise PermissionError(f"{target.host} is {' and '.join(found) or 'nowhere'}, {reason}")
+        raise PermissionError(f"{target.host} is {' and '.join(addresses) or 'nowhere'}, {reason}")
     reader, writer = await _connect_to_any(target, allowed)
     try:
         head = {
@@ -143,11 +149,13 @@ async def _connect_to_any(
 
 
 async def _read_status(reader: asyncio.StreamReader) -> int:
+    """Return the status of the final response. Skips informational responses."""
     while True:
-        found = _STATUS.fullmatch(await reader.readline())
-        if found is None:
+        status_line = _STATUS.fullmatch(await reader.readline())
+        if status_line is None:
             raise ValueError("the answer is not HTTP/1.1")
-        if (status := int(found[1])) >= 200:
+        status = int(status_line[1])
+        if status >= 200:
             return status
         while (await reader.readline()).strip():  # the head of a 1xx response
             pass

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from millpond_broker.core.backoff import Backoff
+from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.settings import QueueSettings, queue_topic
 from millpond_broker.core.queues.webhook import Dead, Network, body, signature
@@ -71,7 +72,7 @@ class Webhooks:
         self._networks = networks
         self._waiting: dict[Place, _Notice] = {}
         """The failures that no request has taken yet, by queue."""
-        self._telling: dict[Place, None] = {}
+        self._delivering: dict[Place, None] = {}
         """The queues that have a task which sends their notices."""
         self._room = asyncio.Semaphore(REQUESTS_MAX)
         self._tasks: asyncio.TaskGroup | None = None
@@ -84,50 +85,56 @@ class Webhooks:
     def died(self, partition: Partition, group: str, deaths: Sequence[Death]) -> None:
         """Queue a notification about messages of a group that have failed permanently."""
         topic = queue_topic(self._metadata.image, partition.topic_id, group)
-        if topic is None or group not in topic.queues or not topic.queues[group].webhook:
+        if topic is None or not _has_webhook(topic, group):
             return
         place = topic.topic_id, group
         notice = self._waiting.setdefault(place, _Notice())
         name, number = partition.name
         for records, attempts, reason, _ in deaths:
             notice.count += records.end - records.start
-            for offset in range(*records)[: LISTED_MAX - len(notice.dead)]:
+            room = LISTED_MAX - len(notice.dead)
+            for offset in range(*records)[:room]:
                 notice.dead.append(Dead(f"{name}-{number}-{offset}", attempts, reason))
-        if place not in self._telling and self._tasks is not None:
-            self._telling[place] = None
+        if place not in self._delivering and self._tasks is not None:
+            self._delivering[place] = None
             self._tasks.create_task(self._deliver_notices(place), name=f"webhook of {topic.name}")
 
     async def _deliver_notices(self, place: Place) -> None:
+        """Send a queue's notices one after another, until none waits."""
+        _, group = place
         try:
             while place in self._waiting:
                 await asyncio.sleep(GATHER_SECONDS)
                 await self._deliver(place, self._waiting.pop(place))
         except Exception as error:  # a fault in one webhook must not end the broker, which has other work
-            event(_log, logging.ERROR, "webhook_ended", group=place[1], error=repr(error), trace=error)
+            event(_log, logging.ERROR, "webhook_ended", group=group, error=repr(error), trace=error)
         finally:
-            del self._telling[place]
+            del self._delivering[place]
 
     def _webhook_settings(self, place: Place) -> tuple[str, QueueSettings] | None:
         """Return the topic's name and the queue's current settings; None if the queue has no webhook."""
         topic_id, group = place
         topic = self._metadata.image.topics.get(topic_id)
-        if topic is None or group not in topic.queues or not topic.queues[group].webhook:
+        if topic is None or not _has_webhook(topic, group):
             return None
         return topic.name, topic.queues[group]
 
     async def _deliver(self, place: Place, notice: _Notice) -> None:
         """Send one request, with retries. The retries start over if the address or the secret changes."""
-        number = f"msg_{self._new_id().hex()}"
-        told = b""
+        _, group = place
+        request_id = f"msg_{self._new_id().hex()}"
+        request_body = b""
         retries = iter(REQUEST_BACKOFF.pauses_s)
-        while (found := self._webhook_settings(place)) is not None:
-            topic, settings = found
-            told = told or body(topic, place[1], notice.dead, notice.count, self._clock.now_ms())
-            reason = await self._post_once(settings, number, told)
+        while (current := self._webhook_settings(place)) is not None:
+            topic, settings = current
+            if not request_body:  # made once, so that each retry has the same body
+                request_body = body(topic, group, notice.dead, notice.count, self._clock.now_ms())
+            reason = await self._post_once(settings, request_id, request_body)
             if reason is None:
                 return
-            facts = {"topic": topic, "group": place[1], "error": reason}
-            if (retry_s := next(retries, None)) is None:
+            facts = {"topic": topic, "group": group, "error": reason}
+            retry_s = next(retries, None)
+            if retry_s is None:
                 event(_log, logging.WARNING, "webhook_given_up", **facts, messages=notice.count)
                 return
             event(_log, logging.INFO, "webhook_failed", **facts, retry_s=retry_s)
@@ -139,25 +146,34 @@ class Webhooks:
         ends_at = self._clock.monotonic() + seconds
         while (left := ends_at - self._clock.monotonic()) > 0:
             await asyncio.sleep(min(left, POLL_SECONDS))
-            found = self._webhook_settings(place)
-            if found is None or _url_and_secret(found[1]) != _url_and_secret(settings):
+            current = self._webhook_settings(place)
+            if current is None:
+                return True
+            _, current_settings = current
+            if _url_and_secret(current_settings) != _url_and_secret(settings):
                 return True
         return False
 
-    async def _post_once(self, settings: QueueSettings, number: str, told: bytes) -> str | None:
+    async def _post_once(self, settings: QueueSettings, request_id: str, request_body: bytes) -> str | None:
         """Make one attempt. Return why it has failed, or None if the webhook has accepted the request."""
         if not settings.webhook_secret:
             return "the queue has no webhook_secret"
         async with self._room:
-            headers = signature(settings.webhook_secret, number, self._clock.now_ms(), told)
+            headers = signature(settings.webhook_secret, request_id, self._clock.now_ms(), request_body)
             try:
                 async with asyncio.timeout(REQUEST_SECONDS):
-                    status = await post(target_of(settings.webhook), headers, told, self._networks)
+                    status = await post(target_of(settings.webhook), headers, request_body, self._networks)
             except TimeoutError:
                 return f"no answer within {REQUEST_SECONDS:g} s"
             except (OSError, ValueError) as error:
                 return str(error) or type(error).__name__
-        return None if 200 <= status < 300 else f"the answer has status {status}"
+        if 200 <= status < 300:
+            return None
+        return f"the answer has status {status}"
+
+
+def _has_webhook(topic: TopicImage, group: str) -> bool:
+    return group in topic.queues and bool(topic.queues[group].webhook)
 
 
 def _url_and_secret(settings: QueueSettings) -> tuple[str, str]:

@@ -168,7 +168,7 @@ async def test_an_address_that_never_answers_well_is_given_up(caplog):
     async with listening(b"HTTP/1.1 500 Oh\r\n\r\n") as server, telling(server.url) as webhooks:
         webhooks.died(PARTITION, "mailer", dead(7))
         await server.until(3)
-        await until(lambda: not webhooks._telling)
+        await until(lambda: not webhooks._delivering)
     assert len(server.requests) == 3
     assert "webhook_given_up" in caplog.messages
 
@@ -187,7 +187,7 @@ async def test_a_corrected_address_is_tried_at_once(monkeypatch):
 async def test_without_a_secret_nothing_is_told_and_nothing_breaks(caplog):
     async with listening(OK) as server, telling(server.url, secret="") as webhooks:
         webhooks.died(PARTITION, "mailer", dead(7))
-        await until(lambda: not webhooks._telling)
+        await until(lambda: not webhooks._delivering)
         webhooks.queues["mailer"] = replace(webhooks.queues["mailer"], webhook_secret=new_webhook_secret())
         webhooks.died(PARTITION, "mailer", dead(8))
         await server.until(1)
