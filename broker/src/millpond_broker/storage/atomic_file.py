@@ -20,7 +20,8 @@ def write_beside(files: Files, path: Path, data: bytes | Iterator[bytes]) -> Non
     file = files.open(beside, create=True)
     try:
         position = 0
-        for part in data if isinstance(data, Iterator) else [data]:
+        parts = data if isinstance(data, Iterator) else [data]
+        for part in parts:
             if file.write_at(position, [part]) != len(part):
                 raise OSError(errno.ENOSPC, "short write", str(beside))
             position += len(part)

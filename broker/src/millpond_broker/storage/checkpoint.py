@@ -116,13 +116,15 @@ class Checkpoint:
         if content is None:
             return None
         clean = content["clean"]
-        if clean is not None and len(clean) != len(CleanClose._fields):
-            clean = None  # from an earlier version with fewer fields: the log is verified
+        clean_close = None
+        # The mark of an earlier version has fewer fields. It is ignored, so the log is verified.
+        if clean is not None and len(clean) == len(CleanClose._fields):
+            clean_close = CleanClose(*clean)
         return cls(
             log_start=content["log_start"],
             durable_end=content["durable_end"],
             corrupt_at=content["corrupt_at"],
-            clean=None if clean is None else CleanClose(*clean),
+            clean=clean_close,
             high_watermark=content.get("high_watermark", content["log_start"]),
             may_have_gaps=content.get("may_have_gaps", False),
             has_lost=content.get("has_lost", False),
@@ -165,6 +167,8 @@ class CheckpointFile:
         postponed. After an OSError, the old checkpoint is valid.
         """
         old = self.current
+        if is_cut:
+            last_base = 0
         new = replace(
             old,
             log_start=old.log_start if log_start is None else log_start,
@@ -175,7 +179,7 @@ class CheckpointFile:
             may_have_gaps=old.may_have_gaps if may_have_gaps is None else may_have_gaps,
             has_lost=old.has_lost if has_lost is None else has_lost,
             next_offset_min=old.next_offset_min if next_offset_min is None else next_offset_min,
-            last_base=0 if is_cut else old.last_base if last_base is None else last_base,
+            last_base=old.last_base if last_base is None else last_base,
             cuts=(old.cuts or 0) + is_cut,
             compacted=old.compacted if compacted is None else compacted,
             compacted_to=old.compacted_to if compacted_to is None else compacted_to,
@@ -197,7 +201,11 @@ class CheckpointFile:
         )
 
     def _replace(self, new: Checkpoint, *, may_wait: bool = False) -> None:
-        (self._postponed.add if may_wait else self._postponed.now)(partial(self._write, new), _CHECKPOINT)
+        write = partial(self._write, new)
+        if may_wait:
+            self._postponed.add(write, _CHECKPOINT)
+        else:
+            self._postponed.now(write, _CHECKPOINT)
         self.current = new
 
     def _write(self, new: Checkpoint) -> None:

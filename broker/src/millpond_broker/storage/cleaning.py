@@ -110,41 +110,58 @@ def clean(
     latest, end = _latest_by_key(files, job, pace)
     rules = replace(job.rules, clean_end=end)
     records_removed = 0
-    deletions = []
-    is_short = False
-    passed_over = 0
-    cleaned = 0
+    deletion_times_ms = []
+    is_short_of_space = False
+    has_skipped = False
+    has_cleaned = False
     if not job.is_dry:
         files.make_directory(job.output)
-        is_short = files.free_bytes(job.output) < 2 * job.segment_bytes + job.spare_bytes
-    if is_short:
+        is_short_of_space = files.free_bytes(job.output) < 2 * job.segment_bytes + job.spare_bytes
+    if is_short_of_space:
         rules = rules_keeping_tombstones(rules)
     for group in _segment_groups(job, end):
         start = group[0].base_offset
         next_offset = group[-1].next_offset
+        # Each reading of the group needs a `Compaction` of its own. The counts of the last one are reported.
         compaction = Compaction(latest, rules, start)
-        is_cleaned = len(group) == 1 and next_offset <= job.dirty_from
-        if not is_cleaned or _would_change(_read_batches(files, job, group, pace), compaction, next_offset):
+        if _needs_rewrite(files, job, group, compaction, pace):
             if not job.is_dry and not _has_room(files, job, group, Compaction(latest, rules, start), pace):
-                if not is_short:
+                # Segments may be skipped only by a pass that has kept all tombstones.
+                if not is_short_of_space:
                     raise OSError(errno.ENOSPC, "no room for another segment", str(job.output))
-                passed_over += 1
-                deletions.append(rules.now_ms + _LATER_MS)
+                has_skipped = True
+                deletion_times_ms.append(rules.now_ms + _LATER_MS)
                 continue
-            cleaned += 1
+            has_cleaned = True
             compaction = Compaction(latest, rules, start)
-            left = _surviving_batches(_read_batches(files, job, group, pace), compaction, next_offset)
-            size_bytes = _stored_bytes(left) if job.is_dry else _write_segment(files, job, group, left, pace)
+            survivors = _surviving_batches(_read_batches(files, job, group, pace), compaction, next_offset)
+            if job.is_dry:
+                size_bytes = _stored_bytes(survivors)
+            else:
+                size_bytes = _write_segment(files, job, group, survivors, pace)
             size_bytes_before = sum(info.size_bytes for info in group)
             yield CleanedSegment(start, next_offset, size_bytes, size_bytes_before)
         records_removed += compaction.records_removed
         if compaction.next_deletion_ms is not None:
-            deletions.append(compaction.next_deletion_ms)
-    if passed_over and not cleaned:
-        raise OSError(errno.ENOSPC, "no room for any segment", str(job.output))
-    yield CleaningReport(
-        job.dirty_from if passed_over else end, records_removed, min(deletions, default=None)
-    )
+            deletion_times_ms.append(compaction.next_deletion_ms)
+    cleaned_to = end
+    if has_skipped:
+        if not has_cleaned:
+            raise OSError(errno.ENOSPC, "no room for any segment", str(job.output))
+        cleaned_to = job.dirty_from
+    yield CleaningReport(cleaned_to, records_removed, min(deletion_times_ms, default=None))
+
+
+def _needs_rewrite(
+    files: Files, job: CleaningJob, group: Sequence[SegmentInfo], compaction: Compaction, pace: Pace
+) -> bool:
+    """Whether a group of segments gets a new file. A single segment that was cleaned before is read first,
+    and stays if nothing would change. `compaction` has then seen all its batches.
+    """
+    next_offset = group[-1].next_offset
+    if len(group) > 1 or next_offset > job.dirty_from:
+        return True
+    return _would_change(_read_batches(files, job, group, pace), compaction, next_offset)
 
 
 def rules_keeping_tombstones(rules: Rules) -> Rules:
@@ -172,7 +189,10 @@ def _latest_by_key(files: Files, job: CleaningJob, pace: Pace) -> tuple[KeyMap, 
     """
     end = job.rules.clean_end
     dirty = [info for info in job.segments if info.next_offset > job.dirty_from and info.base_offset < end]
-    start = min(job.dirty_from, end) if not dirty else dirty[0].base_offset
+    if dirty:
+        start = dirty[0].base_offset
+    else:
+        start = min(job.dirty_from, end)
     latest = KeyMap(start, end - start, job.slots_max)
     aborted = OffsetSet(job.rules.aborted)
     for batch in _read_batches(files, job, dirty, pace):
@@ -203,11 +223,7 @@ def _segment_groups(job: CleaningJob, end: int) -> Iterator[list[SegmentInfo]]:
     for info in job.segments:
         if info.base_offset >= end:
             break
-        if group and (
-            size_bytes + info.size_bytes > job.segment_bytes
-            or info.next_offset - group[0].base_offset > SPAN_MAX
-            or group[-1].next_offset != info.base_offset  # records between them are lost
-        ):
+        if group and not _may_join(group, size_bytes, info, job.segment_bytes):
             yield group
             group = []
             size_bytes = 0
@@ -215,6 +231,15 @@ def _segment_groups(job: CleaningJob, end: int) -> Iterator[list[SegmentInfo]]:
         size_bytes += info.size_bytes
     if group:
         yield group
+
+
+def _may_join(group: Sequence[SegmentInfo], group_bytes: int, info: SegmentInfo, segment_bytes: int) -> bool:
+    """Whether the next segment may become one segment with a group."""
+    if group[-1].next_offset != info.base_offset:  # the records between them are lost
+        return False
+    if info.next_offset - group[0].base_offset > SPAN_MAX:
+        return False
+    return group_bytes + info.size_bytes <= segment_bytes
 
 
 def _read_batches(
@@ -258,8 +283,9 @@ def _would_change(batches: Iterator[Batch], compaction: Compaction, next_offset:
             taken.append(batch)
             yield batch
 
-    for left in _surviving_batches(remember_batches(), compaction, next_offset):
-        if not taken or left is not taken.popleft():
+    # `Compaction` yields an unchanged batch as the same object.
+    for survivor in _surviving_batches(remember_batches(), compaction, next_offset):
+        if not taken or survivor is not taken.popleft():
             return True
     return bool(taken)
 

@@ -75,6 +75,6 @@ def write_cluster_record(files: Files, directory: Path, cluster_record: ClusterR
         "cluster_id": cluster_record.cluster_id.hex(),
         "part": cluster_record.part.value,
     }
-    rare = {"added_as": cluster_record.added_as, "started_alone": cluster_record.started_alone}
-    content |= {name: value for name, value in rare.items() if value}
+    optional = {"added_as": cluster_record.added_as, "started_alone": cluster_record.started_alone}
+    content |= {name: value for name, value in optional.items() if value}  # defaults are left out
     write_document(files, directory / _NAME, _NAME, content)

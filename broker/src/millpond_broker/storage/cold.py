@@ -30,24 +30,27 @@ class ColdRead:
         """Return verified batches, in any thread. They count only if `Log.still_has` them afterwards. Any
         error ends the result: the log's own read then finds it, and draws the consequences.
         """
-        found: list[StoredBatch] = []
-        if isinstance(entry := self.entry, ColdIndex):
+        batches: list[StoredBatch] = []
+        entry = self.entry
+        if isinstance(entry, ColdIndex):
             entry.run()
             if not entry.is_loaded:
-                return found
+                return batches
             entry = entry.twin.entry_before(self.offsets.start)
         end, position = entry
-        errors = OSError, BadBatch, ScanStopped, UnsupportedFormat
-        with suppress(*errors):
+        with suppress(OSError, BadBatch, ScanStopped, UnsupportedFormat):
             file = self.file.open()
             chunk_bytes = self.bytes_max + PROBE_BYTES
-            for stored in scan(file, position, self.size_bytes, chunk_bytes, lambda _: not found):
+            # Once there is a batch to return, no further chunk is read for one that is cut off.
+            for stored in scan(file, position, self.size_bytes, chunk_bytes, lambda _: not batches):
                 header = stored.batch.header
-                gap_ok = self.may_have_gaps and not stored.position == position > 0
+                is_at_index_entry = position > 0 and stored.position == position
+                gap_ok = self.may_have_gaps and not is_at_index_entry
                 if not follows(header, end, gap_ok=gap_ok) or header.base_offset >= self.offsets.stop:
                     break
-                if (end := header.next_offset) > self.offsets.start:
-                    found.append(stored)
+                end = header.next_offset
+                if end > self.offsets.start:
+                    batches.append(stored)
                     if stored.end_position - position >= self.bytes_max:
                         break
-        return found
+        return batches

@@ -109,13 +109,15 @@ class DataDirectory:
 
     def note_journal(self, files: Files, *, is_used: bool) -> None:
         """Durably shut out the versions that would ignore a journal, or let them in again. Raises OSError."""
-        self._set_layout(files, LAYOUT_WITH_JOURNAL if is_used else LAYOUT_WITHOUT_JOURNAL)
+        layout = LAYOUT_WITH_JOURNAL if is_used else LAYOUT_WITHOUT_JOURNAL
+        self._set_layout(files, layout)
 
     def note_owned_jobs(self, files: Files, *, has_some: bool) -> None:
         """As `note_journal`, for the versions that would let owned jobs expire. Only embedded queues call
         this, and they have no journal.
         """
-        self._set_layout(files, LAYOUT_WITH_OWNED_JOBS if has_some else LAYOUT_WITHOUT_JOURNAL)
+        layout = LAYOUT_WITH_OWNED_JOBS if has_some else LAYOUT_WITHOUT_JOURNAL
+        self._set_layout(files, layout)
 
     def _set_layout(self, files: Files, layout: int) -> None:
         wanted = self._identity | {"layout": layout}
@@ -133,7 +135,9 @@ class DataDirectory:
         """
         number_and_id = f"-{partition.partition}-{topic_id}"
         room = _NAME_BYTES_MAX - len(number_and_id)
-        topic = partition.topic if len(partition.topic) <= room else partition.topic[: room - 1] + "~"
+        topic = partition.topic
+        if len(topic) > room:
+            topic = topic[: room - 1] + "~"
         return self.partitions / (topic + number_and_id)
 
     def close(self) -> None:
@@ -146,7 +150,10 @@ def partition_of(log_directory: str) -> tuple[TopicPartition, str] | None:
     long topic name is returned in its shortened form.
     """
     match = _LOG_DIRECTORY.fullmatch(log_directory)
-    return None if match is None else (TopicPartition(match[1], int(match[2])), match[3])
+    if match is None:
+        return None
+    topic, number, topic_id = match.groups()
+    return TopicPartition(topic, int(number)), topic_id
 
 
 def remove_log(files: Files, log_directory: Path) -> None:
@@ -191,9 +198,10 @@ def _check_before_locking(files: Files, path: Path) -> None:
         names = set(files.list(path))
     except NotADirectoryError:
         raise NotADataDirectory(path=str(path), reason="it is a file") from None
-    if _IDENTITY not in names and (foreign := names - _OURS - OF_FILE_SYSTEMS):
+    foreign = names - _OURS - OF_FILE_SYSTEMS
+    if foreign and _IDENTITY not in names:
         raise NotADataDirectory(path=str(path), reason=f"it contains other files, such as {min(foreign)!r}")
-    _read_identity(files, path)
+    _read_identity(files, path)  # raises for a damaged identity or a newer layout
     _check_directory_sync(files, path, path)
 
 

@@ -33,7 +33,8 @@ def write_document(files: Files, path: Path, kind: str, content: Mapping[str, An
     """Replace the document at `path` durably. After an error, either version may be read."""
     body = _to_json(content).encode()
     line = b"%s %08x %s" % (kind.encode(), crc32c(body), body)
-    copy = line.ljust(-(-(len(line) + 1) // _SECTOR_BYTES) * _SECTOR_BYTES - 1) + b"\n"
+    padding_bytes = -(len(line) + 1) % _SECTOR_BYTES  # with the newline, a copy fills whole sectors
+    copy = line + b" " * padding_bytes + b"\n"
     beside = path.with_name(path.name + ".new")
     try:
         _replace(files, path, beside, copy)
@@ -50,9 +51,11 @@ def _to_json(value: Any) -> str:
     if not _is_long(value):
         return encode(value)
     if isinstance(value, dict):
-        return "{" + ",".join(f"{encode(str(key))}:{_to_json(value[key])}" for key in sorted(value)) + "}"
-    starts = range(0, len(value), _ITEMS_AT_ONCE)
-    return "[" + ",".join(encode(value[at : at + _ITEMS_AT_ONCE])[1:-1] for at in starts) + "]"
+        members = (f"{encode(str(key))}:{_to_json(value[key])}" for key in sorted(value))
+        return "{" + ",".join(members) + "}"
+    slices = (value[start : start + _ITEMS_AT_ONCE] for start in range(0, len(value), _ITEMS_AT_ONCE))
+    without_brackets = (encode(items)[1:-1] for items in slices)
+    return "[" + ",".join(without_brackets) + "]"
 
 
 def _is_long(value: object) -> bool:

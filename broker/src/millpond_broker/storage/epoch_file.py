@@ -36,7 +36,8 @@ class EpochFile:
     def is_wrong_for(self, log_end: int, headers: Sequence[BatchHeader]) -> bool:
         """Whether an entry must be removed durably before these batches are written."""
         entries = self.current.entries()
-        return with_epochs(self.current, log_end, headers).entries()[: len(entries)] != entries
+        new_entries = with_epochs(self.current, log_end, headers).entries()
+        return new_entries[: len(entries)] != entries
 
     def begin(self, log_end: int, headers: Sequence[BatchHeader], *, is_optional: bool) -> None:
         """Record the epochs of the batches that follow `log_end`."""
@@ -92,7 +93,9 @@ def completed_epochs(epochs: LeaderEpochs, segments: list[Segment], checkpoint_e
     """
     end = segments[0].base_offset
     if epochs.latest is not None:
-        known = next(headers_from(segments, min(checkpoint_end, segments[-1].next_offset) - 1), None)
+        # If the file has the epoch of the last batch before the checkpoint, only later batches are read.
+        last_offset = min(checkpoint_end, segments[-1].next_offset) - 1
+        known = next(headers_from(segments, last_offset), None)
         if known is not None and known.leader_epoch <= epochs.latest:
             end = known.next_offset
     for header in headers_from(segments, end):
@@ -144,5 +147,8 @@ def can_wait_for_room(files: Files, directory: Path, epochs: LeaderEpochs, error
         return False
     stored = stored_epochs(files, directory) or LeaderEpochs()
     entries = epochs.entries()
-    untrimmed = [each for each in stored.entries() if not entries or each[0] >= entries[0][0]]
+    untrimmed = stored.entries()
+    if entries:
+        first_epoch, _ = entries[0]
+        untrimmed = [(epoch, start) for epoch, start in untrimmed if epoch >= first_epoch]
     return untrimmed == entries[: len(untrimmed)]

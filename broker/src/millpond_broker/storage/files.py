@@ -168,9 +168,9 @@ class Files(Protocol):
 
 def disk_bytes_of(path: Path) -> int:
     """Return the size of the file system on which a directory lies, or is going to. 0 if that is unknown."""
-    for each in (path.absolute(), *path.absolute().parents):
+    for candidate in (path.absolute(), *path.absolute().parents):
         with suppress(OSError):
-            return shutil.disk_usage(each).total
+            return shutil.disk_usage(candidate).total
     return 0
 
 
@@ -182,8 +182,8 @@ class OsFile:
         self._identity: tuple[int, int] | None = None
 
     def _identify(self) -> tuple[int, int]:
-        found = os.fstat(self._descriptor)
-        self._identity = found.st_dev, found.st_ino
+        status = os.fstat(self._descriptor)
+        self._identity = status.st_dev, status.st_ino
         return self._identity
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> int:
@@ -196,9 +196,11 @@ class OsFile:
             return data
         # A signal or the size of the read may end it early; only at the end of the file is the result empty.
         parts = [data]
-        while data and (missing := size - sum(map(len, parts))) > 0:
+        missing = size - len(data)
+        while data and missing > 0:
             data = os.pread(self._descriptor, missing, position + size - missing)
             parts.append(data)
+            missing -= len(data)
         return b"".join(parts)
 
     def is_cached(self, position: int, size: int) -> bool:
@@ -214,7 +216,8 @@ class OsFile:
         return os.fstat(self._descriptor).st_size
 
     def device(self) -> int:
-        return (self._identity or self._identify())[0]
+        device, _ = self._identity or self._identify()
+        return device
 
     def is_at(self, path: Path) -> bool:
         try:
@@ -260,8 +263,9 @@ class FailStopFile:
 
     def __init__(self, file: File) -> None:
         self._file = file
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
         self._failure: OSError | None = None
+        # The other operations go straight to the file, without a call in between.
         self.write_at = file.write_at
         self.read_at = file.read_at
         self.is_cached = file.is_cached
@@ -273,7 +277,7 @@ class FailStopFile:
         self.truncate = file.truncate
 
     def sync(self) -> None:
-        with self._turn:
+        with self._lock:
             if self._failure is not None:
                 raise OSError(*self._failure.args)
             try:
@@ -289,9 +293,10 @@ class FailStopFile:
 def descriptors_left() -> int:
     """Return how many more files this process may open."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return (
-        sys.maxsize if limit == resource.RLIM_INFINITY else limit - sum(1 for _ in Path("/dev/fd").iterdir())
-    )
+    if limit == resource.RLIM_INFINITY:
+        return sys.maxsize
+    open_count = sum(1 for _ in Path("/dev/fd").iterdir())
+    return limit - open_count
 
 
 class OsLock:
@@ -324,7 +329,9 @@ os.register_at_fork(after_in_child=_drop_locks_in_child)
 
 def _size_of(entry: os.DirEntry[str]) -> int | None:
     try:
-        return entry.stat().st_size if entry.is_file() else 0
+        if not entry.is_file():
+            return 0
+        return entry.stat().st_size
     except FileNotFoundError:  # another thread has just renamed or removed it
         return None
 
@@ -333,12 +340,19 @@ class OsFiles:
     """The real file layer, which calls the operating system."""
 
     def open(self, path: Path, *, create: bool = False) -> File:
-        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if create else 0)
+        flags = os.O_RDWR | os.O_CLOEXEC
+        if create:
+            flags |= os.O_CREAT | os.O_EXCL
         return OsFile(os.open(path, flags, 0o644))
 
     def list(self, directory: Path) -> dict[str, int]:
+        sizes = {}
         with os.scandir(directory) as entries:
-            return {entry.name: size for entry in entries if (size := _size_of(entry)) is not None}
+            for entry in entries:
+                size = _size_of(entry)
+                if size is not None:
+                    sizes[entry.name] = size
+        return sizes
 
     def exists(self, path: Path) -> bool:
         return path.exists()
@@ -378,8 +392,8 @@ class OsFiles:
         return open_file_system(path)
 
     def free_bytes(self, path: Path) -> int:
-        found = os.statvfs(path)
-        return found.f_bavail * found.f_frsize
+        status = os.statvfs(path)
+        return status.f_bavail * status.f_frsize
 
     def lock(self, path: Path) -> Lock:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)

@@ -96,7 +96,8 @@ class GroupCommit:
         for path in (directory, *(directory / name for name in files.list(directory))):
             # A path that does not exist, such as a link to an unmounted device, is reported by its own log.
             with suppress(OSError):
-                if (device := files.device(path)) not in self._file_systems:
+                device = files.device(path)
+                if device not in self._file_systems:
                     self._file_systems[device] = files.file_system(path)
 
     def sync(self, pending: Sequence[PendingSync]) -> list[Synced]:
@@ -106,26 +107,41 @@ class GroupCommit:
         is_alone = len(pending) <= self._one_by_one_max
         if is_alone and len(pending) == 1:
             return [sync_result(pending[0], _sync_one(pending[0]), is_alone=True)]
-        if is_alone or (self._threads is not None and self._threads.is_cheaper_than_syncfs(len(pending))):
+        if is_alone or self._prefers_threads(len(pending)):
             return self._map(lambda part: sync_result(part, _sync_one(part), is_alone=is_alone), pending)
         devices = [_device(part) for part in pending]
-        errors: dict[int | None, OSError | None] = {}  # the results of whole-device syncs
+        device_errors = self._sync_file_systems(devices)
+        placed = list(zip(pending, devices, strict=True))
+        uncovered = [part for part, device in placed if device not in device_errors]
+        file_errors = iter(self._map(_sync_one, uncovered))
+        results = []
+        for part, device in placed:
+            if device in device_errors:
+                error = device_errors[device]
+            else:
+                error = next(file_errors)
+            results.append(sync_result(part, error, is_alone=False))
+        return results
+
+    def _prefers_threads(self, file_count: int) -> bool:
+        return self._threads is not None and self._threads.is_cheaper_than_syncfs(file_count)
+
+    def _sync_file_systems(self, devices: Sequence[int | None]) -> dict[int | None, OSError | None]:
+        """Sync each file system that has enough of the files, whose `devices` are given. Return the error or
+        None for each device that was synced.
+        """
+        errors: dict[int | None, OSError | None] = {}
         for device, count in Counter(devices).items():
             file_system = self._file_systems.get(device)
             if file_system is not None and count > self._one_by_one_max:
-                # The error does not say which file is affected, so none on that device counts as durable.
+                # An error does not say which file is affected, so none on that device counts as durable.
                 errors[device] = _error_of(file_system.sync)
                 if errors[device] is not None:
-                    # It is reported once, and may concern a log that is not among these. Only a sync of that
-                    # log's own file would still report it.
+                    # The error is reported only once, and may concern a log outside this group. Only a sync
+                    # of that log's own file would still report it, so `syncfs` is not used again.
                     self._file_systems[device] = None
                     file_system.close()
-        placed = list(zip(pending, devices, strict=True))
-        rest = iter(self._map(_sync_one, [part for part, device in placed if device not in errors]))
-        return [
-            sync_result(part, errors[device] if device in errors else next(rest), is_alone=False)
-            for part, device in placed
-        ]
+        return errors
 
     def _map(self, call: Callable[[T], R], items: Sequence[T]) -> list[R]:
         if self._threads is None or len(items) <= 1:

@@ -56,12 +56,16 @@ class BatchesInFile:
         sent = 0
         descriptor = connection.fileno()
         send_to = self._file.send_to
-        with suppress(OSError):  # also for a file system that cannot; a real fault shows again with the rest
+        # A full socket raises, and so does a file system without `sendfile`. A real fault shows again when
+        # the caller reads and sends the rest.
+        with suppress(OSError):
             for header, position, size in self.batches:
-                sent += (taken := connection.send(header, MORE_FOLLOWS))
+                taken = connection.send(header, MORE_FOLLOWS)
+                sent += taken
                 if taken < HEADER_BYTES:
                     break
-                sent += (taken := send_to(descriptor, position, size))
+                taken = send_to(descriptor, position, size)
+                sent += taken
                 if taken < size:
                     break
         return sent
@@ -86,15 +90,17 @@ def find_in_file(
     at least one, and while they are large on average. An aborted batch or anything unusual ends the result,
     and is left to a verified read. The indexes must be loaded. Raises NotResident, OSError.
     """
-    found: list[tuple[bytes, int, int]] = []
+    batches: list[tuple[bytes, int, int]] = []
     file = segment.file
     offset = offsets.start
-    found_bytes = 0
+    batches_bytes = 0
     position, first_end = segment.positions_around(offset)
     end = min(segment.size_bytes, max(first_end, position + bytes_max + LARGE_BYTES))
     if not file.is_resident(position, end - position):
         raise NotResident
-    while position + _FRONT_BYTES <= end and (len(found) - 1) * LARGE_BYTES <= found_bytes:
+    while position + _FRONT_BYTES <= end:
+        if batches_bytes < (len(batches) - 1) * LARGE_BYTES:
+            break  # the batches are too small on average
         front = file.read_at(position, _FRONT_BYTES)
         if len(front) < _FRONT_BYTES:
             break
@@ -102,19 +108,26 @@ def find_in_file(
         size = LENGTH_END + length
         body_at = position + _FRONT_BYTES
         position += FRAME_BYTES + size
-        if crc32c(front[4:PREFIX_BYTES]) != crc or magic != MAGIC_COLUMNS or size < HEADER_BYTES:
+        is_frame_intact = crc32c(front[4:PREFIX_BYTES]) == crc
+        is_known_format = magic == MAGIC_COLUMNS and size >= HEADER_BYTES
+        if not is_frame_intact or not is_known_format:
             break
-        if base_offset < offset and not found:
+        if base_offset < offset and not batches:
             continue  # between the index entry and the first batch
-        if position > end or (found and found_bytes + size > bytes_max):
+        if position > end:
             break
-        if not base_offset == offset <= offset + last_offset_delta < offsets.stop:
+        if batches and batches_bytes + size > bytes_max:
+            break
+        last_offset = offset + last_offset_delta
+        if base_offset != offset or not offset <= last_offset < offsets.stop:
             break
         if attributes & Attributes.TRANSACTIONAL and base_offset in aborted:
             break
-        found.append((front[FRAME_BYTES:], body_at, size - HEADER_BYTES))
-        offset = offset + last_offset_delta + 1
-        found_bytes = found_bytes + size
-        if found_bytes + size > bytes_max:
+        batches.append((front[FRAME_BYTES:], body_at, size - HEADER_BYTES))
+        offset = last_offset + 1
+        batches_bytes += size
+        if batches_bytes + size > bytes_max:
             break  # the next one is probably as large
-    return BatchesInFile(file, found, found_bytes, offset) if found_bytes >= LARGE_BYTES else None
+    if batches_bytes < LARGE_BYTES:
+        return None
+    return BatchesInFile(file, batches, batches_bytes, offset)

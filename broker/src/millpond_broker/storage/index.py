@@ -55,12 +55,16 @@ class SparseIndex:
     def floor(self, key: int) -> tuple[int, int]:
         """Return the last entry whose key is at most `key`, as (key, value), or (0, 0)."""
         at = bisect_right(self._keys, key)
-        return (self._keys[at - 1], self.values[at - 1]) if at else (0, 0)
+        if not at:
+            return 0, 0
+        return self._keys[at - 1], self.values[at - 1]
 
     def above(self, key: int) -> tuple[int, int] | None:
         """Return the first entry whose key is greater than `key`, or None."""
         at = bisect_right(self._keys, key)
-        return (self._keys[at], self.values[at]) if at < len(self._keys) else None
+        if at == len(self._keys):
+            return None
+        return self._keys[at], self.values[at]
 
     @property
     def is_stored(self) -> bool:
@@ -135,7 +139,8 @@ class SparseIndex:
         end: int = values_at + count * self.values.itemsize
         if end + _CHECKSUM.size > len(data):
             return None
-        if _CHECKSUM.unpack_from(data, end)[0] != crc32c(data[at:end], self._seed):
+        (checksum,) = _CHECKSUM.unpack_from(data, end)
+        if checksum != crc32c(data[at:end], self._seed):
             return None
         keys = array(self._keys.typecode)
         values = array(_VALUE)
@@ -144,7 +149,8 @@ class SparseIndex:
         if _SWAP:
             keys.byteswap()
             values.byteswap()
-        if keys and self._keys and keys[0] <= self._keys[-1]:
+        follows_entries = bool(keys and self._keys)
+        if follows_entries and keys[0] <= self._keys[-1]:
             return None  # a block from an earlier state of this segment
         self._keys.extend(keys)
         self.values.extend(values)

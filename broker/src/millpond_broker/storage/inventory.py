@@ -64,9 +64,13 @@ class Inventory:
         self._lost: dict[str, tuple[LostRange, ...]] = {}
         # The logs whose listed end is exact; at most all of them.
         self._exact: set[str] = set()
-        # The logs whose entries have to be written, and two counters that let several threads share a write.
+        # The logs whose entries have to be written.
         self._changed: set[str] = set()
-        self._changes = self._saved = 0
+        # How many changes were made, and how many of them are stored. So several threads can share a write.
+        self._changes = 0
+        self._saved = 0
+        # Held during a write. `_lock` guards only the memory, so that nobody waits for the disk to note a
+        # change.
         self._writing = threading.Lock()
         if not files.exists(self._path):
             files.make_directory(self._path)
@@ -75,10 +79,13 @@ class Inventory:
         self._replaced = [name for name in files.list(self._path) if _TOPIC_ID.fullmatch(name)]
         lines = self._file.read() or [self._read_topic(name) for name in self._replaced]
         for line in lines:
-            for name, entry in ({} if line is None else line).items():
-                self._set_entry(name, entry)
-        is_whole = None not in lines[:-1] and lines[:1] != [None]  # a crash can damage only an appended line
-        self.was_complete = is_whole and bool(lines) and files.exists(self._path / _COMPLETE)
+            if line is not None:
+                for name, entry in line.items():
+                    self._set_entry(name, entry)
+        # A crash can damage only the last line, and only if that was appended to the first.
+        is_whole = bool(lines) and lines[0] is not None
+        is_whole &= None not in lines[:-1]
+        self.was_complete = is_whole and files.exists(self._path / _COMPLETE)
         """Whether all logs were listed. If not, an earlier version has written them, or the inventory was
         removed or damaged as well."""
         self.was_closed = None not in lines and files.exists(self._path / _CLOSED)
@@ -99,11 +106,13 @@ class Inventory:
             *known, lost = entry
             self._logs[name] = KnownEnd(*known)
             if lost:
-                self._lost[name] = tuple(LostRange(*each) for each in lost)
+                self._lost[name] = tuple(LostRange(*bounds) for bounds in lost)
 
     def _entry(self, name: str) -> list[Any] | None:
         known = self._logs.get(name)
-        return None if known is None else [*known, self._lost.get(name, ())]
+        if known is None:
+            return None
+        return [*known, self._lost.get(name, ())]
 
     def __iter__(self) -> Iterator[str]:
         with self._lock:
@@ -129,7 +138,9 @@ class Inventory:
         known = self.known(name)
         if known is None:
             return 0
-        return known.next_offset + (0 if self.was_closed or name in self._exact else OFFSETS_AHEAD)
+        if self.was_closed or name in self._exact:
+            return known.next_offset
+        return known.next_offset + OFFSETS_AHEAD
 
     # --- changes --------------------------------------------------------------------------------------
 
@@ -138,7 +149,10 @@ class Inventory:
         opened again.
         """
         with self._lock:
-            (self._exact.add if is_exact else self._exact.discard)(name)
+            if is_exact:
+                self._exact.add(name)
+            else:
+                self._exact.discard(name)
             if self._logs.get(name) != known:
                 self._logs[name] = known
                 self._note_change(name)
@@ -182,13 +196,19 @@ class Inventory:
                 self._write()
 
     def _write(self) -> None:
-        is_due = self._file.is_due()
+        writes_all = self._file.is_due()
         with self._lock:
-            changes, changed, self._changed = self._changes, self._changed, set()
-            content = {name: self._entry(name) for name in (self._logs if is_due else changed)}
+            changes = self._changes
+            changed = self._changed
+            self._changed = set()
+            names = self._logs if writes_all else changed
+            content = {name: self._entry(name) for name in names}
         try:
-            (self._file.replace if is_due else self._file.append)(content)
-        except BaseException:  # they are written next time; re-raised
+            if writes_all:
+                self._file.replace(content)
+            else:
+                self._file.append(content)
+        except BaseException:  # the entries are written next time; re-raised
             with self._lock:
                 self._changed |= changed
             raise

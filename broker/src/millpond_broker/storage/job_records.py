@@ -21,7 +21,7 @@ from millpond_broker.storage.keys import IsCached, Read, RecordReader
 
 RECENT_BYTES_MAX: Final = 2 << 20
 """The latest records stay in memory up to this size, since the next command often needs them."""
-BROUGHT_MAX: Final = 4096
+PRELOADED_MAX: Final = 4096
 """How many of the records that a thread has read last are taken to be in memory."""
 SLICE_BYTES: Final = 128 << 10
 """How much of the log the catalog of jobs reads in one step."""
@@ -66,37 +66,57 @@ class JobRecords:
         self._reader = RecordReader(read)
         self._recent: dict[int, tuple[str, bytes]] = {}
         self._recent_bytes = 0
-        self._brought: dict[int, None] = {}
+        self._preloaded: dict[int, None] = {}
 
     def _version(self, key: str) -> int:
-        return self.keys.entries.get(digest_of(key.encode()))[0]
+        """Return the version of a key, or 0 if it is absent."""
+        version, _ = self.keys.entries.get(digest_of(key.encode()))
+        return version
 
     def has(self, key: str) -> bool:
         return self._version(key) > 0
 
     def read(self, key: str) -> KeyValue | None:
-        if not (version := self._version(key)):
+        version = self._version(key)
+        if not version:
             return None
+        value: bytes | None
         recent = self._recent.get(version)
-        value = self._reader_of(version).value(version) if recent is None else recent[1]
-        return None if value is None else KeyValue(value, self.index.is_protected(version), version)
+        if recent is not None:
+            _, value = recent
+        else:
+            value = self._reader_of(version).value(version)
+        if value is None:
+            return None
+        return KeyValue(value, self.index.is_protected(version), version)
 
     def key_at(self, version: int) -> str | None:
-        if (recent := self._recent.get(version)) is not None:
-            key = recent[0]
+        recent = self._recent.get(version)
+        if recent is not None:
+            key, _ = recent
         else:
             key = (self._reader_of(version).key(version) or b"").decode(errors="replace")
-        return key if self._version(key) == version else None
+        if self._version(key) != version:
+            return None
+        return key
 
     def jobs_after(self, version: int) -> LogSlice:
         offset = max(version, self._log_start())
         if offset >= self.keys.end:
             return LogSlice([], offset, is_last=True)
-        if not (offset + 1 in self._brought or self._is_cached(offset, SLICE_BYTES)):
+        if not (offset + 1 in self._preloaded or self._is_cached(offset, SLICE_BYTES)):
             raise Cold(offset + 1, SLICE_BYTES)
         batches = [stored.batch for stored in self._read(offset, SLICE_BYTES)]
-        records = [found for batch in batches for found in self._current_jobs(batch) if found[0] > version]
-        end = batches[-1].header.next_offset if batches else self.keys.end
+        records = [
+            (job_version, value)
+            for batch in batches
+            for job_version, value in self._current_jobs(batch)
+            if job_version > version
+        ]
+        if batches:
+            end = batches[-1].header.next_offset
+        else:
+            end = self.keys.end
         return LogSlice(records, end, is_last=end >= self.keys.end)
 
     def _current_jobs(self, batch: Batch) -> Iterator[tuple[int, bytes]]:
@@ -108,24 +128,25 @@ class JobRecords:
         except (CorruptBatch, UnsupportedFormat):  # the key index has left it out too
             return
         for position, key in enumerate(records.keys()):
+            if key is None or not key.startswith(_JOB):
+                continue
             version = offsets[position] + 1
-            if (
-                key is not None
-                and key.startswith(_JOB)
-                and self.keys.entries.get(digest_of(key))[0] == version
-            ):
+            latest_version, _ = self.keys.entries.get(digest_of(key))
+            if version == latest_version:
                 yield version, records.value(position)
 
     def _reader_of(self, version: int) -> RecordReader:
-        if not (self._reader.has(version) or version in self._brought or self._is_cached(version - 1, 1)):
+        """Return the reader, if it can read this version without waiting for the disk. Raises Cold."""
+        needs_probe = not self._reader.has(version) and version not in self._preloaded
+        if needs_probe and not self._is_cached(version - 1, 1):
             raise Cold(version)
         return self._reader
 
     def note_brought(self, version: int) -> None:
         """Let a record be read without a probe. A probe can stay cold for ever if memory is short."""
-        self._brought[version] = None
-        if len(self._brought) > BROUGHT_MAX:
-            del self._brought[next(iter(self._brought))]
+        self._preloaded[version] = None
+        if len(self._preloaded) > PRELOADED_MAX:
+            del self._preloaded[next(iter(self._preloaded))]
 
     def check_room(self) -> None:
         if (error := self._no_room()) is not None:
@@ -137,7 +158,7 @@ class JobRecords:
             if write.mark is not None and write.value is not None:
                 self._recent[version] = write.key, write.value
                 self._recent_bytes += len(write.value) + _RECORD_BYTES
-        if self._recent_bytes > RECENT_BYTES_MAX:
+        if self._recent_bytes > RECENT_BYTES_MAX:  # the older half goes
             newer = list(self._recent.items())[len(self._recent) // 2 + 1 :]
             self._recent = dict(newer)
             self._recent_bytes = sum(len(value) + _RECORD_BYTES for _, (_, value) in newer)
@@ -147,9 +168,11 @@ def batch_of(writes: Sequence[Write], now_ms: int) -> Batch:
     """Encode the writes of a change. Their times to live count from `now_ms`."""
     headers = []
     for write in writes:
-        expiry = () if write.ttl_ms is None else ((EXPIRES, b"%d" % (now_ms + write.ttl_ms)),)
-        headers.append(
-            Headers.from_items(expiry if write.mark is None else (*expiry, (MARK, bytes(write.mark))))
-        )
+        items: tuple[tuple[str, bytes], ...] = ()
+        if write.ttl_ms is not None:
+            items += ((EXPIRES, b"%d" % (now_ms + write.ttl_ms)),)
+        if write.mark is not None:
+            items += ((MARK, bytes(write.mark)),)
+        headers.append(Headers.from_items(items))
     keys = [write.key.encode() for write in writes]
     return encode_batch([write.value for write in writes], now_ms, keys=keys, headers=headers)

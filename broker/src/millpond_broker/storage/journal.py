@@ -84,7 +84,9 @@ class Journal:
         try:
             listed = read_listed(files, directory.path)
             self._ends = JournalEnds(files, directory.path, listed, self._to_be_listed)
-            if directory.may_have_journal:  # otherwise a version that keeps no list has written it back
+            # Without a journal, the list is outdated: a version that keeps no list has written the journal
+            # back.
+            if directory.may_have_journal:
                 self._synced_bytes.update(listed.synced_bytes)
             # The segments that were copied since the last write-back began.
             self._segments = set(self._read(left, self._synced_bytes))
@@ -110,8 +112,11 @@ class Journal:
     @property
     def has_room(self) -> bool:
         """Whether `sync` would probably succeed. After an error, it has none until it is written back."""
-        has_file = self._file is not None and self._size_bytes < FILE_BYTES
-        return not self._is_paused and (has_file or self._latest - self._written_back < FILES_MAX)
+        if self._is_paused:
+            return False
+        if self._file is not None and self._size_bytes < FILE_BYTES:
+            return True
+        return self._latest - self._written_back < FILES_MAX
 
     @property
     def is_empty(self) -> bool:
@@ -148,7 +153,8 @@ class Journal:
             self._ends.save()
 
     def _to_be_listed(self) -> Listed:
-        return Listed(self._synced_bytes.copy(), self.has_lost)  # one step: a sync may hold the lock for long
+        # The copy is atomic. It is made without the lock, which a sync may hold for long.
+        return Listed(self._synced_bytes.copy(), self.has_lost)
 
     def _unlist(self, last: int) -> None:
         """Let the files up to this number be removed or replaced. Raises OSError."""
@@ -162,31 +168,35 @@ class Journal:
 
     def sync(self, pending: Sequence[PendingSync]) -> list[Synced]:
         """As `GroupCommit.sync`, for syncs that have their `unsynced` bytes. An error is NotJournaled."""
-        pieces = [Piece(str(it.path)[self._prefix_length :], *it.unsynced) for it in pending if it.unsynced]
+        pieces = [
+            Piece(str(part.path)[self._prefix_length :], *part.unsynced) for part in pending if part.unsynced
+        ]
         assert len(pieces) == len(pending), "others sync their own files"
         record = pack(pieces, self._directory.directory_id)
         error = None
         with self._writing:
             try:
-                self._write(record, [each.segment for each in pieces])
+                self._write(record, [piece.segment for piece in pieces])
             except OSError as failed:  # a failed sync is never repeated on the same file (rule 40)
                 error = NotJournaled(failed.errno, str(failed))
                 self._is_paused = True
                 self._failed = self._latest
                 self._close_file()
-        return [sync_result(each, error, is_alone=False) for each in pending]
+        return [sync_result(part, error, is_alone=False) for part in pending]
 
     def _write(self, record: bytes, segments: list[str]) -> None:
         if self._size_bytes >= FILE_BYTES:
             self._close_file()
-        if is_new := self._file is None:
+        is_new = self._file is None
+        if is_new:
             if self._files.free_bytes(self._directory.path) < FREE_BYTES_MIN:  # a start needs room for it
                 raise OSError(errno.ENOSPC, "little space is left")
             self._directory.note_journal(self._files, is_used=True)
             self._latest += 1
             self._file = self._files.open(self._path(self._latest), create=True)
         assert self._file is not None, "it was opened"
-        self._segments.update(segments)  # first: a write that fails may be found, too
+        # The logs are held before the write, since even a write that fails may be found in the file later.
+        self._segments.update(segments)
         self._held.update(dict.fromkeys(map(_log_of, segments), self._latest))
         if self._file.write_at(self._size_bytes, (record,)) < len(record):
             raise OSError(errno.ENOSPC, "short write")
@@ -226,11 +236,16 @@ class Journal:
             self._release(log, None)
         except OSError:
             stuck = self._stuck
-            if stuck is None or log.name not in stuck.written or self._held.get(log.name, 0) > stuck.last:
+            if stuck is None or log.name not in stuck.written:
                 raise
-            # Retention removes the first segments. Those of a deleted log would be made anew.
+            has_newer_copies = self._held.get(log.name, 0) > stuck.last
+            if has_newer_copies:
+                raise
+            # Segments before the first one were removed by retention. Any other must have its copy: if the
+            # log was deleted, its segments would be made anew.
             first = min((name for name in self._files.list(log) if name.endswith(".log")), default="")
-            if not all(self._is_in_segment(it) for it in stuck.written[log.name] if _file_of(it) >= first):
+            expected = [piece for piece in stuck.written[log.name] if _file_of(piece) >= first]
+            if not all(map(self._is_in_segment, expected)):
                 raise
 
     def _is_in_segment(self, piece: Piece) -> bool:
@@ -250,7 +265,8 @@ class Journal:
                 return
             if self._stuck and self._files.free_bytes(self._directory.path) <= self._stuck.free_bytes:
                 raise OSError(self._stuck.error.errno, self._stuck.error.strerror)
-            if (error := self._write_back(deleted).get(log.name)) is not None:
+            error = self._write_back(deleted).get(log.name)
+            if error is not None:
                 raise error
 
     def write_back(self) -> None:
@@ -269,27 +285,36 @@ class Journal:
         """Return the errors of the logs whose copies have to stay. They hold up no other log."""
         with self._writing:
             self._close_file()
-            last, touched = self._latest, set(self._segments)
+            last = self._latest
+            touched = set(self._segments)
             synced_bytes = self._synced_bytes.copy()
-        paths = [path for path, at in journal_files(self._files, self._directory.path).items() if at <= last]
+        # From here on, `sync` may write further records, to a new file.
+        numbered = journal_files(self._files, self._directory.path)
+        paths = [path for path, number in numbered.items() if number <= last]
         # Segments are synced even if somebody has removed their copies.
         copies: _Copies = {segment: {} for segment in sorted(touched)} | self._read(paths, synced_bytes)
-        errors = {it: error for it, error in self._write_segments(copies).items() if _log_of(it) != deleted}
+        errors = {
+            segment: error
+            for segment, error in self._write_segments(copies).items()
+            if _log_of(segment) != deleted
+        }
         if errors:
             self._keep_apart(copies, errors, last, deleted)
         else:
             self._unlist(last)
         self._stuck = None
         for path in paths:
-            if not (errors and path == self._path(last)):
+            has_kept_copies = bool(errors) and path == self._path(last)
+            if not has_kept_copies:
                 with suppress(FileNotFoundError):
                     self._files.unlink(path)
         self._files.sync_directory(self._directory.path)
         failed = {_log_of(segment): error for segment, error in errors.items()}
         with self._writing:
-            self._held = {log: at for log, at in self._held.items() if at > last or log in failed}
-            self._segments = {it for it in self._segments if _log_of(it) in self._held}
-            self._written_back, self._is_paused = last, bool(errors) or self._failed > last
+            self._held = {log: number for log, number in self._held.items() if number > last or log in failed}
+            self._segments = {segment for segment in self._segments if _log_of(segment) in self._held}
+            self._written_back = last
+            self._is_paused = bool(errors) or self._failed > last
         return failed
 
     def _keep_apart(self, copies: _Copies, failed: Collection[str], last: int, deleted: str | None) -> None:
@@ -301,11 +326,7 @@ class Journal:
             write_beside(self._files, self._path(last), records)
         except OSError as error:
             self._is_paused = True
-            written, unwritten = defaultdict(list), {deleted, *map(_log_of, failed)}
-            for segment, its in copies.items():
-                if _log_of(segment) not in unwritten and its:
-                    end = bytes(its[at := max(its)][-COMPARED_BYTES:])
-                    written[_log_of(segment)].append(Piece(segment, at + len(its[at]) - len(end), end))
+            written = _ends_of_copies(copies, without_logs={deleted, *map(_log_of, failed)})
             self._stuck = _Stuck(error, self._files.free_bytes(self._directory.path), last, written)
             raise
         self._unlist(last)
@@ -322,7 +343,8 @@ class Journal:
         expected = {self._path(number): size_bytes for number, size_bytes in synced_bytes.items()}
         contents: list[bytes] = []
         synced_to = 0
-        for path in sorted((it for it in paths if not it.suffix), key=lambda it: (len(it.name), it.name)):
+        finished = [path for path in paths if not path.suffix]
+        for path in sorted(finished, key=lambda path: (len(path.name), path.name)):  # by their numbers
             with closing(self._files.open(path)) as file:
                 content = file.read_at(0, file.size())
             if path in expected and len(content) >= expected[path]:
@@ -351,21 +373,22 @@ class Journal:
                 with closing(self._files.open(self._directory.partitions / segment)) as file:
                     _rewrite(file, copies[segment])
             except OSError as error:
-                return None if error.errno == errno.ENOENT else error
+                if error.errno != errno.ENOENT:
+                    return error
             return None
 
         if self._has_threads:
             with closing(SideBySide()) as threads:
-                found = threads.map(write, list(copies))
+                errors = threads.map(write, list(copies))
         else:
-            found = [*map(write, copies)]
-        return {segment: error for segment, error in zip(copies, found, strict=True) if error is not None}
+            errors = [*map(write, copies)]
+        return {segment: error for segment, error in zip(copies, errors, strict=True) if error is not None}
 
 
 def journal_files(files: Files, directory: Path) -> dict[Path, int]:
     """Return the files of the journal in a data directory, with their numbers."""
     matches = map(_NAME.fullmatch, files.list(directory))
-    return {directory / each[0]: int(each[1]) for each in matches if each is not None}
+    return {directory / match[0]: int(match[1]) for match in matches if match is not None}
 
 
 def _log_of(segment: str) -> str:
@@ -376,15 +399,32 @@ def _file_of(piece: Piece) -> str:
     return piece.segment.partition("/")[2]
 
 
+def _ends_of_copies(copies: _Copies, *, without_logs: Collection[str | None]) -> dict[str, list[Piece]]:
+    """Return, by log, the last COMPARED_BYTES of the last copy in each of its segments."""
+    ends: dict[str, list[Piece]] = defaultdict(list)
+    for segment, by_position in copies.items():
+        log = _log_of(segment)
+        if by_position and log not in without_logs:
+            position = max(by_position)
+            data = by_position[position]
+            end = bytes(data[-COMPARED_BYTES:])
+            ends[log].append(Piece(segment, position + len(data) - len(end), end))
+    return ends
+
+
 def _rewrite(file: File, copies: dict[int, bytes | memoryview]) -> None:
     """Write copies, neighbours in one call, and sync them. Where a damaged journal leaves a hole, the log
     finds it as corruption (rule 15).
     """
-    runs: list[tuple[int, bytearray]] = []
+    runs: list[tuple[int, bytearray]] = []  # each with its position
+    run = bytearray()
+    run_end = None
     for position in sorted(copies):
-        if not runs or runs[-1][0] + len(runs[-1][1]) != position:
-            runs.append((position, bytearray()))
-        runs[-1][1].extend(copies[position])
+        if position != run_end:
+            run = bytearray()
+            runs.append((position, run))
+        run.extend(copies[position])
+        run_end = position + len(copies[position])
     for position, data in runs:
         if file.write_at(position, (memoryview(data),)) < len(data):
             raise OSError(errno.ENOSPC, "short write of a segment")

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 _MARKER: Final = b"\xa7mpj"
-_RECORD: Final = struct.Struct("<4sII")
-_PIECE: Final = struct.Struct("<HQI")
+_RECORD: Final = struct.Struct("<4sII")  # marker, checksum, size of the pieces
+_PIECE: Final = struct.Struct("<HQI")  # size of the path, position, size of the data
 
 
 class Piece(NamedTuple):
@@ -30,7 +30,8 @@ def pack(pieces: Iterable[Piece], directory_id: str) -> bytes:
     """Return one record."""
     parts: list[bytes | memoryview] = []
     for segment, position, data in pieces:
-        parts += (_PIECE.pack(len(name := segment.encode()), position, len(data)), name, data)
+        name = segment.encode()
+        parts += (_PIECE.pack(len(name), position, len(data)), name, data)
     body = b"".join(parts)
     return _RECORD.pack(_MARKER, _checksum(body, directory_id), len(body)) + body
 
@@ -42,25 +43,27 @@ def unpack(content: bytes, directory_id: str, synced_bytes: int = 0) -> Iterator
     """
     view = memoryview(content)
     at = 0
-    expected = 0
-    while 0 <= (at := content.find(_MARKER, at)) <= len(content) - _RECORD.size:
+    valid_to = 0  # where the last valid record ends
+    while True:
+        at = content.find(_MARKER, at)
+        if at < 0 or at + _RECORD.size > len(content):
+            break
         _, checksum, size_bytes = _RECORD.unpack_from(content, at)
         end = at + _RECORD.size + size_bytes
         if end > len(content) or _checksum(view[end - size_bytes : end], directory_id) != checksum:
             at += 1
             continue
-        if at != expected:
+        if at != valid_to:
             yield None
         at = end - size_bytes
-        expected = end
+        valid_to = end
         while at < end:
             name_bytes, position, data_bytes = _PIECE.unpack_from(content, at)
             start = at + _PIECE.size + name_bytes
-            yield Piece(
-                content[at + _PIECE.size : start].decode(), position, view[start : start + data_bytes]
-            )
+            segment = content[at + _PIECE.size : start].decode()
+            yield Piece(segment, position, view[start : start + data_bytes])
             at = start + data_bytes
-    if expected < synced_bytes:
+    if valid_to < synced_bytes:
         yield None
 
 

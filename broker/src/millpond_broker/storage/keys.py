@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.companions import EXPIRES
@@ -51,7 +51,8 @@ def catch_up(index: KeyIndex, log: Log, read: Read, is_cached: IsCached = _alway
     if not index.is_busy and index.end < log.log_end:
         if not is_cached(index.end, _FEED_BYTES):
             return
-        if batches := [stored.batch for stored in read(index.end, _FEED_BYTES)]:
+        batches = [stored.batch for stored in read(index.end, _FEED_BYTES)]
+        if batches:
             index.feed(batches, log.producers.transactions)
         else:
             index.end = log.log_end  # only a gap is left
@@ -88,27 +89,39 @@ class RecordReader:
                 self._records = Slices(stored.batch)
                 self._offsets = range(header.base_offset, header.next_offset)
                 self.cost_bytes += header.size_bytes
-        if self._records is None or (position := self._records.position_of(offset)) is None:
+        if self._records is None:
             return None
-        found = part(self._records, position)
-        self.cost_bytes += len(found) + _READ_COST_BYTES // 16
-        return found
+        position = self._records.position_of(offset)
+        if position is None:
+            return None
+        data = part(self._records, position)
+        self.cost_bytes += len(data) + _READ_COST_BYTES // 16
+        return data
 
 
-def lifetimes(versions: Iterable[int], read: Read) -> Iterator[tuple[int, int, int]]:
-    """Yield the versions that the log has, with their records' timestamps and expiries. All must expire."""
-    left = sorted(versions, reverse=True)
-    while left:
-        wanted = {left[-1]}
-        for stored in read(left.pop() - 1, 1):
-            while left and left[-1] <= stored.batch.header.next_offset:
-                wanted.add(left.pop())
+class Lifetime(NamedTuple):
+    """When the record of a version was written, by its timestamp, and when it expires."""
+
+    version: int
+    written_ms: int
+    expires_ms: int
+
+
+def lifetimes(versions: Iterable[int], read: Read) -> Iterator[Lifetime]:
+    """Yield the lifetimes of those versions whose records the log still has. All must have an expiry."""
+    remaining = sorted(versions, reverse=True)  # the lowest is taken from the end
+    while remaining:
+        first = remaining.pop()
+        wanted = {first}
+        for stored in read(first - 1, 1):
+            while remaining and remaining[-1] <= stored.batch.header.next_offset:  # in the same batch
+                wanted.add(remaining.pop())
             records = decode_batch(stored.batch)
-            for offset, at_ms, headers in zip(
+            for offset, written_ms, headers in zip(
                 records.offsets, records.timestamps, records.headers or (), strict=False
             ):
                 if offset + 1 in wanted:
-                    yield offset + 1, at_ms, int(headers[EXPIRES])
+                    yield Lifetime(offset + 1, written_ms, int(headers[EXPIRES]))
 
 
 def with_their_uptime(
@@ -117,29 +130,33 @@ def with_their_uptime(
     """Return the due keys of an app's state that may go, and put off the expiry of the others (rule K5).
     Those are failed jobs, which somebody may want to retry, and what the continuation of a batch needs.
     """
-    keys = {index.entries.get(digest_of(key))[0]: key for key in due}
+    key_by_version = {}
+    for key in due:
+        version, _ = index.entries.get(digest_of(key))
+        key_by_version[version] = key
     reader = RecordReader(read)
-    for version, written_ms, expires_ms in lifetimes(keys, read):
-        left_ms = FAILED_MS - uptime.since_ms(written_ms) if expires_ms - written_ms >= FAILED_MS else 0
-        if left_ms > 0 and not _is_only_result(keys[version], reader.value(version)):
-            index.entries.put(digest_of(keys.pop(version)), version, now_ms + left_ms)
-    return list(keys.values())
+    for version, written_ms, expires_ms in lifetimes(key_by_version, read):
+        if expires_ms - written_ms < FAILED_MS:
+            continue
+        left_ms = FAILED_MS - uptime.since_ms(written_ms)
+        if left_ms > 0 and not _is_only_result(key_by_version[version], reader.value(version)):
+            key = key_by_version.pop(version)
+            index.entries.put(digest_of(key), version, now_ms + left_ms)
+    return list(key_by_version.values())
 
 
 def _is_only_result(key: bytes, value: bytes | None) -> bool:
     """Whether a record is that of a done job in no batch. Its time is its `keep`, which a user has set."""
-    try:
-        status = json.loads(value or b"") if key.startswith(JOB.encode()) else {}
-        return status.get("phase") == "done" and not (
-            status["call"].get("member") or status.get("is_adopted")
-        )
-    except (
-        ValueError,
-        RecursionError,
-        AttributeError,
-        KeyError,
-    ):  # any writer of the topic can corrupt a record
+    if not key.startswith(JOB.encode()):
         return False
+    try:
+        status = json.loads(value or b"")
+        if status.get("phase") != "done":
+            return False
+        is_in_batch = status["call"].get("member") or status.get("is_adopted")
+    except (ValueError, RecursionError, AttributeError, KeyError):
+        return False  # any writer of the topic can store a malformed record
+    return not is_in_batch
 
 
 def expiring_keys(
@@ -149,8 +166,8 @@ def expiring_keys(
     is yielded, so pass them through `KeyIndex.expired_among`.
     """
     versions: list[int] = []
-    for found in index.entries.expired(now_ms):
-        versions += found
+    for expired in index.entries.expired(now_ms):
+        versions += expired
         if len(versions) >= _EXPIRED_MAX:
             yield from _keys_of(versions, read, is_cached)
             versions = []

@@ -46,11 +46,9 @@ class LineFile:
     def is_due(self) -> bool:
         """Whether the file has to be replaced before another line is appended."""
         grown_bytes = self._size_bytes - self._whole_bytes
-        return (
-            not self._size_bytes
-            or grown_bytes > max(APPENDED_BYTES_MIN, self._whole_bytes)
-            or not self._files.exists(self._path)
-        )
+        if not self._size_bytes or grown_bytes > max(APPENDED_BYTES_MIN, self._whole_bytes):
+            return True
+        return not self._files.exists(self._path)
 
     def replace(self, content: Mapping[str, Any]) -> None:
         """Replace the file durably by one line, which has the whole content. Raises OSError."""

@@ -66,7 +66,7 @@ from millpond_broker.storage.recovery import Corruption, Recovery, recover
 from millpond_broker.storage.replica import PushedBatches
 from millpond_broker.storage.salvage import IndexEntry, Rescue, aside_paths, drop_asides, has_asides
 from millpond_broker.storage.scan import UNCOUNTED_BYTES, BadBatch, LogDamaged, StoredBatch
-from millpond_broker.storage.sealing import Sealing
+from millpond_broker.storage.sealing import InterimSnapshot, Sealing
 from millpond_broker.storage.segment import APPEND_BYTES_MAX, RELATIVE_OFFSET_MAX, Segment, segment_path
 from millpond_broker.storage.segments import Appended, SegmentInfo, Segments
 
@@ -90,78 +90,91 @@ class Log:
     be read (rule 15). While either is set, no appends are accepted.
     """
 
-    last_append: StoredBatch | None = None
-    """What `append` wrote last, if it was a single batch of at most LAST_APPEND_BYTES_MAX."""
-    _idle_at: int | None = None
-    """The log end at the last `release_idle_space`."""
-    _append_after = _copy_after = 0
-    """The numbers of the postponed writes that must be done before any append, and before `append_replica`.
-    """
-    _unsaved_batches = 0
-    """How many batches were appended since the producer state was last taken for a snapshot."""
-    _full_until = 0
-    """The number of the postponed sync that makes the removal of a partial write durable."""
-    copied_cleaned_to = 0
-    """All batches were copied, since the log was opened, from leaders that had compacted this far (rule 43).
-    """
-
     def __init__(self, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> None:
         """Open the log in an existing directory. Use `open`, which creates it and translates errors."""
-        # Whether segments of a damaged copy wait until this one has passed them (rule 48).
         self.has_asides = has_asides(files, directory)
-        found = recover(files, directory, options.index_interval_bytes)
-        self.postponed: Final = Postponed(lambda: self.options.postpones_files)
-        checkpoint = CheckpointFile(files, directory, found.checkpoint, self.postponed)
-        self._checkpoint = checkpoint
-        self.failure: StorageFailed | None = None
-        self.corruption: Corruption | None = found.report.corruption
+        """Whether the directory still has segments of an earlier, damaged copy of this log (rule 48)."""
+        recovered = recover(files, directory, options.index_interval_bytes)
+        self._files = files
         self.partition = partition
         self.directory = directory
-        # The exclusive end of what a sync has confirmed. Only a truncation lowers it.
-        self.durable_end = found.durable_end
         self.options = options
-        self.recovery: Recovery = found.report
-        # The first offset that may be read, as in the checkpoint.
-        self.log_start = found.checkpoint.log_start
-        # The offset of the next record, where the last segment ends.
-        self.log_end = found.segments[-1].next_offset
-        # The leader epoch of the last batch, or None. It is taken from the log, not from the cache of epochs
-        # (rule 4).
-        self.last_epoch = found.report.last_epoch
-        # Incremented by every truncation: syncs that began earlier confirm nothing after it (rule 41).
+        self.recovery: Recovery = recovered.report
+        """What was found and removed when the log was opened."""
+        self.failure: StorageFailed | None = None
+        self.corruption: Corruption | None = recovered.report.corruption
+
+        # The bounds of the log.
+        self.log_start = recovered.checkpoint.log_start
+        """The first offset that may be read, as in the checkpoint."""
+        self.durable_end = recovered.durable_end
+        """The exclusive end of what a sync has confirmed. Only a truncation lowers it."""
+        self.log_end = recovered.segments[-1].next_offset
+        """The offset of the next record, where the last segment ends."""
+        self._noted_high_watermark = recovered.checkpoint.high_watermark
+        """The latest `note_high_watermark`, at most the durable end of that time. A truncation lowers it."""
+        self.last_epoch = recovered.report.last_epoch
+        """The leader epoch of the last batch, or None. It is from the batch, not from `epochs` (rule 4)."""
+
+        # Truncations.
         self.generation = 0
-        # The log end after the latest truncation: of the batches appended before, only those below it were
-        # kept.
+        """Grows with every truncation. A sync of an earlier generation confirms nothing (rule 41)."""
         self.generation_start = 0
-        if found.checkpoint.compacted_to is None:
-            checkpoint.assume_compacted_to(max(self.log_end, found.checkpoint.durable_end))
-        self._epochs = EpochFile(files, directory, self.postponed, found.epochs, is_due=found.are_epochs_due)
-        self.producers = found.producers
+        """The log end after the latest truncation. Of the earlier batches, only those below it were kept."""
+        self._restarting_at: int | None = None
+        """The offset of an unfinished `restart_at`, which `reopen` has to complete."""
+
+        # The parts.
+        self.postponed: Final = Postponed(lambda: self.options.postpones_files)
+        self._checkpoint = CheckpointFile(files, directory, recovered.checkpoint, self.postponed)
+        if recovered.checkpoint.compacted_to is None:  # without a stored bound, assume the end (rule 24)
+            self._checkpoint.assume_compacted_to(max(self.log_end, recovered.checkpoint.durable_end))
+        self._epochs = EpochFile(
+            files, directory, self.postponed, recovered.epochs, is_due=recovered.are_epochs_due
+        )
+        self.producers = recovered.producers
         self._producer_files = ProducerFiles(files, directory)
-        self._files = files
         self._segments = Segments(
             files,
             directory,
-            found.segments,
+            recovered.segments,
             postponed=self.postponed,
             index_interval_bytes=options.index_interval_bytes,
             open_max=options.sealed_segments_open_max,
-            may_have_gaps=found.checkpoint.may_have_gaps,
+            may_have_gaps=recovered.checkpoint.may_have_gaps,
         )
         self._sealing = Sealing(files, directory, self._segments, self.postponed)
         self.page_cache = PageCache(self._files, self._segments)
         self._reader = LogReader(self._segments, self, self._readable_range)
         self._planner = CleaningPlanner(self, self._segments, self._seal_last_segment)
-        # The latest `note_high_watermark`, limited to the durable end at that time and lowered by
-        # truncations.
-        self._noted_high_watermark = found.checkpoint.high_watermark
-        # The offset of an unfinished restart, which `reopen` has to complete.
-        self._restarting_at: int | None = None
+
+        # Postponed writes that appends depend on, each by its number in `postponed`.
+        self._append_after = 0
+        """This write must be done before the next append of any kind."""
+        self._copy_after = 0
+        """This write must be done before the next `append_replica`."""
+        self._full_until = 0
+        """This write syncs the removal of a partial append. Until it is done, appends raise StorageFull."""
+
+        # The latest appends.
+        self.last_append: StoredBatch | None = None
+        """What `append` wrote last, if that was a single batch of at most LAST_APPEND_BYTES_MAX."""
+        self.copied_cleaned_to = 0
+        """All batches that this replica has copied since the log was opened came from leaders that had
+        compacted this far (rule 43). `replication.follower` maintains it.
+        """
+        self._unsaved_batches = 0
+        """How many batches were appended since the latest snapshot of the producer state was taken."""
         self._demand = Demand()
-        # A copy of what was appended since the last sync began, and the generation and log end at that time.
-        # None if that is too much.
+        self._idle_at: int | None = None
+        """The log end at the last call of `release_idle_space`."""
         self._unsynced: bytes | None = b""
-        self._unsynced_from = self.generation, self.log_end
+        """For the journal: a copy of all that was appended since the last sync began. None if that exceeds
+        JOURNALED_BYTES_MAX, or if the log does not postpone its files.
+        """
+        # The generation and the offset at which that copy begins.
+        self._unsynced_generation = self.generation
+        self._unsynced_offset = self.log_end
         self._check_invariants()
 
     @classmethod
@@ -192,7 +205,7 @@ class Log:
         """The offset of the first existing batch, which is at or before the log start."""
         first = self._segments.first_offset
         start = self.log_start
-        return first if first < start else start
+        return first if first < start else start  # `min` takes longer, and every read asks
 
     def position(self) -> Position:
         """Return the position for replication. A log that is corrupt before its start ends at its start."""
@@ -211,7 +224,8 @@ class Log:
     @property
     def hole_ends(self) -> list[int]:
         """The offsets at which the log goes on after segments that went missing from its middle."""
-        return [end for _, end in self._checkpoint.current.holes if self.log_start < end <= self.log_end]
+        holes = self._checkpoint.current.holes
+        return [end for _, end in holes if self.log_start < end <= self.log_end]
 
     @property
     def cuts(self) -> int:
@@ -231,7 +245,9 @@ class Log:
     @property
     def is_dirty(self) -> bool:
         """Whether the log needs a sync, and has not failed."""
-        return (self.durable_end < self.log_end or self._sealing.waiting != []) and self.failure is None
+        if self.failure is not None:
+            return False
+        return self.durable_end < self.log_end or self._sealing.waiting != []
 
     @property
     def is_sealing(self) -> bool:
@@ -276,6 +292,8 @@ class Log:
         if self.corruption is None:
             assert self.log_start <= self.durable_end, "only durable records are trimmed"
 
+    # --- checkpoints and snapshots --------------------------------------------------------------------
+
     def note_high_watermark(self, offset: int) -> None:
         """Record the high watermark that this replica knows (rule 7). `checkpoint` stores it."""
         self._noted_high_watermark = min(offset, self.durable_end)
@@ -284,18 +302,18 @@ class Log:
         """Clear the checkpoint's loss flag once the loss was reported (rule 15); `is_copied`: a leader has
         the records. Raises as `checkpoint`.
         """
-        now = self._checkpoint.current
-        if now.has_lost or (is_copied and now.next_offset_min):
+        checkpoint = self._checkpoint.current
+        if is_copied:
+            if checkpoint.has_lost or checkpoint.next_offset_min:
+                with self.safely():
+                    self._checkpoint.save(has_lost=False, next_offset_min=0)
+        elif checkpoint.has_lost:
             with self.safely():
-                self._checkpoint.save(has_lost=False, next_offset_min=0 if is_copied else None)
+                self._checkpoint.save(has_lost=False)
 
     def checkpoint(self) -> None:
         """Store the high watermark if it has moved. Takes two syncs. Raises StorageFailed, StorageFull."""
-        if (
-            self.failure is not None
-            or self.corruption is not None
-            or self.postponed.done < self.postponed.added
-        ):
+        if not self._is_writable or self.postponed.done < self.postponed.added:
             return
         if self.options.postpones_files:
             if self._unsaved_batches >= REPLAYED_BATCHES and self._sealing.interim is None:
@@ -308,7 +326,7 @@ class Log:
 
     def snapshot_producers(self) -> None:
         """Take a snapshot of the producer state, to be stored once the log is committed up to here."""
-        self._sealing.interim = self.log_end, self._saving_producers()
+        self._sealing.interim = InterimSnapshot(self.log_end, self._saving_producers())
 
     def store_snapshot(self) -> bool:
         """Hand that snapshot to `postponed` if it is due. Return whether none is held back any more."""
@@ -327,13 +345,12 @@ class Log:
         )
         self.log_start = self._checkpoint.current.log_start
 
-    def _readable_range(self) -> Readable:
-        # After a failure, the content beyond the durable end is unknown.
-        served_end = self.log_end if self.failure is None else self.durable_end
-        end = max(self.log_end, self._checkpoint.current.next_offset_min)  # readers may be past a loss
-        return Readable(self.first_offset, self.log_start, end, served_end)
-
     # --- failure and corruption -------------------------------------------------------------------------
+
+    @property
+    def _is_writable(self) -> bool:
+        """Whether the log has neither failed nor is corrupt. Appends and reads test that inline."""
+        return self.failure is None and self.corruption is None
 
     def check_writable(self) -> None:
         """Raise CorruptBatch or StorageFailed (not written) if the log does not accept changes."""
@@ -365,17 +382,17 @@ class Log:
         self.failure = StorageFailed(path=str(self.directory), reason=str(error))
         return copy(self.failure)
 
-    def note_damage(self, found: LogDamaged) -> None:
+    def note_damage(self, damage: LogDamaged) -> None:
         """Record damage that was found while the log was open. Below the durable end it is corruption, which
         is stored so that the next start begins its verification there (rule 15). Above it, unsynced bytes are
         missing because a write failed in the background; StorageFailed is raised.
         """
-        if found.offset >= self.durable_end:
-            raise self.fail(OSError(errno.EIO, f"unsynced bytes are missing {found}"))
-        if self.corruption is None or found.offset < self.corruption.offset:
-            self.corruption = Corruption(found.offset, found.reason, found.resumes_at)
+        if damage.offset >= self.durable_end:
+            raise self.fail(OSError(errno.EIO, f"unsynced bytes are missing {damage}"))
+        if self.corruption is None or damage.offset < self.corruption.offset:
+            self.corruption = Corruption(damage.offset, damage.reason, damage.resumes_at)
             with suppress(OSError):  # storing it is optional: the next read at this offset finds it again
-                self._checkpoint.save(corrupt_at=found.offset)
+                self._checkpoint.save(corrupt_at=damage.offset)
 
     @contextmanager
     def safely(self) -> Iterator[None]:
@@ -404,10 +421,11 @@ class Log:
     # --- sealing and postponed writes -------------------------------------------------------------------
 
     def _sync(self, segment: Segment) -> None:
-        """Sync as the owner of the log: everything appended is durable when this returns."""
+        """Sync the last segment in the owner's thread: everything appended is durable when this returns."""
         try:
             if self.is_sealing:
-                self._sealing.sync()()
+                seal = self._sealing.sync()
+                seal()
             segment.sync()
             self._note_synced(self.log_end, segment.base_offset)
         except OSError as error:  # of any kind: even a full disk has lost pages if a sync reports it
@@ -425,19 +443,29 @@ class Log:
         """Seal the last segment and start the next. After an OSError, the log continues in the old one."""
         full = self._segments.last
         full.release_prepared()
-        if (latest := full.max_timestamp()) is not None:
-            self.producers.expire(latest)
+        if (latest_ms := full.max_timestamp()) is not None:
+            self.producers.expire(latest_ms)
         self.producers.transactions.forget_before(self.log_start)
-        save = self._saving_producers()
-        if self.options.postpones_files:
-            self._sealing.roll(save)
+        save_producers = self._saving_producers()
+        if self.options.postpones_files:  # the next sync seals the full segment (rule 70)
+            self._sealing.roll(save_producers)
             self._sealing.note_durable(self.durable_end)
         else:
             self._sync(full)
             full.flush_indexes()
-            save()
+            save_producers()
             self._save_checkpoint(last_base=self.log_end)
             self._segments.add()
+
+    def _seal_last_segment(self) -> None:
+        """Seal the last segment, so that it can be cleaned or deleted. On a full disk it stays as it is."""
+        with self.safely():
+            try:
+                self._checkpoint.mark_in_use()
+                self._roll()
+            except OSError as error:
+                if error.errno not in DISK_FULL:
+                    raise
 
     def _saving_producers(self) -> Write:
         self._unsaved_batches = 0
@@ -469,30 +497,37 @@ class Log:
         """
         if self.failure or self.corruption:
             self.check_writable()
-        offset = self._checkpoint.current.next_offset_min
-        base_offset = offset = self.log_end if offset < self.log_end else offset
+        # The offsets of records that were lost at the end of the log are not assigned again.
+        base_offset = self._checkpoint.current.next_offset_min
+        if base_offset < self.log_end:  # noqa: PLR1730 - `max` takes longer
+            base_offset = self.log_end
+        offset = base_offset
         headers: list[BatchHeader] = []
         added_bytes = 0
         for given, _ in batches:
+            # The log sets the base offset and the leader epoch. The fields after them are the producer's.
             headers.append(BatchHeader(offset, given.batch_length, leader_epoch, *given[3:]))
             offset += given.last_offset_delta + 1
             added_bytes += UNCOUNTED_BYTES + given.batch_length
         self._before_append(headers, offset, added_bytes, has_gaps=base_offset > self.log_end)
         buffers: list[Buffer] = []
         for header, (_, data) in zip(headers, batches, strict=True):
+            # Only the front of the header has changed. The bytes that the checksum covers are not copied.
             front = header.pack()[:CRC_START]
             frame = pack_frame(front, self.durable_end, header.base_offset)
             buffers += (frame + front, memoryview(data)[CRC_START:])
-        last = None
-        if added_bytes <= LAST_APPEND_BYTES_MAX and headers[0] is headers[-1]:
+        last_append = None
+        is_single_batch = headers[0] is headers[-1]
+        if is_single_batch and added_bytes <= LAST_APPEND_BYTES_MAX:
             framed = memoryview(b"".join(buffers))
-            last = StoredBatch(
-                self._segments.last.size_bytes, Batch(headers[0], framed[FRAME_BYTES:]), framed
-            )
+            batch = Batch(headers[0], framed[FRAME_BYTES:])
+            last_append = StoredBatch(self._segments.last.size_bytes, batch, framed)
             buffers = [framed]
         self._write_batches(headers, buffers, added_bytes)
-        self.last_append = last
-        if (self._checkpoint.current.compacted_to or 0) > base_offset:  # it leads, although it lacks records
+        self.last_append = last_append
+        if (self._checkpoint.current.compacted_to or 0) > base_offset:
+            # This replica leads although it has not copied all that an earlier leader had compacted. Its own
+            # records are not compacted.
             self._checkpoint.assume_compacted_to(base_offset)
         return Appended(base_offset, offset)
 
@@ -505,7 +540,8 @@ class Log:
             self.check_writable()
             with self.safely():
                 self._announce(pushed.headers, has_gaps=has_gaps)
-        return self._append_after <= self.postponed.done >= self._copy_after
+        done = self.postponed.done
+        return done >= self._append_after and done >= self._copy_after
 
     def append_replica(self, pushed: PushedBatches) -> Appended:
         """Append a leader's batches unchanged in one write, with their offsets, their leader epochs, and the
@@ -535,25 +571,29 @@ class Log:
         if added_bytes > APPEND_BYTES_MAX:
             raise RecordTooLarge(size_bytes=added_bytes, limit_bytes=APPEND_BYTES_MAX)
         if self.postponed.done < self._full_until:
-            self.postponed.on_added()  # an earlier write may have lacked room, and needs another try
+            # Wake the background writer: a write before the awaited sync may have lacked room, and needs
+            # another try.
+            self.postponed.on_added()
             raise StorageFull(path=str(self.directory))
         try:
             try:
-                if self._segments.last.open_file is None:
-                    self._segments.last.open()
+                last = self._segments.last
+                if last.open_file is None:
+                    last.open()
                 if self._checkpoint.current.clean is not None:
                     self._checkpoint.mark_in_use()
-                is_full = self._segments.last.is_full(headers, next_offset, added_bytes, self.options)
-                if is_full and not (
-                    self._segments.is_far_behind and self._segments.last.can_grow(next_offset)
-                ):
-                    self._roll()
-                if has_gaps or not headers[-1].leader_epoch == self.last_epoch == self._epochs.current.latest:
+                if last.is_full(headers, next_offset, added_bytes, self.options):
+                    # While many segments wait for the disk, the last one grows past its size (rule 70).
+                    keeps_growing = self._segments.is_far_behind and last.can_grow(next_offset)
+                    if not keeps_growing:
+                        self._roll()
+                is_same_epoch = headers[-1].leader_epoch == self.last_epoch == self._epochs.current.latest
+                if has_gaps or not is_same_epoch:
                     self._announce(headers, has_gaps=has_gaps)
                 if self.postponed.done < self._append_after:
                     self.postponed.catch_up()
                 self._demand.appended_bytes += added_bytes
-                last = self._segments.last
+                last = self._segments.last  # a new one, if the log has rolled
                 if last.size_bytes + added_bytes > last.prepared_to:
                     self._prepare_space(last.size_bytes + added_bytes)
             except (LogDamaged, OSError) as error:
@@ -568,13 +608,14 @@ class Log:
             return
         if size_bytes := self._demand.take_bytes():
             end = needed_to + size_bytes
-            self._segments.last.prepare(min(end + -end % PAGE_BYTES, self.options.segment_bytes))
+            end += -end % PAGE_BYTES  # up to a whole page
+            self._segments.last.prepare(min(end, self.options.segment_bytes))
 
     def release_idle_space(self) -> None:
         """Free the preallocated space if nothing was appended since the last call. A crash may undo that.
         Raises StorageFailed, StorageFull.
         """
-        if self._idle_at == self.log_end and self.failure is None and self.corruption is None:
+        if self._idle_at == self.log_end and self._is_writable:
             self._demand = Demand()
             with self.safely():
                 self._segments.last.release_prepared()
@@ -585,6 +626,8 @@ class Log:
         after all, the next start or the next append of another epoch removes their epoch. Raises OSError.
         """
         before = self.postponed.added
+        # A log that postpones its files records a new epoch after the batches, since a start adds missing
+        # epochs. Only a wrong entry has to go first.
         if not self.options.postpones_files or self._epochs.is_wrong_for(self.log_end, headers):
             self._epochs.begin(self.log_end, headers, is_optional=False)
         if has_gaps and not self._checkpoint.stored.may_have_gaps:
@@ -605,20 +648,14 @@ class Log:
                 raise self.fail(error) from error
             written = 0
         if written < added_bytes:
-            outcome = Outcome.NOT_WRITTEN
-            if written or len(buffers) > BUFFERS_PER_WRITE_MAX or not self.options.postpones_files:
-                # A part of one batch is invalid, unless prepared space happens to hold the rest.
-                may_be_whole = len(headers) > 1 or (
-                    last.prepared_to >= last.size_bytes + added_bytes and buffers[-1][-1:] == FILLER
-                )
-                if may_be_whole and self.options.postpones_files:
-                    outcome = Outcome.UNKNOWN
-                self._undo_partial_write()
+            outcome = self._take_back_write(headers, buffers, added_bytes, written)
             raise StorageFull(path=str(self.directory), outcome=outcome)
         try:
             if self._unsynced is not None:
-                fits = self.options.postpones_files and len(self._unsynced) + written <= JOURNALED_BYTES_MAX
-                self._unsynced = b"".join((self._unsynced, *buffers)) if fits else None
+                if self.options.postpones_files and len(self._unsynced) + written <= JOURNALED_BYTES_MAX:
+                    self._unsynced = b"".join((self._unsynced, *buffers))
+                else:
+                    self._unsynced = None
             for header in headers:
                 last.note(header)
                 self.producers.observe(header)
@@ -627,12 +664,33 @@ class Log:
             self.last_epoch = headers[-1].leader_epoch
             if self.last_epoch != self._epochs.current.latest:
                 self._epochs.begin(self.log_end, headers, is_optional=True)
-        except BaseException as error:  # inconsistent until `reopen` truncates the log; re-raised
+        except BaseException as error:  # the state is half updated until `reopen` truncates; re-raised
             self.fail(OSError(errno.EINTR, f"interrupted in an append: {error!r}"))
             raise
         finally:
             self.log_end = last.next_offset
         assert self.log_start <= self.durable_end < self.log_end, "appended records are not durable yet"
+
+    def _take_back_write(
+        self, headers: Sequence[BatchHeader], buffers: Sequence[Buffer], added_bytes: int, written: int
+    ) -> Outcome:
+        """Remove what a full disk has taken of a write. Return UNKNOWN if a power loss could still bring a
+        whole batch back, and otherwise NOT_WRITTEN (rule 70).
+        """
+        if not self.options.postpones_files:
+            self._undo_partial_write()  # durable at once
+            return Outcome.NOT_WRITTEN
+        # After an error, `written` is 0 even if earlier system calls of a long write have succeeded.
+        if not written and len(buffers) <= BUFFERS_PER_WRITE_MAX:
+            return Outcome.NOT_WRITTEN
+        # A part of one batch is invalid, unless its missing end happens to equal the prepared space there.
+        last = self._segments.last
+        is_in_prepared_space = last.prepared_to >= last.size_bytes + added_bytes
+        may_be_completed = is_in_prepared_space and buffers[-1][-1:] == FILLER
+        self._undo_partial_write()
+        if len(headers) > 1 or may_be_completed:
+            return Outcome.UNKNOWN
+        return Outcome.NOT_WRITTEN
 
     def _undo_partial_write(self) -> None:
         """Remove an incomplete write. Nothing is appended until that is durable, or a power loss could mix
@@ -651,7 +709,7 @@ class Log:
 
     def _sync_removal(self, path: Path) -> None:
         """Runs in any thread, with a descriptor that the owner cannot close. It confirms no records."""
-        if self._files.exists(path):  # else the log's own next sync fails
+        if self._files.exists(path):  # the log's own next sync reports a missing file
             with closing(self._files.open(path)) as file:
                 try:
                     file.sync()
@@ -662,27 +720,39 @@ class Log:
 
     def fits_journal(self, device: int) -> bool:
         """Whether a copy of a few bytes would make the log durable, and they lie on this device (rule 72)."""
-        if not self._unsynced or self._unsynced_from != (self.generation, self.durable_end):
+        if not self._unsynced:
+            return False
+        if self._unsynced_generation != self.generation or self._unsynced_offset != self.durable_end:
+            return False
+        if self._sealing.waiting or self.failure is not None:
             return False
         file = self._segments.last.open_file
-        if file is None or self._sealing.waiting or self.failure is not None:
+        if file is None:
             return False
         try:
             return file.device() == device
-        except OSError:  # its own sync reports that
+        except OSError:  # the log then syncs its own file, which reports the error
             return False
 
     def begin_sync(self, *, for_journal: bool = False) -> PendingSync | None:
         """Return the pending sync for the unsynced records, or None if there are none or the log has failed.
         Answer each by `confirm` or `sync_failed`, in order. `for_journal`: if the log `fits_journal`.
         """
-        seal = self._sealing.sync() if self._sealing.waiting else None
-        if (self.durable_end == self.log_end and seal is None) or self.failure is not None:
+        if self.failure is not None:
+            return None
+        seal = None
+        if self._sealing.waiting:
+            seal = self._sealing.sync()
+        elif self.durable_end == self.log_end:
             return None
         last = self._segments.last
-        data = self._unsynced
-        unsynced = (last.size_bytes - len(data), data) if for_journal and data else None
-        self._unsynced, self._unsynced_from = b"", (self.generation, self.log_end)
+        unsynced = None
+        if for_journal and self._unsynced:
+            position = last.size_bytes - len(self._unsynced)
+            unsynced = (position, self._unsynced)
+        self._unsynced = b""
+        self._unsynced_generation = self.generation
+        self._unsynced_offset = self.log_end
         file = self._segments.lend_last()
         return PendingSync(self, file, last.path, self.generation, self.log_end, seal, unsynced)
 
@@ -721,6 +791,15 @@ class Log:
             self.fail(error)
 
     # --- read -----------------------------------------------------------------------------------------
+
+    def _readable_range(self) -> Readable:
+        if self.failure is None:
+            served_end = self.log_end
+        else:  # after a failure, the content beyond the durable end is unknown
+            served_end = self.durable_end
+        # If the end of the log was lost, readers may stand beyond it. They are not out of range.
+        end = max(self.log_end, self._checkpoint.current.next_offset_min)
+        return Readable(self.first_offset, self.log_start, end, served_end)
 
     def read(self, offset: int, bytes_max: int, below: int) -> list[StoredBatch]:
         """Return whole batches from the one that contains `offset`: up to `bytes_max`, but at least one, and
@@ -768,11 +847,14 @@ class Log:
         try:
             if segment in self._segments.replacing:
                 return None
-            # Probed in any case, which keeps the kernel reading ahead.
+            # The probe is made even with `is_cold`, since it keeps the kernel reading ahead.
             if self.page_cache.lacks(offsets, bytes_max, now) is None and not is_cold:
                 return None
-            has_indexes = self._segments.has_indexes(segment)
-            entry = segment.entry_before(offsets.start) if has_indexes else ColdIndex(segment)
+            entry: tuple[int, int] | ColdIndex
+            if self._segments.has_indexes(segment):
+                entry = segment.entry_before(offsets.start)
+            else:
+                entry = ColdIndex(segment)
         except (BadBatch, OSError):
             return None
         return ColdRead(
@@ -791,11 +873,14 @@ class Log:
         return is_same and self._is_intact_at(offset)
 
     def _is_intact_at(self, offset: int) -> bool:
-        return self.failure is None and self.corruption is None and self.log_start <= offset < self.log_end
+        if self.failure is not None or self.corruption is not None:
+            return False
+        return self.log_start <= offset < self.log_end
 
     def read_ahead(self) -> None:
         """Read now what the first append would have to read. That meets any error again."""
-        if (last := self._segments.last).size_bytes and self.corruption is None:
+        last = self._segments.last
+        if last.size_bytes and self.corruption is None:
             was_open = last.open_file is not None
             with suppress(LogDamaged, OSError, UnsupportedFormat):
                 last.first_timestamp()
@@ -870,6 +955,7 @@ class Log:
         self._check_invariants()
 
     def _cut_or_fail(self, end: int) -> None:
+        """Do the steps of a truncation, in the order of rule 41: first the checkpoint, then the segments."""
         with self.safely():
             self._catch_up()
             self.generation += 1
@@ -878,13 +964,17 @@ class Log:
             end = max(end, self.log_start)
             self.durable_end = min(self.durable_end, end)
             self.generation_start = end
-            self._sealing.cut(0 if keep_none else end)
+            if keep_none:
+                self._sealing.cut(0)
+            else:
+                self._sealing.cut(end)
             self._noted_high_watermark = min(self._noted_high_watermark, end)
-            stored = self._checkpoint.current
-            durable_end, committed = min(stored.durable_end, end), min(stored.high_watermark, end)
-            compacted = stored.compacted.cut(end)
+            checkpoint = self._checkpoint.current
             self._checkpoint.save(
-                durable_end=durable_end, high_watermark=committed, compacted=compacted, is_cut=True
+                durable_end=min(checkpoint.durable_end, end),
+                high_watermark=min(checkpoint.high_watermark, end),
+                compacted=checkpoint.compacted.cut(end),
+                is_cut=True,
             )
             try:
                 self._segments.cut(end, keep_none=keep_none)
@@ -944,15 +1034,12 @@ class Log:
 
     def skip_to(self, offset: int) -> None:
         """As `restart_at` for an empty log. If it never had a batch, the writes are postponed."""
-        if (
-            not self.options.postpones_files
-            or self.epochs.latest is not None
-            or self.failure
-            or self.corruption
-        ):
+        may_postpone = self.options.postpones_files and self.epochs.latest is None
+        if not may_postpone or not self._is_writable:
             self.restart_at(offset)
             return
-        self.generation, self.generation_start = self.generation + 1, self.log_start
+        self.generation += 1
+        self.generation_start = self.log_start
         self._checkpoint.mark_in_use()
         self._segments.move_to(offset, lambda: self._checkpoint.begin_anew(offset, may_wait=True))
         self._segments.may_have_gaps = False
@@ -978,19 +1065,20 @@ class Log:
         """
         assert log_start <= self.durable_end, "only durable records can be trimmed"
         log_start = max(log_start, self.log_start)
-        is_all = log_start == self.log_end and self._segments.last.size_bytes > 0
-        if log_start == self.log_start and not is_all and not self._segments.has_segments_below(log_start):
+        drops_last_segment = log_start == self.log_end and self._segments.last.size_bytes > 0
+        is_unchanged = log_start == self.log_start and not drops_last_segment
+        if is_unchanged and not self._segments.has_segments_below(log_start):
             return
         self.check_writable()
-        if (
-            is_all and self.options.postpones_files
-        ):  # the producers are stored before a start can drop their batches
+        if drops_last_segment and self.options.postpones_files:
+            # Sealing comes first, since it stores the producer state. Once the new log start is stored, a
+            # start after a crash deletes the batches from which that state could be rebuilt.
             self._seal_last_segment()
         with self.safely():
             if log_start > self.log_start:
                 self._save_checkpoint(log_start=log_start)
             self._segments.drop_segments_below(log_start)
-            if is_all and not self.options.postpones_files:
+            if drops_last_segment and not self.options.postpones_files:
                 self._seal_last_segment()  # on a full disk, the next `retain` does it
                 self._segments.drop_segments_below(log_start)
             if not self.size_bytes:
@@ -1015,8 +1103,9 @@ class Log:
         so it would keep later records too (rule 35). Raises StorageFailed.
         """
         last = self._segments.last
-        is_intact = self.failure is None and self.corruption is None
-        if is_intact and last.knows_first_timestamp and is_far_ahead(last.first_timestamp(), now_ms):
+        if not self._is_writable or not last.knows_first_timestamp:
+            return
+        if is_far_ahead(last.first_timestamp(), now_ms):
             self._seal_last_segment()
 
     def retain(
@@ -1027,8 +1116,8 @@ class Log:
         """
         options = self.options
         if options.retention_ms is None and options.retention_bytes is None:
-            if self.failure is None and self.corruption is None:
-                self.trim(self.log_start)  # completes what was impossible on a full disk
+            if self._is_writable:
+                self.trim(self.log_start)  # completes an earlier trim that a full disk has held up
             return
         self.check_writable()
         with self.safely():
@@ -1046,7 +1135,7 @@ class Log:
         span_ms = self.options.segment_ms
         if span_ms is None or self.log_start == self.log_end:
             return False
-        first = next(each for each in self._segments.as_list() if each.next_offset > self.log_start)
+        first = next(segment for segment in self._segments.as_list() if segment.next_offset > self.log_start)
         with self.safely():
             began_ms = self._segments.plausible_ms(first, self._segments.first_timestamp, now_ms)
         return began_ms is not None and now_ms - began_ms > span_ms
@@ -1110,59 +1199,24 @@ class Log:
     def owes_erasure(self, now_ms: int) -> bool:
         """Whether a sweep is due or unfinished. Raises as `plan_cleaning`."""
         options = self.options.compaction
-        if options is None or self.failure is not None or self.corruption is not None:
+        if options is None or not self._is_writable:
             return False
         return self._planner.owes_sweep(options, now_ms)
-
-    def _seal_last_segment(self) -> None:
-        """Seal the last segment, so that it can be cleaned or deleted. On a full disk it stays as it is."""
-        with self.safely():
-            try:
-                self._checkpoint.mark_in_use()
-                self._roll()
-            except OSError as error:
-                if error.errno not in DISK_FULL:
-                    raise
 
     def is_current(self, job: CleaningJob, settled_below: int) -> bool:
         """Whether the results of a job may still be used: nothing was truncated, and all replicas have what
         they had when it began.
         """
-        return (
-            self.generation == job.generation
-            and self.failure is None
-            and self.corruption is None
-            and settled_below >= job.rules.settled_below
-        )
+        if self.generation != job.generation or not self._is_writable:
+            return False
+        return settled_below >= job.rules.settled_below
 
     def put_cleaned(self, job: CleaningJob, cleaned: CleanedSegment) -> bool:
         """Replace old segments by their compacted copy. Return False if the old ones are not there any more.
 
         Raises StorageFailed, StorageFull; if it was interrupted, `reopen` completes it.
         """
-        compacted = self.compacted
-        clean_end = job.rules.clean_end
-        settled_below = max(compacted.settled_below, job.rules.settled_below)
-        self._noted_high_watermark = max(self._noted_high_watermark, clean_end)
-        compacted_to = self._checkpoint.current.compacted_to or 0
-        with self.safely():
-            if (
-                settled_below != compacted.settled_below
-                or not self._segments.may_have_gaps
-                or self._checkpoint.current.high_watermark < clean_end
-                or compacted_to < clean_end
-            ):
-                # On record first: rule 43 goes by it, recovery would take gaps for damage, and a truncation
-                # below the high watermark must be recognized.
-                compacted = compacted._replace(settled_below=settled_below)
-                self._checkpoint.save(
-                    durable_end=self.durable_end,
-                    high_watermark=self.high_watermark,
-                    may_have_gaps=True,
-                    compacted=compacted,
-                    compacted_to=max(compacted_to, clean_end),
-                )
-                self._segments.may_have_gaps = True
+        self._record_compaction(job)
         try:
             with self.safely():
                 new = segment_path(job.output, cleaned.base_offset)
@@ -1171,6 +1225,33 @@ class Log:
             if self.failure is None:
                 self.fail(OSError(errno.EIO, f"the replacement of a segment is unfinished: {error}"))
             raise
+
+    def _record_compaction(self, job: CleaningJob) -> None:
+        """Put into the checkpoint what must be on record before the first segment of a job is replaced.
+
+        - `settled_below`, since a replica whose log ends before it has to start over (rule 43)
+        - `may_have_gaps`, or recovery would take the gaps for damage
+        - the high watermark, so that a truncation below it is recognized (rule 5)
+        - `compacted_to`, which readers are told (rule 24)
+        """
+        compacted = self.compacted
+        clean_end = job.rules.clean_end
+        settled_below = max(compacted.settled_below, job.rules.settled_below)
+        self._noted_high_watermark = max(self._noted_high_watermark, clean_end)
+        compacted_to = self._checkpoint.current.compacted_to or 0
+        allows_removals = settled_below == compacted.settled_below and self._segments.may_have_gaps
+        covers_job = min(self._checkpoint.current.high_watermark, compacted_to) >= clean_end
+        if allows_removals and covers_job:
+            return
+        with self.safely():
+            self._checkpoint.save(
+                durable_end=self.durable_end,
+                high_watermark=self.high_watermark,
+                may_have_gaps=True,
+                compacted=compacted._replace(settled_below=settled_below),
+                compacted_to=max(compacted_to, clean_end),
+            )
+            self._segments.may_have_gaps = True
 
     def note_cleaned(self, report: CleaningReport) -> None:
         """Store the progress of a compaction pass whose segments are all in place. Raises StorageFailed,
@@ -1187,7 +1268,9 @@ class Log:
         """Take over the leader's `compacted_to` before copying batches from below it. Durable before the next
         `append_replica`. Raises StorageFailed, StorageFull.
         """
-        if self.log_end < compacted_to > (self._checkpoint.current.compacted_to or 0):
+        if compacted_to <= self.log_end:
+            return
+        if compacted_to > (self._checkpoint.current.compacted_to or 0):
             with self.safely():
                 self._checkpoint.save(compacted_to=compacted_to)
             self._copy_after = self.postponed.added
@@ -1196,7 +1279,7 @@ class Log:
         """Record that tombstones may be missing below this offset, if this log ends before it and so copies
         that range from the leader (rule 43). It is durable, and raises, as `adopt_compacted`.
         """
-        if self.log_end < settled_below > self.compacted.settled_below:
+        if settled_below > self.log_end and settled_below > self.compacted.settled_below:
             with self.safely():
                 self._checkpoint.save(compacted=self.compacted._replace(settled_below=settled_below))
             self._copy_after = self.postponed.added
@@ -1211,22 +1294,20 @@ class Log:
         closed in any case, and the next start verifies the log.
         """
         assert not self._segments.is_lent, "all syncs are answered before a log is closed"
-        stored = self._checkpoint.current
-        is_said = stored.clean is not None and stored.clean.broker_epoch == broker_epoch
+        checkpoint = self._checkpoint.current
+        has_mark = checkpoint.clean is not None and checkpoint.clean.broker_epoch == broker_epoch
         try:
-            if (
-                self.failure is None
-                and self.corruption is None
-                and not (is_said and stored.high_watermark == self.high_watermark)
-            ):
+            is_up_to_date = has_mark and checkpoint.high_watermark == self.high_watermark
+            if self._is_writable and not is_up_to_date:
                 with self.safely():
                     self._catch_up()
                     last = self._segments.last
                     last.release_prepared()
                     self._sync(last)
-                    self._catch_up()
+                    self._catch_up()  # the sync may have sealed segments, which adds writes
                     last.flush_indexes()
-                    self._saving_producers()()
+                    save_producers = self._saving_producers()
+                    save_producers()
                     clean = CleanClose(broker_epoch, last.base_offset, last.size_bytes, self.last_epoch)
                     self._save_checkpoint(clean=clean)
         finally:
@@ -1236,7 +1317,7 @@ class Log:
         """Close the files that are not needed now, to free their descriptors. A file with unsynced bytes
         keeps its own, since only that is sure to learn of a failed write (rule 40).
         """
-        if self.failure is None and self.corruption is None:
+        if self._is_writable:
             self._segments.rest(keeps_last=self.is_dirty)
 
     def leave(self) -> None:

@@ -47,14 +47,16 @@ def describe_loss(files: Files, directory: Path) -> str | None:
     changed. Raises OSError.
     """
     losses = []
-    for found in corruptions(files, directory):
-        if found.is_torn:
-            losses.append(f"its last write, at offset {found.offset}, is damaged or was interrupted")
-        elif found.resumes_at is None:  # a log serves nothing after damaged bytes
-            losses.append(f"it is damaged from offset {found.offset} on ({found.reason})")
+    for corruption in corruptions(files, directory):
+        if corruption.is_torn:
+            losses.append(f"its last write, at offset {corruption.offset}, is damaged or was interrupted")
+        elif corruption.resumes_at is None:  # a log serves nothing after damaged bytes
+            losses.append(f"it is damaged from offset {corruption.offset} on ({corruption.reason})")
             break
         else:
-            losses.append(f"it has a gap from offset {found.offset}, and goes on at {found.resumes_at}")
+            losses.append(
+                f"it has a gap from offset {corruption.offset}, and goes on at {corruption.resumes_at}"
+            )
     if not losses and _has_known_loss(files, directory):
         return "its log is damaged, or files are missing"
     return "; ".join(losses) or None
@@ -64,12 +66,16 @@ def _has_known_loss(files: Files, directory: Path) -> bool:
     """Whether the checkpoint of a log records a loss, or a segment that is missing."""
     stored = Checkpoint.read(files, directory) or Checkpoint()
     bases = segment_bases(files, directory)
-    if not bases or stored.corrupt_at is not None or stored.has_lost or stored.holes:
+    if not bases or stored.holes:
         return True
+    if stored.corrupt_at is not None or stored.has_lost:
+        return True
+    last_base = stored.last_base
+    if stored.clean is not None:
+        last_base = stored.clean.base_offset
     lacks_first = min(bases) > stored.log_start and not stored.may_have_gaps
-    return lacks_first or max(bases) < (
-        stored.last_base if stored.clean is None else stored.clean.base_offset
-    )
+    lacks_last = max(bases) < last_base
+    return lacks_first or lacks_last
 
 
 def open_log(
@@ -79,12 +85,15 @@ def open_log(
     name = directory.name
     with _as_storage_errors(directory):
         was_there = files.exists(directory)
-        stored = Checkpoint.read(files, directory) if was_there else None
-        bases = segment_bases(files, directory) if was_there else {}
+        stored = None
+        bases: dict[int, int] = {}
+        if was_there:
+            stored = Checkpoint.read(files, directory)
+            bases = segment_bases(files, directory)
         known = inventory.known(name)
         if stored is not None and stored.cuts is None:
-            # An earlier version has used the directory since. It may have truncated this log, so the entry is
-            # outdated, and created others that are not listed.
+            # A version without an inventory has used the directory since. It may have truncated this log, so
+            # the entry is outdated. It may also have created other logs, which are not listed.
             inventory.was_complete = False
             if known is not None and bases:
                 inventory.note(name, KnownEnd(0, 0, 0))
@@ -100,7 +109,8 @@ def open_log(
             inventory.note(name, inventory_entry_of(log))
             inventory.save()
     except StorageFull:
-        if not was_there:  # otherwise it is written later, since a log must open on a full disk to be trimmed
+        # An existing log must open on a full disk, so that it can be trimmed. Its entry is written later.
+        if not was_there:
             log.abandon()
             raise
     except BaseException:  # closes the files in every case; re-raised
@@ -119,7 +129,9 @@ def _recreate_checkpoint(
         files.make_directory(directory)
         files.sync_directory(directory.parent)
     resumes_at = inventory.next_offset_after(directory.name)  # after a crash it may exceed the listed end
-    is_unchanged = stored is not None and stored.clean is not None and stored.cuts == known.cuts
+    is_unchanged = False
+    if stored is not None:
+        is_unchanged = stored.clean is not None and stored.cuts == known.cuts
     if not is_unchanged and not inventory.is_exact(directory.name):
         resumes_at = known.next_offset + OFFSETS_UNSEEN
     has_lost = resumes_at > known.log_start
@@ -139,18 +151,23 @@ def _find_missing(
     first_offset = max(log.log_end, known.log_start)
     lost = LostRange(first_offset, max(first_offset, known.next_offset))
     resumes_at = max(lost.next_offset, inventory.next_offset_after(log.directory.name))
+    lacks_listed_records = lost.first_offset < lost.next_offset
     if stored is not None:
         if stored.next_offset_min > log.log_end:
-            return Missing(lost, stored.next_offset_min)
+            return Missing(lost, stored.next_offset_min)  # the loss was found before
         if log.log_end <= stored.last_base and stored.last_base not in bases:
-            # The segment was removed, or a crash prevented its creation: only listed records are certainly
-            # lost.
-            return Missing(lost, resumes_at if lost.first_offset < lost.next_offset else lost.next_offset)
+            # The last segment was removed, or a crash prevented its creation. Only listed records are
+            # certainly lost.
+            if lacks_listed_records:
+                return Missing(lost, resumes_at)
+            return Missing(lost, lost.next_offset)
         if stored.cuts is not None and stored.cuts < known.cuts:
             return Missing(lost, resumes_at)  # an old copy, which contains records that were truncated since
         if stored.cuts != known.cuts:
             return None  # the log was truncated after the entry was written
-    return Missing(lost, resumes_at) if lost.first_offset < lost.next_offset else None
+    if lacks_listed_records:
+        return Missing(lost, resumes_at)
+    return None
 
 
 def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None) -> Log:
@@ -159,7 +176,9 @@ def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None)
     The losses are recorded in the inventory before anything changes. Raises as `Log.open`; `log` is closed in
     any case.
     """
-    resumes_at = max(log.log_end, 0 if missing is None else missing.resumes_at)
+    resumes_at = log.log_end
+    if missing is not None:
+        resumes_at = max(resumes_at, missing.resumes_at)
     directory = log.directory
 
     def opened_again() -> Log:
@@ -169,13 +188,15 @@ def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None)
     with _as_storage_errors(directory):
         log = opened_again()
         try:
-            while (found := log.corruption) is not None and found.resumes_at is not None:
+            while (gap := log.corruption) is not None:
+                if gap.resumes_at is None:  # bytes are damaged, not missing
+                    break
                 # Each round handles one gap, and there are fewer gaps than segments.
-                if found.resumes_at not in segment_bases(files, directory):  # the end is missing
+                if gap.resumes_at not in segment_bases(files, directory):  # the end is missing
                     given_out = inventory.next_offset_after(directory.name)
-                    resumes_at = max(resumes_at, found.resumes_at, given_out)
-                _note_lost(inventory, log, LostRange(found.offset, found.resumes_at))
-                _record_missing_range(files, log, found)
+                    resumes_at = max(resumes_at, gap.resumes_at, given_out)
+                _note_lost(inventory, log, LostRange(gap.offset, gap.resumes_at))
+                _record_missing_range(files, log, gap)
                 log = opened_again()
             if log.corruption is None and resumes_at > log.log_end:
                 if missing is not None and missing.resumes_at > missing.lost.first_offset:
@@ -195,22 +216,22 @@ def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None)
     return log
 
 
-def _record_missing_range(files: Files, log: Log, found: Corruption) -> None:
+def _record_missing_range(files: Files, log: Log, gap: Corruption) -> None:
     """Record the missing range, so that the next start treats it as lost and not as damage."""
-    assert found.resumes_at is not None, "only missing files are skipped"
+    assert gap.resumes_at is not None, "only missing files are skipped"
     directory = log.directory
     stored = replace(Checkpoint.read(files, directory) or Checkpoint(), clean=None, corrupt_at=None)
-    if found.resumes_at not in segment_bases(files, directory):  # nothing comes after it
-        end = min(stored.durable_end, found.offset)
+    if gap.resumes_at not in segment_bases(files, directory):  # nothing comes after it
+        end = min(stored.durable_end, gap.offset)
         stored = replace(stored, durable_end=end, high_watermark=min(stored.high_watermark, end))
-    elif found.offset <= stored.log_start:
-        start = found.resumes_at
+    elif gap.offset <= stored.log_start:  # nothing comes before it
+        start = gap.resumes_at
         high_watermark = max(stored.high_watermark, start)
         durable_end = max(stored.durable_end, start)
         stored = replace(stored, log_start=start, high_watermark=high_watermark, durable_end=durable_end)
-    else:
-        holes = (*stored.holes, (found.offset, found.resumes_at))
-        stored = replace(stored, holes=holes, corrupt_at=found.resumes_at)
+    else:  # it lies between two segments; `corrupt_at` makes the next start verify what follows
+        holes = (*stored.holes, (gap.offset, gap.resumes_at))
+        stored = replace(stored, holes=holes, corrupt_at=gap.resumes_at)
     stored.write(files, directory)
 
 

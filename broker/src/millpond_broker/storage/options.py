@@ -73,24 +73,34 @@ def log_options_of(
     segment_bytes_max: int | None = None,
 ) -> LogOptions:
     """Return the topic settings that concern its logs. `name` is that of the topic."""
-    is_deleted = config.cleanup_policy != "compact"
+    retention_ms = None
+    retention_bytes = None
+    if config.cleanup_policy != "compact":
+        retention_ms = config.retention_ms
+        retention_bytes = config.retention_bytes
+    prepare_after_syncs = None
+    if prepares_space:
+        prepare_after_syncs = PREPARE_AFTER_SYNCS
     compaction = None
     if config.cleanup_policy != "delete":
+        delete_retention_ms: int | None = config.delete_retention_ms
+        if config.has_grown == "true":  # a deleted value may be in another partition (rule 34)
+            delete_retention_ms = None
         compaction = CompactionOptions(
             dirty_percent=config.compaction_dirty_percent,
             lag_ms_min=config.compaction_lag_ms_min,
             lag_ms_max=config.compaction_lag_ms_max,
-            # The tables of tasks and of Celery, whose names vary, have an index.
+            # The tables of tasks and of Celery have varying names, and are recognized by their key index.
             erases=config.key_index == "true" or name in BUILT_IN_TOPICS,
-            delete_retention_ms=None if config.has_grown == "true" else config.delete_retention_ms,
+            delete_retention_ms=delete_retention_ms,
         )
     return LogOptions(
         segment_bytes=min(config.segment_bytes, segment_bytes_max or config.segment_bytes),
         segment_ms=config.segment_ms,
-        retention_ms=config.retention_ms if is_deleted else None,
-        retention_bytes=config.retention_bytes if is_deleted else None,
+        retention_ms=retention_ms,
+        retention_bytes=retention_bytes,
         compaction=compaction,
         idempotency_keys_max=config.idempotency_keys_max,
         postpones_files=postpones_files,
-        prepare_after_syncs=PREPARE_AFTER_SYNCS if prepares_space else None,
+        prepare_after_syncs=prepare_after_syncs,
     )

@@ -69,15 +69,23 @@ class ColdFile:
             file.close()
 
 
+class ColdRange(NamedTuple):
+    """The positions from `start` to `end` in a segment's file."""
+
+    file: ColdFile
+    start: int
+    end: int
+
+
 class ColdPages(NamedTuple):
     """Positions in segments, which a thread brings into the page cache. To be closed after `run`."""
 
-    parts: list[tuple[ColdFile, int, int]]
+    parts: list[ColdRange]
 
     def run(self) -> None:
         """Read and drop them, in any thread. Errors are left to the log's own read."""
         for cold_file, start, end in self.parts:
-            stop = end + -end % BLOCK_BYTES
+            stop = end + -end % BLOCK_BYTES  # up to a whole block
             with suppress(OSError):
                 file = cold_file.open()
                 for position in range(start - start % BLOCK_BYTES, stop, CHUNK_BYTES):
@@ -85,8 +93,8 @@ class ColdPages(NamedTuple):
 
     def close(self) -> None:
         """Close the files that no segment has taken."""
-        for cold_file, _, _ in self.parts:
-            cold_file.close()
+        for part in self.parts:
+            part.file.close()
 
 
 Cold = ColdIndex | ColdPages
@@ -100,45 +108,53 @@ class PageCache:
     def __init__(self, files: Files, segments: Segments) -> None:
         self._files = files
         self._segments = segments
-        self._found: set[tuple[int, int]] = set()
+        self._cached_blocks: set[tuple[int, int]] = set()
         """Base offsets of segments, with numbers of blocks."""
-        self._found_until = 0.0
+        self._trusted_until = 0.0
 
     def lacks(self, offsets: range, bytes_max: int, now: float, ahead_bytes: int = 0) -> Cold | None:
         """Ask for a read. Cold pages are planned with `ahead_bytes` more."""
-        if now >= self._found_until or len(self._found) >= BLOCKS_MAX:
-            self._found = set()
-            self._found_until = now + TRUST_SECONDS
+        if now >= self._trusted_until or len(self._cached_blocks) >= BLOCKS_MAX:
+            self._cached_blocks = set()
+            self._trusted_until = now + TRUST_SECONDS
         segments = self._segments
         offset = offsets.start
         left_bytes = bytes_max
         parts = []
-        for _ in range(segments.open_max):  # further ones would push out the indexes of the first
-            if (segment := segments.at(offset)).next_offset <= offset:
+        for _ in range(segments.open_max):  # further segments would push out the indexes of the first
+            segment = segments.at(offset)
+            if segment.next_offset <= offset:
                 break
             if not segments.has_indexes(segment):
                 return ColdIndex(segment)
             start, batch_end = segment.positions_around(offset)
             end = min(segment.size_bytes, max(batch_end, start + bytes_max + 2 * PROBE_BYTES))
-            if start < end and segment not in segments.replacing and not self._has(segment, start, end):
+            # The path of a segment that is replacing others may still lead a thread to the old file.
+            can_preload = start < end and segment not in segments.replacing
+            if can_preload and not self._is_cached(segment, start, end):
                 cold_file = ColdFile(self._files, segment)
-                parts.append((cold_file, start, min(segment.size_bytes, end + ahead_bytes)))
-            # The least that the read gets from here: frames, and batches before the offset, do not count.
+                parts.append(ColdRange(cold_file, start, min(segment.size_bytes, end + ahead_bytes)))
+            # A low estimate of what the read gets from this segment. Frames, and batches before the offset,
+            # do not count towards its bytes.
             left_bytes -= max(HEADER_BYTES, (segment.size_bytes - start - PROBE_BYTES) // 2)
             offset = segment.next_offset
             if offset >= offsets.stop or left_bytes <= 0:
                 break
-        return ColdPages(parts) if parts else None
+        if not parts:
+            return None
+        return ColdPages(parts)
 
-    def _has(self, segment: Segment, start: int, end: int) -> bool:
-        if (file := segment.open_file) is None:
+    def _is_cached(self, segment: Segment, start: int, end: int) -> bool:
+        file = segment.open_file
+        if file is None:
             return False
         size = min(PROBE_BYTES, end - start)
         for position, edge in (start, start), (end - size, end - 1):
-            if (block := (segment.base_offset, edge // BLOCK_BYTES)) not in self._found:
+            block = (segment.base_offset, edge // BLOCK_BYTES)
+            if block not in self._cached_blocks:
                 if not file.is_cached(position, size):
                     return False
-                self._found.add(block)
+                self._cached_blocks.add(block)
         return True
 
     def lacks_at_time(self, timestamp: int, log_start: int, now: float) -> Cold | None:
@@ -147,7 +163,8 @@ class PageCache:
             if not (segment.knows_max_timestamp or self._segments.has_indexes(segment)):
                 return ColdIndex(segment)
             latest = segment.max_timestamp()
-            if latest is not None and latest >= timestamp and segment.next_offset > log_start:
+            is_late_enough = latest is not None and latest >= timestamp
+            if is_late_enough and segment.next_offset > log_start:
                 if not self._segments.has_indexes(segment):
                     return ColdIndex(segment)
                 first = max(log_start, segment.offset_before_time(timestamp))
@@ -160,11 +177,14 @@ class PageCache:
         bytes_max = options.retention_bytes
         if age_ms is None and bytes_max is None:
             return None
-        excess_bytes = 0 if bytes_max is None else self._segments.size_bytes - bytes_max
+        excess_bytes = 0
+        if bytes_max is not None:
+            excess_bytes = self._segments.size_bytes - bytes_max
         for segment in self._segments.sealed:
             if not (segment.knows_max_timestamp or self._segments.has_indexes(segment)):
                 return ColdIndex(segment)
-            if excess_bytes <= 0 and (age_ms is None or (segment.max_timestamp() or 0) >= now_ms - age_ms):
+            is_too_old = age_ms is not None and (segment.max_timestamp() or 0) < now_ms - age_ms
+            if excess_bytes <= 0 and not is_too_old:
                 break
             excess_bytes -= segment.size_bytes
         return None
@@ -179,6 +199,8 @@ class PageCache:
         since then, as it is after a failed sync, which that descriptor could report again (rule 40).
         """
         segment = cold_file.segment
-        is_wanted = segment.open_file is None and self._segments.has(segment)
-        if is_wanted and (file := cold_file.detach()) is not None:
+        if segment.open_file is not None or not self._segments.has(segment):
+            return
+        file = cold_file.detach()
+        if file is not None:
             self._segments.adopt_file(segment, file)

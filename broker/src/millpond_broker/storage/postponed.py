@@ -21,6 +21,13 @@ class _Entry(NamedTuple):
     is_optional: bool
 
 
+def _supersedes(later: _Entry, earlier: _Entry) -> bool:
+    """Whether `later` is sure to replace the file that `earlier` would write."""
+    if not earlier.file or later.is_optional:
+        return False
+    return later.file == earlier.file
+
+
 class Postponed:
     """Writes that are done in their order. Only the owner of the log adds any; any thread may `catch_up`.
 
@@ -30,20 +37,23 @@ class Postponed:
     def __init__(self, is_on: Callable[[], bool]) -> None:
         """Unless it `is_on`, every write is done at once, and its OSError is raised."""
         self._is_on = is_on
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
         self._entries: deque[_Entry] = deque()
-        self._passed: dict[str | None, Write] = {}
-        self.added = self.done = 0  # the numbers of the latest write that was added, and that was done
+        self._passed_over: dict[str | None, Write] = {}
+        self.added = 0
+        """The number of the latest write that was added. Writes are numbered from 1."""
+        self.done = 0
+        """The number of the latest write that was done or passed over."""
         self.on_added: Callable[[], None] = lambda: None
 
     @property
     def is_due(self) -> bool:
         """Whether `catch_up` has something to do."""
-        return bool(self._entries or self._passed)
+        return bool(self._entries or self._passed_over)
 
     def has_passed(self, file: str) -> bool:
         """Whether an optional write of this file waits for room."""
-        return file in self._passed
+        return file in self._passed_over
 
     def add(self, write: Write, file: str | None = None, *, is_optional: bool = False) -> None:
         """Postpone a write. One that names a `file` makes earlier ones of that file needless. If it
@@ -68,33 +78,32 @@ class Postponed:
     def now(self, write: Write, file: str | None = None) -> None:
         """Write at once, after all that waits. Raises OSError."""
         self.catch_up()
-        with self._turn:
+        with self._lock:
             write()
-            self._passed.pop(file, None)
+            self._passed_over.pop(file, None)
 
     def when_there_is_room(self, write: Write | None, file: str) -> None:
         """Set or remove the optional write of a file that every `catch_up` tries."""
-        with self._turn:
-            self._passed.pop(file, None)
+        with self._lock:
+            self._passed_over.pop(file, None)
             if write is not None:
-                self._passed[file] = write
+                self._passed_over[file] = write
 
     def catch_up(self) -> None:
         """Do the writes that wait now. Raises OSError; the next call begins with the one that has failed."""
-        with self._turn:
+        with self._lock:
             entries = self._entries
-            for behind in reversed(range(len(entries))):
+            # Writes that the owner adds meanwhile are left to the next call.
+            for later_count in reversed(range(len(entries))):
                 first = entries[0]
-                if not (
-                    behind and first.file and first.file == entries[1].file and not entries[1].is_optional
-                ):
+                if not later_count or not _supersedes(entries[1], first):
                     self._write(first)
                     self.done = first.number
                 entries.popleft()
-            for file, write in list(self._passed.items()):
+            for file, write in list(self._passed_over.items()):
                 with suppress(OSError):
                     write()
-                    del self._passed[file]
+                    del self._passed_over[file]
 
     def _write(self, entry: _Entry) -> None:
         try:
@@ -102,12 +111,12 @@ class Postponed:
         except OSError as error:
             if not entry.is_optional or error.errno not in DISK_FULL | NO_DESCRIPTORS:
                 raise
-            self._passed[entry.file] = entry.write
+            self._passed_over[entry.file] = entry.write
         else:
-            self._passed.pop(entry.file, None)
+            self._passed_over.pop(entry.file, None)
 
     def drop(self) -> None:
         """Forget all writes, as a crash would."""
-        with self._turn:
+        with self._lock:
             self._entries.clear()
-            self._passed.clear()
+            self._passed_over.clear()

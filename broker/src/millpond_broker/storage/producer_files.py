@@ -51,22 +51,22 @@ class ProducerFiles:
         snapshot as well, and deletes older ones. `for_older`: a version without blocks may open the log.
         Without `with_blocks`, new blocks are only named, and `load` reads their keys from the log.
         """
+        keys_among_producers = 0
+        if for_older:
+            keys_among_producers = OLDER_KEYS_MAX
         return partial(
-            self._write,
-            producers.frozen(),
-            log_end,
-            OLDER_KEYS_MAX if for_older else 0,
-            with_blocks=with_blocks,
+            self._write, producers.frozen(), log_end, keys_among_producers, with_blocks=with_blocks
         )
 
     def _write(
         self, producers: Producers, log_end: int, keys_among_producers: int, *, with_blocks: bool
     ) -> None:
-        stored, self._stored = self._stored, None  # an error leaves it unknown
+        stored = self._stored
+        self._stored = None  # after an error, the directory has to be listed again
         if stored is None:
-            stored, present = self._look_up()
+            stored, block_files = self._look_up()
         else:
-            present = {name for names in stored.values() for name in names}
+            block_files = {name for names in stored.values() for name in names}
         content: dict[str, Any] = {"producers": producers.snapshot(keys_among_producers)}
         if producers.transactions:
             content["transactions"] = producers.transactions.snapshot()
@@ -76,7 +76,10 @@ class ProducerFiles:
             content["gaps"] = [list(gap) for gap in producers.gaps]
         if producers.lacks_below:
             content["lacks_below"] = producers.lacks_below
-        stored[log_end] = list(map(self._write_block if with_blocks else _name_of, producers.keys.blocks))
+        if with_blocks:
+            stored[log_end] = [self._write_block(block) for block in producers.keys.blocks]
+        else:
+            stored[log_end] = [_name_of(block) for block in producers.keys.blocks]
         if not producers.keys.is_blank:
             content["keys"] = {**producers.keys.snapshot(), "blocks": stored[log_end]}
             content["keys"]["ends_ms"] = [block.times[-1] for block in producers.keys.blocks]
@@ -84,23 +87,28 @@ class ProducerFiles:
         for offset in sorted(stored)[:-2]:
             self._remove(self._path(offset))
             del stored[offset]
-        for name in sorted(present.difference(*stored.values())):
+        unnamed_blocks = block_files.difference(*stored.values())
+        for name in sorted(unnamed_blocks):
             self._remove(self._directory / name)
         self._stored = stored
 
     def _look_up(self) -> tuple[dict[int, list[str]], set[str]]:
         """Return the snapshots with the blocks that they name, and all files of blocks."""
         names = self._files.list(self._directory)
-        present = set(filter(_BLOCK.fullmatch, names))
-        stored = {}
+        block_files = set(filter(_BLOCK.fullmatch, names))
+        stored: dict[int, list[str]] = {}
         for offset in _snapshots(names):
-            content = self._read(offset) if present else None
-            stored[offset] = content["keys"]["blocks"] if content and "keys" in content else []
-        return stored, present
+            stored[offset] = []
+            if block_files:  # without any block, no snapshot has to be read
+                content = self._read(offset)
+                if content and "keys" in content:
+                    stored[offset] = content["keys"]["blocks"]
+        return stored, block_files
 
     def _write_block(self, block: KeyBlock) -> str:
         name = _name_of(block)
-        if not self._files.exists(path := self._directory / name):
+        path = self._directory / name
+        if not self._files.exists(path):
             write_beside(self._files, path, block.to_bytes())
             put_in_place(self._files, path)
         return name
@@ -114,28 +122,20 @@ class ProducerFiles:
         offset = segments[0].base_offset
         names = self._files.list(self._directory)
         producers = Producers(offset)
+        # Blocks show that the log has had keys, in case that no snapshot is intact.
         producers.keys.is_owed = offset > 0 and any(map(_BLOCK.fullmatch, names))
-        stale = False
+        has_deleted = False
         for candidate in reversed(_snapshots(names)):
             if candidate > segments[-1].next_offset:
                 self._files.unlink(self._path(candidate))
-                stale = True
+                has_deleted = True
             elif (content := self._read(candidate)) is not None:
-                keys = self._keys(content, segments) if "keys" in content else None
-                producers = Producers.restore(
-                    content["producers"],
-                    content.get("transactions"),
-                    content.get("sequences", ()),
-                    candidate,
-                    keys,
-                )
-                producers.lacks_below = content.get("lacks_below", 0)
-                producers.gaps = OffsetSet(content.get("gaps", ()))
-                if keys is None and producers.keys.count >= OLDER_KEYS_MAX:  # all that its writer could keep
-                    producers.keys.note_lost(producers.keys.blocks[0].times[0])
+                producers = self._restore(content, candidate, segments)
                 offset = candidate
                 break
-        if stale:  # otherwise a snapshot could reappear after a crash, when the log has grown past it
+        if (
+            has_deleted
+        ):  # without the sync, a crash could bring a snapshot back once the log has grown past it
             self._files.sync_directory(self._directory)
         for header in headers_from(segments, offset):
             producers.observe(header)
@@ -149,23 +149,44 @@ class ProducerFiles:
         producers.transactions.close_before(log_start)
         return producers
 
+    def _restore(self, content: dict[str, Any], offset: int, segments: list[Segment]) -> Producers:
+        """Return the state that the snapshot at this offset describes."""
+        keys = None
+        if "keys" in content:
+            keys = self._keys(content, segments)
+        producers = Producers.restore(
+            content["producers"], content.get("transactions"), content.get("sequences", ()), offset, keys
+        )
+        producers.lacks_below = content.get("lacks_below", 0)
+        producers.gaps = OffsetSet(content.get("gaps", ()))
+        if keys is None and producers.keys.count >= OLDER_KEYS_MAX:
+            # A version without blocks has written as many keys as it could keep, so it may have dropped some.
+            producers.keys.note_lost(producers.keys.blocks[0].times[0])
+        return producers
+
     def _keys(self, content: dict[str, Any], segments: list[Segment]) -> IdempotencyKeys:
         """Return the keys of a snapshot. Those that cannot be found shorten the window."""
         stored = content["keys"]
         blocks = list[KeyBlock]()
-        lost = []
-        listed = Producers.restore([each for each in content["producers"] if each[0] >= KEYED_ID_MIN]).keys
+        lost_ms = []
+        # The keys that the snapshot lists for older versions can stand in for a damaged block.
+        keyed_rows = [
+            row for row in content["producers"] if row[0] >= KEYED_ID_MIN
+        ]  # a row begins with its id
+        listed = Producers.restore(keyed_rows).keys
         spare = sorted(listed.latest(listed.count), key=lambda pair: pair[1].base_offset)
         for name, end_ms in zip_longest(
             stored["blocks"], stored.get("ends_ms", ()), fillvalue=TIMESTAMP_MAX_MS
         ):
-            found = self._blocks(str(name), segments, spare)
-            if not found or found[0].offsets[0] > max(int(str(name).partition("-")[0]), stored["start"]):
-                lost.append(end_ms)
-            blocks += found
+            loaded = self._blocks(str(name), segments, spare)
+            named_first = int(str(name).partition("-")[0])
+            needed_from = max(named_first, stored["start"])
+            if not loaded or loaded[0].offsets[0] > needed_from:
+                lost_ms.append(end_ms)
+            blocks += loaded
         keys = IdempotencyKeys.restore(stored, blocks)
-        if lost:
-            keys.note_lost(max(lost))
+        if lost_ms:
+            keys.note_lost(max(lost_ms))
         return keys
 
     def _blocks(
@@ -173,7 +194,8 @@ class ProducerFiles:
     ) -> list[KeyBlock]:
         """Return the block of a file. If that is missing or damaged, use the log, and `spare` before it."""
         first, last, checksum = name.removesuffix(".keys").split("-")
-        if self._files.exists(path := self._directory / name):
+        path = self._directory / name
+        if self._files.exists(path):
             with closing(self._files.open(path)) as file:
                 data = file.read_at(0, file.size())
             if crc32c(data) == int(checksum, 16):

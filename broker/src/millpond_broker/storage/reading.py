@@ -76,7 +76,13 @@ class LogReader:
         """
         self._health.check_readable(offset)
         first_offset, log_start, log_end, served_end = self._readable()
-        if not (first_offset if framed else log_start) <= offset <= log_end:
+        if framed:
+            lowest_offset = first_offset
+            frame_bytes = FRAME_BYTES
+        else:
+            lowest_offset = log_start
+            frame_bytes = 0
+        if not lowest_offset <= offset <= log_end:
             raise OffsetOutOfRange(
                 topic=self._health.partition.topic,
                 partition=self._health.partition.partition,
@@ -89,7 +95,6 @@ class LogReader:
         if offset >= below:
             return batches
         size_bytes = 0
-        frame_bytes = FRAME_BYTES if framed else 0
 
         def wants(header: BatchHeader) -> bool:
             fits = not batches or size_bytes + header.size_bytes + frame_bytes <= bytes_max
@@ -104,19 +109,21 @@ class LogReader:
             if header.next_offset >= below or size_bytes >= bytes_max:
                 break  # without reading the next batch, which may not be synced yet
         if not batches:
-            self._health.check_readable(offset)
+            self._health.check_readable(offset)  # this read may have found damage at the offset
         return batches
 
     def read_framed(self, offset: int, bytes_max: int, below: int) -> Framed:
         """Return verified batches with their frames as one buffer, as `Log.read_framed`."""
-        found = self.read(offset, bytes_max, below, framed=True)
-        if not found:
+        batches = self.read(offset, bytes_max, below, framed=True)
+        if not batches:
             return Framed(b"", offset)
-        views = [stored.framed for stored in found]
+        views = [stored.framed for stored in batches]
         chunk = views[0].obj
-        if not (isinstance(chunk, bytes) and chunk is views[-1].obj and len(chunk) == sum(map(len, views))):
-            chunk = b"".join(views)  # otherwise the batches are all that one read has returned
-        return Framed(chunk, found[-1].batch.header.next_offset)
+        next_offset = batches[-1].batch.header.next_offset
+        if isinstance(chunk, bytes) and chunk is views[-1].obj:  # noqa: SIM102 - one thought to a line
+            if len(chunk) == sum(map(len, views)):  # the batches are all that one read has returned
+                return Framed(chunk, next_offset)
+        return Framed(b"".join(views), next_offset)
 
     def _batches_from(self, offset: int, chunk_bytes: int, wants: Wants) -> Iterator[StoredBatch]:
         """Yield intact batches from the one that contains `offset`, up to the first damage."""
@@ -127,15 +134,16 @@ class LogReader:
                 yield stored
         except ScanStopped:
             return
-        except LogDamaged as found:
-            self._health.note_damage(found)
+        except LogDamaged as damage:
+            self._health.note_damage(damage)
         except OSError as error:
             raise StorageFailed(path=str(self._health.directory), reason=str(error)) from error
 
     def find_time(self, timestamp: int, below: int | None) -> tuple[int, int] | None:
         """Return (offset, timestamp) of the first record at or after `timestamp`, as `Log.find_time`."""
-        _, log_start, _, end = self._readable()
-        below = end if below is None else min(below, end)
+        _, log_start, _, served_end = self._readable()
+        if below is None or below > served_end:
+            below = served_end
         try:
             for stored in self._segments.batches_at_time(timestamp, log_start):
                 header = stored.batch.header
@@ -145,7 +153,10 @@ class LogReader:
                     return None
                 found = first_at(stored.batch, timestamp, log_start)
                 if found is not None:
-                    return found if found[0] < below else None
+                    found_offset, _ = found
+                    if found_offset >= below:
+                        return None
+                    return found
                 if header.base_offset >= log_start:
                     # The content of a batch is not decoded before it is appended. Continuing would allow a
                     # client with false headers to make the broker decode any number of batches.

@@ -106,26 +106,35 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
     replacing.remove_outputs(files, directory)
     checkpoint = Checkpoint.read(files, directory)
     bases = segment_bases(files, directory)
-    if checkpoint is None and not bases and stored_epochs(files, directory) is None:
-        return _begin(files, directory, index_interval_bytes)
-    was_sealing = checkpoint is not None and len(bases) > 1 and _may_follow_unsealed(max(bases), checkpoint)
+    if checkpoint is None and not bases:
+        is_new = stored_epochs(files, directory) is None
+        if is_new:
+            return _begin(files, directory, index_interval_bytes)
+    was_sealing = False
+    if checkpoint is not None and len(bases) > 1:
+        was_sealing = _may_follow_unsealed(max(bases), checkpoint)
     if checkpoint is not None and was_sealing:
         checkpoint = _finish_sealing(files, directory, index_interval_bytes, checkpoint)
     while True:
         try:
-            log = _recover_once(files, directory, index_interval_bytes, checkpoint)
-        except LogDamaged as found:
+            recovered = _recover_once(files, directory, index_interval_bytes, checkpoint)
+        except LogDamaged as damage:
             # A batch that was not verified turned out to be invalid: verify from there on. Each round goes
             # further back, so there are only a few.
             assert checkpoint is not None, "without a checkpoint, everything is verified"
-            if checkpoint.corrupt_at is not None and found.offset >= checkpoint.corrupt_at:
-                raise CorruptBatch(reason=f"{directory}: {found.reason}", offset=found.offset) from None
-            checkpoint = replace(checkpoint, clean=None, corrupt_at=found.offset)
+            if checkpoint.corrupt_at is not None and damage.offset >= checkpoint.corrupt_at:
+                raise CorruptBatch(reason=f"{directory}: {damage.reason}", offset=damage.offset) from None
+            checkpoint = replace(checkpoint, clean=None, corrupt_at=damage.offset)
         else:
-            if was_sealing and log.report.corruption is None:
+            if was_sealing and recovered.report.corruption is None:
+                # The crash may have prevented the snapshot of the producers that belongs to the sealing.
                 with suppress(OSError):  # a log must open on a full disk
-                    ProducerFiles(files, directory).saving(log.producers, log.durable_end, for_older=True)()
-            return log
+                    producer_files = ProducerFiles(files, directory)
+                    save_producers = producer_files.saving(
+                        recovered.producers, recovered.durable_end, for_older=True
+                    )
+                    save_producers()
+            return recovered
 
 
 def _begin(files: Files, directory: Path, index_interval_bytes: int) -> Recovered:
@@ -148,14 +157,18 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
     segment. It changes nothing. Raises OSError, except for a segment: one that cannot be read is damaged.
     """
     stored = Checkpoint.read(files, directory)
-    segments = _list_segments(files, directory, CHUNK_BYTES, () if stored is None else stored.holes)
+    segments = _list_segments(files, directory, CHUNK_BYTES, stored)
     segments = _segments_after_replacement(files, directory, segments)
     checkpoint = stored or _default_checkpoint(segments)
-    for unsealed, is_whole in () if stored is None else _unsealed(files, directory, CHUNK_BYTES, stored):
-        later = [each for each in segments if each.base_offset > unsealed.base_offset and is_whole]
-        segments = [*(each for each in segments if each.base_offset < unsealed.base_offset), unsealed, *later]
-        if not is_whole:
-            yield Corruption(unsealed.next_offset, f"{unsealed.path}: it was not sealed", is_torn=True)
+    if stored is not None:  # as in `_finish_sealing`
+        for unsealed, is_whole in _unsealed(files, directory, CHUNK_BYTES, stored):
+            earlier = [segment for segment in segments if segment.base_offset < unsealed.base_offset]
+            later = [segment for segment in segments if segment.base_offset > unsealed.base_offset]
+            if is_whole:
+                segments = [*earlier, unsealed, *later]
+            else:
+                segments = [*earlier, unsealed]
+                yield Corruption(unsealed.next_offset, f"{unsealed.path}: it was not sealed", is_torn=True)
     if (found := _missing_start(segments, checkpoint)) is not None:
         yield found
     if len(segments) > 1 and not segments[-1].size_bytes:  # as in `_drop_empty_last_segment`
@@ -164,14 +177,14 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
         if following is not None and segment.next_offset <= checkpoint.log_start:  # as in `_drop_below`
             continue
         try:
-            walk = _verify_segment(segment, checkpoint.log_start, may_have_gaps=checkpoint.may_have_gaps)
+            scanned = _verify_segment(segment, checkpoint.log_start, may_have_gaps=checkpoint.may_have_gaps)
             if following is None:
-                walk = _without_filler(segment, walk)
-                found = _corruption_in_last(segment, walk, checkpoint.durable_end)
-                if found is None and walk.bad is not None:
-                    found = Corruption(segment.next_offset, walk.bad, is_torn=True)
+                scanned = _without_filler(segment, scanned)
+                found = _corruption_in_last(segment, scanned, checkpoint.durable_end)
+                if found is None and scanned.bad is not None:
+                    found = Corruption(segment.next_offset, scanned.bad, is_torn=True)
             else:
-                found = _corruption_in_sealed(segment, walk, following.base_offset, checkpoint.holes)
+                found = _corruption_in_sealed(segment, scanned, following.base_offset, checkpoint.holes)
         except (OSError, UnsupportedFormat) as error:
             found = Corruption(segment.next_offset, str(error))
         finally:
@@ -183,7 +196,7 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
 def _recover_once(
     files: Files, directory: Path, index_interval_bytes: int, stored: Checkpoint | None
 ) -> Recovered:
-    segments = _list_segments(files, directory, index_interval_bytes, () if stored is None else stored.holes)
+    segments = _list_segments(files, directory, index_interval_bytes, stored)
     checkpoint = stored or _default_checkpoint(segments)
     corruption = _missing_start(segments, checkpoint)
     if not segments:
@@ -235,17 +248,22 @@ def _recover_segments(
     if report.clean_epoch is not None and checkpoint.clean is not None:
         last_epoch = checkpoint.clean.last_epoch
     else:
-        last_epoch = next((at.last_epoch() for at in reversed(segments) if at.size_bytes), None)
+        last_epoch = next(
+            (segment.last_epoch() for segment in reversed(segments) if segment.size_bytes), None
+        )
     epochs, on_record = load_epochs(files, directory, segments)
-    if last_epoch is not None and (epochs.latest is None or epochs.latest < last_epoch):
-        epochs = completed_epochs(epochs, segments, checkpoint_end)
+    if last_epoch is not None:
+        lacks_last_epoch = epochs.latest is None or epochs.latest < last_epoch
+        if lacks_last_epoch:
+            epochs = completed_epochs(epochs, segments, checkpoint_end)
     are_epochs_due = False
     if report.corruption is None and epochs.entries() != on_record:
-        # Otherwise removed epochs would be valid again once the log has grown past their start.
+        # Without this write, removed epochs would be valid again once the log has grown past their start.
         try:
             save_epochs(files, directory, epochs)
         except OSError as error:
-            if not (are_epochs_due := can_wait_for_room(files, directory, epochs, error)):
+            are_epochs_due = can_wait_for_room(files, directory, epochs, error)
+            if not are_epochs_due:
                 raise
     producers = ProducerFiles(files, directory).load(segments, checkpoint.log_start)
     report = replace(report, log_end=log_end, last_epoch=last_epoch, may_have_lost=has_lost)
@@ -276,31 +294,39 @@ def _unsealed(
     """
     sizes = segment_bases(files, directory)
     # The segment at the log start may have lost all its bytes. Other empty files do not count.
-    first = checkpoint.log_start if checkpoint.log_start in sizes else None
-    bases = [base for base, size in sizes.items() if size or base == first]
-    if bases and not sizes[bases[-1]] and bases[-1] < max(sizes):
-        bases.append(max(sizes))
+    bases = [base for base, size in sizes.items() if size or base == checkpoint.log_start]
+    ends_with_emptied = bool(bases) and not sizes[bases[-1]]
+    if ends_with_emptied and bases[-1] < max(sizes):
+        bases.append(max(sizes))  # its successor, so that the loop judges the emptied segment
     for base, following in pairwise(bases):
         if following <= checkpoint.log_start or not _may_follow_unsealed(following, checkpoint):
             continue
         with closing(Segment.planned(files, directory, base, index_interval_bytes)) as segment:
             segment.size_bytes = sizes[base]
-            walk = _verify_segment(segment, checkpoint.durable_end, may_have_gaps=checkpoint.may_have_gaps)
+            scanned = _verify_segment(segment, checkpoint.durable_end, may_have_gaps=checkpoint.may_have_gaps)
             end = segment.next_offset
             if end == following:
                 yield segment, True
             elif (end, following) not in checkpoint.holes:
-                is_known = end > following or (
-                    checkpoint.corrupt_at is not None and end <= checkpoint.corrupt_at
-                )
-                later = (segment_path(directory, each) for each in bases if each > base)
-                if not (
-                    is_known
-                    or _corruption_in_last(segment, walk, checkpoint.durable_end)
-                    or any(_records_as_durable(files, path, end) for path in later)
-                ):
+                later = (segment_path(directory, other) for other in bases if other > base)
+                if end < following and _is_torn(files, segment, scanned, checkpoint, later):
                     yield segment, False
                 return
+
+
+def _is_torn(
+    files: Files, segment: Segment, scanned: _ScanResult, checkpoint: Checkpoint, later: Iterator[Path]
+) -> bool:
+    """Whether a crash explains that a segment ends before its successor begins. It does not if the damage is
+    on record, or if the checkpoint or any frame, here or in the `later` segments, says that the rest was
+    durable.
+    """
+    end = segment.next_offset
+    if checkpoint.corrupt_at is not None and end <= checkpoint.corrupt_at:
+        return False
+    if _corruption_in_last(segment, scanned, checkpoint.durable_end) is not None:
+        return False
+    return not any(_records_as_durable(files, path, end) for path in later)
 
 
 def _records_as_durable(files: Files, path: Path, offset: int) -> bool:
@@ -320,6 +346,7 @@ def _finish_sealing(
             with suppress(OSError):  # an index is a cache and can be rebuilt later
                 segment.flush_indexes()
             continue
+        # The loss is on record before anything is removed, so that another crash does not hide it.
         checkpoint = replace(checkpoint, clean=None, has_lost=True)
         checkpoint.write(files, directory)
         for base in reversed(segment_bases(files, directory)):
@@ -333,16 +360,19 @@ def _finish_sealing(
 
 
 def _list_segments(
-    files: Files, directory: Path, index_interval_bytes: int, holes: tuple[tuple[int, int], ...]
+    files: Files, directory: Path, index_interval_bytes: int, checkpoint: Checkpoint | None
 ) -> list[Segment]:
     """Return the segments on disk with the sizes of their files. Nothing is verified yet."""
-    begins_at = {end: first for first, end in holes}
+    hole_start_by_end: dict[int, int] = {}
+    if checkpoint is not None:
+        hole_start_by_end = {end: first for first, end in checkpoint.holes}
     sizes = segment_bases(files, directory)
     last = max(sizes, default=0)
     # An empty file before the last one is left from a failed roll; the log continued in the segment before
     # it.
     bases = [(base, size) for base, size in sizes.items() if size or base == last]
-    ends = [begins_at.get(base, base) for base, _ in bases[1:]] + [last]
+    # A segment ends where the next one begins, or where a known hole does. The end of the last is not known.
+    ends = [hole_start_by_end.get(base, base) for base, _ in bases[1:]] + [last]
     return [
         Segment(
             files,
@@ -358,7 +388,9 @@ def _list_segments(
 
 def _default_checkpoint(segments: list[Segment]) -> Checkpoint:
     """Return the checkpoint to assume for a log without one. Compaction may have left gaps."""
-    return Checkpoint(log_start=segments[0].base_offset if segments else 0, may_have_gaps=bool(segments))
+    if not segments:
+        return Checkpoint()
+    return Checkpoint(log_start=segments[0].base_offset, may_have_gaps=True)
 
 
 def _segments_after_replacement(files: Files, directory: Path, segments: list[Segment]) -> list[Segment]:
@@ -367,13 +399,18 @@ def _segments_after_replacement(files: Files, directory: Path, segments: list[Se
     for moved, first, end in replacing.begun(files, directory):
         by_base = {base: segment for base, segment in by_base.items() if not first < base < end}
         new = by_base[first] = Segment.planned(files, directory, first, CHUNK_BYTES)
-        new.path, new.size_bytes, new.next_offset = moved, files.list(directory)[moved.name], end
+        new.path = moved
+        new.size_bytes = files.list(directory)[moved.name]
+        new.next_offset = end
     return [by_base[base] for base in sorted(by_base)]
 
 
 def _missing_start(segments: list[Segment], checkpoint: Checkpoint) -> Corruption | None:
     """Return the damage if the log should start before its first segment."""
-    first = segments[0].base_offset if segments else checkpoint.durable_end
+    if segments:
+        first = segments[0].base_offset
+    else:
+        first = checkpoint.durable_end
     if first > checkpoint.log_start:
         return Corruption(checkpoint.log_start, f"no segment holds {checkpoint.log_start} to {first}", first)
     return None
@@ -406,11 +443,9 @@ def _closed_cleanly(segments: list[Segment], checkpoint: Checkpoint) -> bool:
     """Whether the files are as long as the clean close recorded, and no corruption is on record."""
     last = segments[-1]
     clean = checkpoint.clean
-    return (
-        clean is not None
-        and checkpoint.corrupt_at is None
-        and (clean.base_offset, clean.size_bytes) == (last.base_offset, last.size_bytes)
-    )
+    if clean is None or checkpoint.corrupt_at is not None:
+        return False
+    return clean.base_offset == last.base_offset and clean.size_bytes == last.size_bytes
 
 
 # --- verification --------------------------------------------------------------------------------------
@@ -420,57 +455,63 @@ def _verify(
     files: Files, directory: Path, segments: list[Segment], checkpoint: Checkpoint
 ) -> tuple[list[Segment], Recovery]:
     """Verify the log from the checkpoint on, remove what is torn, and make the rest durable."""
-    trusted = checkpoint.durable_end
+    trusted_end = checkpoint.durable_end
     if checkpoint.corrupt_at is not None:
-        trusted = min(trusted, checkpoint.corrupt_at)
-    first = max(at for at, segment in enumerate(segments) if at == 0 or segment.base_offset <= trusted)
+        trusted_end = min(trusted_end, checkpoint.corrupt_at)
+    first = max(
+        number for number, segment in enumerate(segments) if number == 0 or segment.base_offset <= trusted_end
+    )
     verified_bytes = 0
     holes = checkpoint.holes
-    for at, segment in enumerate(segments[first:-1], start=first):
-        walk = _verify_segment(segment, trusted, may_have_gaps=checkpoint.may_have_gaps)
+    for number, segment in enumerate(segments[first:-1], start=first):
+        scanned = _verify_segment(segment, trusted_end, may_have_gaps=checkpoint.may_have_gaps)
         verified_bytes += segment.size_bytes
-        if (found := _corruption_in_sealed(segment, walk, segments[at + 1].base_offset, holes)) is not None:
-            return segments[: at + 1], Recovery(None, verified_bytes, corruption=found)
+        found = _corruption_in_sealed(segment, scanned, segments[number + 1].base_offset, holes)
+        if found is not None:
+            return segments[: number + 1], Recovery(None, verified_bytes, corruption=found)
         with suppress(OSError):  # an index is a cache and can be rebuilt later
             segment.flush_indexes()
     last = segments[-1]
-    walk = _without_filler(last, _verify_segment(last, trusted, may_have_gaps=checkpoint.may_have_gaps))
+    scanned = _verify_segment(last, trusted_end, may_have_gaps=checkpoint.may_have_gaps)
+    scanned = _without_filler(last, scanned)
     verified_bytes += last.size_bytes
-    if (corruption := _corruption_in_last(last, walk, checkpoint.durable_end)) is not None:
+    if (corruption := _corruption_in_last(last, scanned, checkpoint.durable_end)) is not None:
         return segments, Recovery(None, verified_bytes, corruption=corruption)
-    cut_bytes = walk.file_size - walk.filler_bytes - last.size_bytes
+    cut_bytes = scanned.file_size - scanned.filler_bytes - last.size_bytes
+    cut_offset = None
     if cut_bytes:
-        if not checkpoint.has_lost:
+        cut_offset = last.next_offset
+        if not checkpoint.has_lost:  # on record first, so that another crash does not hide the loss
             replace(checkpoint, clean=None, has_lost=True).write(files, directory)
         last.discard_torn_tail()
-    elif walk.filler_bytes:
+    elif scanned.filler_bytes:
         last.truncate(last.size_bytes)
-    _make_durable(last, max(walk.durable_seen, checkpoint.durable_end))
-    return segments, Recovery(None, verified_bytes, cut_bytes, last.next_offset if cut_bytes else None)
+    _make_durable(last, max(scanned.durable_seen, checkpoint.durable_end))
+    return segments, Recovery(None, verified_bytes, cut_bytes, cut_offset)
 
 
 def _corruption_in_sealed(
-    segment: Segment, walk: _ScanResult, following: int, holes: tuple[tuple[int, int], ...]
+    segment: Segment, scanned: _ScanResult, following: int, holes: tuple[tuple[int, int], ...]
 ) -> Corruption | None:
     """Return the damage in a segment that was sealed, and so durable, or between it and the next one."""
     offset = segment.next_offset
-    if walk.bad is not None:
-        return Corruption(offset, walk.bad)
+    if scanned.bad is not None:
+        return Corruption(offset, scanned.bad)
     if offset != following and (offset, following) not in holes:
         return Corruption(offset, f"the segment ends before {following}, where the next begins", following)
     return None
 
 
-def _corruption_in_last(last: Segment, walk: _ScanResult, durable_end: int) -> Corruption | None:
+def _corruption_in_last(last: Segment, scanned: _ScanResult, durable_end: int) -> Corruption | None:
     """Return the damage in the last segment that an interrupted append does not explain."""
     offset = last.next_offset
-    if walk.bad is None:
+    if scanned.bad is None:
         if offset < durable_end:
             return Corruption(offset, f"the log ends before its durable end {durable_end}", durable_end)
         return None
     search_from = position_after_invalid(last.file, last.size_bytes)
-    if offset < durable_end or is_recorded_as_durable(last.file, search_from, walk.file_size, offset):
-        return Corruption(offset, walk.bad)
+    if offset < durable_end or is_recorded_as_durable(last.file, search_from, scanned.file_size, offset):
+        return Corruption(offset, scanned.bad)
     return None
 
 
@@ -486,11 +527,13 @@ class _ScanResult(NamedTuple):
     filler_bytes: int = 0
 
 
-def _without_filler(last: Segment, walk: _ScanResult) -> _ScanResult:
+def _without_filler(last: Segment, scanned: _ScanResult) -> _ScanResult:
     """Return the result for a last segment, which may end in prepared space. That is not an invalid batch."""
-    used_to = filler_start(last.file, last.size_bytes, walk.file_size)
-    bad = None if used_to == last.size_bytes else walk.bad
-    return walk._replace(bad=bad, filler_bytes=walk.file_size - used_to)
+    used_to = filler_start(last.file, last.size_bytes, scanned.file_size)
+    bad = scanned.bad
+    if used_to == last.size_bytes:  # only filler follows the valid batches
+        bad = None
+    return scanned._replace(bad=bad, filler_bytes=scanned.file_size - used_to)
 
 
 def _verify_segment(segment: Segment, trusted: int, *, may_have_gaps: bool) -> _ScanResult:
@@ -498,13 +541,13 @@ def _verify_segment(segment: Segment, trusted: int, *, may_have_gaps: bool) -> _
     file_size = segment.size_bytes
     segment.resume(trusted)
     resumed_at = segment.size_bytes
-    walk = _index_valid_batches(segment, file_size, may_have_gaps=may_have_gaps)
-    if walk.bad is not None and segment.size_bytes == resumed_at > 0:
-        # The first batch is invalid at the position from the index: the index may be wrong, so try without
-        # it.
+    scanned = _index_valid_batches(segment, file_size, may_have_gaps=may_have_gaps)
+    stopped_at_index_entry = resumed_at > 0 and segment.size_bytes == resumed_at
+    if scanned.bad is not None and stopped_at_index_entry:
+        # There is no valid batch where the index points. The index may be wrong, so try without it.
         segment.restart()
-        walk = _index_valid_batches(segment, file_size, may_have_gaps=may_have_gaps)
-    return walk
+        scanned = _index_valid_batches(segment, file_size, may_have_gaps=may_have_gaps)
+    return scanned
 
 
 def _index_valid_batches(segment: Segment, file_size: int, *, may_have_gaps: bool) -> _ScanResult:
@@ -513,11 +556,8 @@ def _index_valid_batches(segment: Segment, file_size: int, *, may_have_gaps: boo
     try:
         for stored in segment.batches(resumed_at, end=file_size):
             header = stored.batch.header
-            if not follows(
-                header,
-                segment.next_offset,
-                gap_ok=may_have_gaps and not stored.position == resumed_at > 0,
-            ):
+            is_at_index_entry = resumed_at > 0 and stored.position == resumed_at
+            if not follows(header, segment.next_offset, gap_ok=may_have_gaps and not is_at_index_entry):
                 raise BadBatch(
                     stored.position,
                     f"offset {header.base_offset} where {segment.next_offset} belongs",

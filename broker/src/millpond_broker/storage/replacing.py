@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.segment import (
@@ -24,6 +24,14 @@ from millpond_broker.storage.segment import (
 _SUFFIX: Final = ".cleaned"
 _NAME: Final = re.compile(r"(\d{20})-(\d{20})" + re.escape(_SUFFIX))
 _OUTPUT: Final = "cleaning-"
+
+
+class Replacement(NamedTuple):
+    """A new segment that has begun to replace the old ones in a range of offsets."""
+
+    path: Path
+    base_offset: int
+    next_offset: int
 
 
 def output_directory(log_directory: Path, unique: str) -> Path:
@@ -40,21 +48,21 @@ def begin(files: Files, new: Path, log_directory: Path, next_offset: int) -> Non
     files.rename(new, log_directory / f"{new.stem}-{segment_name(next_offset)}{_SUFFIX}")
 
 
-def begun(files: Files, log_directory: Path) -> list[tuple[Path, int, int]]:
+def begun(files: Files, log_directory: Path) -> list[Replacement]:
     """Return the new segments that are not in place yet, with their first and next offset. Raises OSError."""
     matches = filter(None, map(_NAME.fullmatch, sorted(files.list(log_directory))))
-    return [(log_directory / match[0], int(match[1]), int(match[2])) for match in matches]
+    return [Replacement(log_directory / match[0], int(match[1]), int(match[2])) for match in matches]
 
 
 def complete(files: Files, log_directory: Path) -> bool:
     """Finish all replacements that have begun, and return whether there were any. Durable when it returns.
     Raises OSError; call it again then before anything else happens to the log.
     """
-    found = begun(files, log_directory)
-    for moved, base_offset, next_offset in found:
+    replacements = begun(files, log_directory)
+    for moved, base_offset, next_offset in replacements:
         old = [base for base in segment_bases(files, log_directory) if base_offset < base < next_offset]
         finish(files, moved, base_offset, old)
-    return bool(found)
+    return bool(replacements)
 
 
 def finish(files: Files, moved: Path, base_offset: int, old: Sequence[int]) -> None:
@@ -85,8 +93,8 @@ def remove_outputs(files: Files, log_directory: Path) -> None:
     for name in files.list(log_directory):
         if name.startswith(_OUTPUT):
             output = log_directory / name
-            for left in files.list(output):
-                files.unlink(output / left)
+            for file_name in files.list(output):
+                files.unlink(output / file_name)
             files.remove_directory(output)
 
 

@@ -50,19 +50,19 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
     Raises CorruptBatch unless the data consist of whole, valid batches in order; UnsupportedFormat for a
     valid batch of a later version.
     """
-    rest = memoryview(data)
+    remaining = memoryview(data)
     headers: list[BatchHeader] = []
     views: list[memoryview] = []
     size_bytes = next_offset = epoch = 0
     has_gaps = False
-    while rest:
+    while remaining:
         # The frame protects the first bytes of the header, including the length; the checksum of the batch
         # protects the others.
-        check_frame(rest, 0)
-        header = parse_header(rest, FRAME_BYTES)
+        check_frame(remaining, 0)
+        header = parse_header(remaining, FRAME_BYTES)
         stored_bytes = UNCOUNTED_BYTES + header.batch_length
-        view = rest[FRAME_BYTES:stored_bytes]
-        rest = rest[stored_bytes:]
+        view = remaining[FRAME_BYTES:stored_bytes]
+        remaining = remaining[stored_bytes:]
         _check_batch(header, view)
         if header.base_offset < next_offset or header.leader_epoch < epoch:
             where = f"{header.base_offset} of epoch {header.leader_epoch}"
@@ -87,8 +87,9 @@ def beginning_at(framed: bytes, offset: int) -> bytes:
     if header.base_offset >= offset:
         return framed
     end = FRAME_BYTES + header.size_bytes
-    rest = bytes(part_of(Batch(header, framed[FRAME_BYTES:end]), offset, header.next_offset).data)
-    return b"".join((pack_frame(rest[:CRC_START], offset, offset), rest, framed[end:]))
+    first = Batch(header, framed[FRAME_BYTES:end])
+    shortened = bytes(part_of(first, offset, header.next_offset).data)
+    return b"".join((pack_frame(shortened[:CRC_START], offset, offset), shortened, framed[end:]))
 
 
 def parse_restored(data: bytes, leader_epoch: int) -> PushedBatches:

@@ -95,7 +95,8 @@ class Reserve:
     def has_room(self, size_bytes: int) -> bool:
         """Count a write of this size, and return whether it may be anything. Otherwise, call `check`."""
         self._admitted_bytes += size_bytes
-        if self.is_reached or self._admitted_bytes * REFRESHES_PER_RESERVE > self.size_bytes > 0:
+        is_outdated = 0 < self.size_bytes < self._admitted_bytes * REFRESHES_PER_RESERVE
+        if self.is_reached or is_outdated:
             self.refresh()
         return not self._has_less_than(self.size_bytes + size_bytes) or not self.size_bytes
 
@@ -103,11 +104,14 @@ class Reserve:
         """Count a write of this size. Raises StorageFull if it is to be refused."""
         if self.has_room(size_bytes):
             return
-        if need == "results":  # a batch of them may pass their level, but has to leave room for compaction
+        if need == "results":  # a batch of results may pass their floor, but has to leave room for compaction
             kept_bytes = self._floor_of_results()
             needed_bytes = max(kept_bytes, self.size_bytes // 16 + size_bytes)
+        elif need == "follow-ups":
+            kept_bytes = self.size_bytes // 4
+            needed_bytes = kept_bytes + size_bytes
         else:
-            kept_bytes = self.size_bytes // (4 if need == "follow-ups" else 1)
+            kept_bytes = self.size_bytes
             needed_bytes = kept_bytes + size_bytes
         if self._has_less_than(needed_bytes):
             rest = f"which keeps its last {kept_bytes >> 20:,} MiB for finishing work and freeing space"

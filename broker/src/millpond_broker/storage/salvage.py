@@ -35,7 +35,7 @@ from millpond_broker.storage.segment import follows, segment_bases, segment_path
 
 FETCH_BYTES_MAX: Final = 1 << 20
 """The maximum number of bytes that are served at a time. A reply has at least one batch."""
-TWIN_BYTES_MAX: Final = 32 << 20
+SINGLE_BATCH_BYTES_MAX: Final = 32 << 20
 """A hole with more damaged bytes than this is assumed not to be a single batch."""
 _ASIDE: Final = re.compile(r"(\d+)-(\d+)-(\d+)-(\d+)-\d+\.aside")
 
@@ -55,25 +55,25 @@ def walk(
     while position < size_bytes:
         try:
             for stored in scan(file, position, size_bytes):
-                header, is_resumed = stored.batch.header, stored.position > intact_to
+                header = stored.batch.header
+                is_resumed = stored.position > intact_to  # damaged bytes lie before this batch
                 is_beyond = next_offset is not None and header.next_offset > next_offset
                 if is_beyond or not follows(header, offset, gap_ok=may_have_gaps or is_resumed):
                     raise BadBatch(stored.position, "out of order")
                 if is_resumed:
-                    yield _with_checksums(
-                        file, Hole(offset, header.base_offset, stored.position - intact_to, epoch), intact_to
-                    )
+                    hole = Hole(offset, header.base_offset, stored.position - intact_to, epoch)
+                    yield _with_checksums(file, hole, intact_to)
                 yield stored
-                offset, epoch, intact_to = header.next_offset, header.leader_epoch, stored.end_position
+                offset = header.next_offset
+                epoch = header.leader_epoch
+                intact_to = stored.end_position
             break
         except BadBatch as bad:
-            found = next(
-                find_valid_batches(
-                    file, max(bad.position + 1, position_after_invalid(file, bad.position)), size_bytes
-                ),
-                None,
-            )
-            position = size_bytes if found is None else found.position
+            search_from = max(bad.position + 1, position_after_invalid(file, bad.position))
+            next_valid = next(find_valid_batches(file, search_from, size_bytes), None)
+            if next_valid is None:
+                break
+            position = next_valid.position
     end = offset if next_offset is None else next_offset
     used_to = filler_start(file, intact_to, size_bytes)
     if intact_to < used_to < size_bytes:  # the last bytes of a damaged batch may look like filler
@@ -83,7 +83,7 @@ def walk(
 
 
 def _with_checksums(file: File, hole: Hole, position: int) -> Hole:
-    if not PREFIX_BYTES < hole.size_bytes <= TWIN_BYTES_MAX:
+    if not PREFIX_BYTES < hole.size_bytes <= SINGLE_BATCH_BYTES_MAX:
         return hole
     damaged = file.read_at(position, hole.size_bytes)
     stored = int.from_bytes(damaged[PREFIX_BYTES - 4 : PREFIX_BYTES])
@@ -111,20 +111,36 @@ def read_intact(files: Files, directory: Path, offset: int, near: IndexEntry | N
     """Return intact batches from the one that contains `offset`, or from the next one after a gap that
     compaction has left; none if this replica has no intact copy of it. Raises OSError, UnsupportedFormat.
     """
+    fetched = _read_from_log(files, directory, offset, near)
+    if fetched is not None:
+        return fetched
+    for aside in _list_asides(files, directory):
+        if aside.may_have(offset):
+            framed = _read_intact_batches(files, aside.path, offset, None)
+            if framed:
+                return FetchedBatches(aside.marks, framed)
+    return NO_BATCHES
+
+
+def _read_from_log(
+    files: Files, directory: Path, offset: int, near: IndexEntry | None
+) -> FetchedBatches | None:
+    """Read as `read_intact`, but not from segments that are set aside. Return None if there is nothing."""
     before = Checkpoint.read(files, directory)
     bases = [base for base, size in segment_bases(files, directory).items() if size and base <= offset]
-    if bases and before is not None and before.log_start <= offset:
-        framed = _read_intact_batches(files, segment_path(directory, bases[-1]), offset, near)
-        # A pass may have ended meanwhile. It records `settled_below` first, and `cleaned_to` last.
-        after = Checkpoint.read(files, directory)
-        if framed and after is not None:
-            cleaned_to = min(before.compacted.cleaned_to, after.compacted.cleaned_to)  # a repair may lower it
-            return FetchedBatches(CompactionMarks(cleaned_to, after.compacted.settled_below), framed)
-    for aside in _list_asides(files, directory):
-        is_within = aside.first_offset <= offset and (offset < aside.next_offset or aside.is_last)
-        if is_within and (framed := _read_intact_batches(files, aside.path, offset, None)):
-            return FetchedBatches(aside.marks, framed)
-    return NO_BATCHES
+    if before is None or offset < before.log_start:
+        return None
+    if not bases:
+        return None
+    framed = _read_intact_batches(files, segment_path(directory, bases[-1]), offset, near)
+    # A compaction pass may have run meanwhile. It records `settled_below` before it changes a segment, and
+    # `cleaned_to` afterwards. So the later `settled_below` and the earlier `cleaned_to` hold for these
+    # batches.
+    after = Checkpoint.read(files, directory)
+    if not framed or after is None:
+        return None
+    cleaned_to = min(before.compacted.cleaned_to, after.compacted.cleaned_to)  # a repair may lower it
+    return FetchedBatches(CompactionMarks(cleaned_to, after.compacted.settled_below), framed)
 
 
 def read_after_damage(files: Files, directory: Path, offset: int) -> FetchedBatches:
@@ -133,9 +149,8 @@ def read_after_damage(files: Files, directory: Path, offset: int) -> FetchedBatc
     """
     bases = [base for base, size in segment_bases(files, directory).items() if size]
     for base in bases[max(0, bisect_right(bases, offset) - 1) :]:
-        if framed := _read_intact_batches(
-            files, segment_path(directory, base), offset, None, skips_damage=True
-        ):
+        framed = _read_intact_batches(files, segment_path(directory, base), offset, None, skips_damage=True)
+        if framed:
             return FetchedBatches(CompactionMarks(), framed)
     return NO_BATCHES
 
@@ -144,7 +159,8 @@ def position_before(file: File, offset: int, near: IndexEntry | None) -> int:
     """Return where to begin a search for this offset: at the hint if the file confirms it, or else at 0."""
     if near is not None and near.offset <= offset:
         with suppress(BadBatch, StopIteration):
-            if next(scan(file, near.position, file.size(), 1)).batch.header.base_offset == near.offset:
+            stored = next(scan(file, near.position, file.size(), 1))
+            if stored.batch.header.base_offset == near.offset:
                 return near.position
     return 0
 
@@ -155,16 +171,18 @@ def _read_intact_batches(
     file = files.open(path)
     try:
         position = position_before(file, offset, near)
-        run = bytearray()
-        for found in walk(file, 0, None, may_have_gaps=True, position=position):
-            if isinstance(found, Hole):
-                if run or (found.next_offset > offset and not skips_damage):
+        framed = bytearray()
+        for batch_or_hole in walk(file, 0, None, may_have_gaps=True, position=position):
+            if isinstance(batch_or_hole, Hole):
+                if framed:
                     break
-            elif found.batch.header.next_offset > offset:
-                if run and len(run) + len(found.framed) > FETCH_BYTES_MAX:
+                if batch_or_hole.next_offset > offset and not skips_damage:
                     break
-                run += found.framed
-        return bytes(run)
+            elif batch_or_hole.batch.header.next_offset > offset:
+                if framed and len(framed) + len(batch_or_hole.framed) > FETCH_BYTES_MAX:
+                    break
+                framed += batch_or_hole.framed
+        return bytes(framed)
     finally:
         file.close()
 
@@ -184,11 +202,16 @@ class _AsideSegment(NamedTuple):
     is_last: bool
     """Whether this is the last segment, which may reach further than its log knew."""
 
+    def may_have(self, offset: int) -> bool:
+        if offset < self.first_offset:
+            return False
+        return offset < self.next_offset or self.is_last
+
 
 def _list_asides(files: Files, directory: Path) -> list[_AsideSegment]:
     matches = filter(None, map(_ASIDE.fullmatch, sorted(files.list(directory))))
     named = {directory / match[0]: [int(number) for number in match.groups()] for match in matches}
-    last = max((numbers[1] for numbers in named.values()), default=0)
+    last = max((end for _first, end, *_marks in named.values()), default=0)
     return [
         _AsideSegment(path, first, end, CompactionMarks(*marks), end == last)
         for path, (first, end, *marks) in named.items()
@@ -210,9 +233,9 @@ def aside_paths(files: Files, directory: Path, checkpoint: Checkpoint, log_end: 
     bases = [base for base, size in segment_bases(files, directory).items() if size]
     ends = [*bases[1:], max(log_end, checkpoint.durable_end, *bases[-1:])]
     cleaned_to, settled_below = marks_of(checkpoint)
-    rest = f"{cleaned_to}-{settled_below}-{checkpoint.cuts or 0}.aside"
+    suffix = f"{cleaned_to}-{settled_below}-{checkpoint.cuts or 0}.aside"
     return {
-        base: directory / f"{max(base, checkpoint.log_start):020d}-{end:020d}-{rest}"
+        base: directory / f"{max(base, checkpoint.log_start):020d}-{end:020d}-{suffix}"
         for base, end in zip(bases, ends, strict=False)
     }
 
@@ -227,7 +250,9 @@ def drop_asides(
     if rescue is not None and is_in_sync:
         passed = asides
     else:
-        passed = [at for at in asides if at.next_offset <= durable_end and (is_in_sync or not at.is_last)]
+        passed = [aside for aside in asides if aside.next_offset <= durable_end]
+        if not is_in_sync:
+            passed = [aside for aside in passed if not aside.is_last]
     for aside in passed:
         if rescue is not None:
             rescue(aside.path)

@@ -92,13 +92,13 @@ def scan(
     has confirmed its length. Raises ScanStopped instead of reading more for a batch that `wants` declines.
     """
     chunk = b""
-    origin = position
+    chunk_position = position  # where the chunk lies in the file
     while position < end:
-        at = position - origin
+        at = position - chunk_position
         if len(chunk) - at < _STORED_MIN:
-            wanted = min(max(chunk_bytes, _STORED_MIN), end - position)
-            chunk = file.read_at(position, wanted)
-            origin = position
+            read_bytes = min(max(chunk_bytes, _STORED_MIN), end - position)
+            chunk = file.read_at(position, read_bytes)
+            chunk_position = position
             at = 0
         try:
             check_frame(chunk, at)
@@ -113,9 +113,9 @@ def scan(
         if at + stored_bytes > len(chunk):
             if wants is not None and not wants(header):
                 raise ScanStopped
-            wanted = min(max(chunk_bytes, stored_bytes), end - position)
-            chunk = file.read_at(position, wanted)
-            origin = position
+            read_bytes = min(max(chunk_bytes, stored_bytes), end - position)
+            chunk = file.read_at(position, read_bytes)
+            chunk_position = position
             at = 0
         framed = memoryview(chunk)[at : at + stored_bytes]
         data = framed[FRAME_BYTES:]
@@ -146,9 +146,9 @@ def position_after_invalid(file: File, position: int) -> int:
 def is_recorded_as_durable(file: File, position: int, end: int, offset: int) -> bool:
     """Whether a valid batch in [position, end) records a durable end above `offset`.
 
-    If so, the invalid batch at `offset` was durable before. If the frame of that batch is damaged as well
-    (`position_after_invalid`), the search tries every byte, so a payload that contains part of a log can mislead it; bytes
-    are then kept unnecessarily.
+    If so, the invalid batch at `offset` was durable before. If the frame of that batch is damaged as well,
+    its end is unknown, and the search tries every byte. A payload that contains part of a log can then
+    mislead the search, with the effect that bytes are kept unnecessarily.
     """
     for stored in find_valid_batches(file, position, end):
         base_offset = stored.batch.header.base_offset
@@ -167,9 +167,11 @@ def find_valid_batches(file: File, position: int, end: int) -> Iterator[StoredBa
             start = match.start() - _MAGIC_AT
             if start + PREFIX_BYTES > len(chunk):
                 break
-            if _is_frame(chunk, start) and (stored := _batch_at(file, position + start, end)) is not None:
-                yield stored
-        position += len(chunk) - PREFIX_BYTES + 1
+            if _is_frame(chunk, start):
+                stored = _batch_at(file, position + start, end)
+                if stored is not None:
+                    yield stored
+        position += len(chunk) - PREFIX_BYTES + 1  # chunks overlap, so that no frame is split between two
 
 
 def _is_frame(chunk: bytes, start: int) -> bool:
@@ -194,7 +196,7 @@ def first_at(batch: Batch, timestamp: int, from_offset: int) -> tuple[int, int] 
     except CorruptBatch as error:
         raise CorruptBatch(reason=error.reason, offset=batch.header.base_offset) from None
     first = bisect_left(offsets, from_offset)
-    for offset, at in zip(offsets[first:], timestamps[first:], strict=True):
-        if at >= timestamp:
-            return offset, at
+    for offset, record_ms in zip(offsets[first:], timestamps[first:], strict=True):
+        if record_ms >= timestamp:
+            return offset, record_ms
     return None

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.postponed import Postponed, Write
@@ -14,6 +14,13 @@ from millpond_broker.storage.segment import Segment
 from millpond_broker.storage.segments import Segments
 
 _PRODUCERS: Final = "producers"
+
+
+class InterimSnapshot(NamedTuple):
+    """A snapshot of the producer state from within the last segment, and the write that stores it."""
+
+    offset: int
+    write: Write
 
 
 class Sealing:
@@ -28,9 +35,9 @@ class Sealing:
         """Oldest first. One that was trimmed or compacted stays, since the name of its successor needs the
         sync.
         """
-        self._producers: dict[int, Write] = {}  # by the offset at which each was taken
-        self.interim: tuple[int, Write] | None = None
-        """Producer state from within the last segment, and the offset at which it was taken."""
+        self._producers: dict[int, Write] = {}
+        """The writes of the snapshots that were taken at the ends of segments, by those offsets."""
+        self.interim: InterimSnapshot | None = None
 
     @property
     def holds_producers(self) -> bool:
@@ -40,7 +47,7 @@ class Sealing:
     def roll(self, save_producers: Write) -> None:
         """Go on in a new segment. After an OSError, nothing has changed."""
         full = self._segments.last
-        full.open()
+        full.open()  # for the sync that seals it
         full.end_time_index()
         self._segments.add(is_sealed=False)
         self.waiting.append(full)
@@ -50,7 +57,8 @@ class Sealing:
 
     def sync(self) -> Write:
         """Return a call for any thread that makes those that wait now durable, and all names."""
-        return partial(self._sync, [each.open_file for each in self.waiting if each.open_file is not None])
+        files = [segment.open_file for segment in self.waiting if segment.open_file is not None]
+        return partial(self._sync, files)
 
     def _sync(self, files: Sequence[File]) -> None:
         for file in files:
@@ -66,16 +74,16 @@ class Sealing:
         """Store the `interim` state once it is durable and committed: it displaces an earlier snapshot, which
         a truncation would need.
         """
-        if self.interim is not None and self.interim[0] <= end:
-            self._postponed.add(self.interim[1], _PRODUCERS, is_optional=True)
+        if self.interim is not None and self.interim.offset <= end:
+            self._postponed.add(self.interim.write, _PRODUCERS, is_optional=True)
             self.interim = None
 
     def note_sealed(self, end: int) -> bool:
         """Take the result of a `sync` up to this base offset. Return whether it is news. Raises OSError if
         somebody has removed a segment.
         """
-        sealed = [each for each in self.waiting if each.next_offset <= end]
-        present = [each for each in sealed if self._segments.has(each)]
+        sealed = [segment for segment in self.waiting if segment.next_offset <= end]
+        present = [segment for segment in sealed if self._segments.has(segment)]
         for segment in present:
             segment.check_not_removed()
         del self.waiting[: len(sealed)]
@@ -86,7 +94,7 @@ class Sealing:
 
     def cut(self, end: int) -> None:
         """Forget what a truncation at this offset removes, or makes the last segment again."""
-        self.waiting = [each for each in self.waiting if each.next_offset < end]
+        self.waiting = [segment for segment in self.waiting if segment.next_offset < end]
         self._producers = {offset: write for offset, write in self._producers.items() if offset < end}
         self.interim = None
         self._postponed.when_there_is_room(None, _PRODUCERS)

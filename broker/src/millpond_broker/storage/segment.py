@@ -104,7 +104,6 @@ class Segment:
         self.base_offset = base_offset
         self.size_bytes = size_bytes
         self.next_offset = next_offset
-        # The length of the file while it is above `size_bytes`, because filler follows the batches.
         self.prepared_to = 0
         self.path = segment_path(directory, base_offset)
         self._files = files
@@ -210,10 +209,13 @@ class Segment:
         """
         if self._first_timestamp is None and self.size_bytes:
             try:
-                self._first_timestamp = _first_timestamp_of(next(self.batches(chunk_bytes=1)).batch.header)
+                first = next(self.batches(chunk_bytes=1))
+                self._first_timestamp = _first_timestamp_of(first.batch.header)
             except BadBatch as bad:
                 raise LogDamaged(self.base_offset, str(bad)) from None
-        return None if self._first_timestamp == NO_TIME_MS else self._first_timestamp
+        if self._first_timestamp == NO_TIME_MS:
+            return None
+        return self._first_timestamp
 
     def is_full(
         self, headers: Sequence[BatchHeader], next_offset: int, added_bytes: int, options: LogOptions
@@ -271,8 +273,8 @@ class Segment:
         relative = header.base_offset - self.base_offset
         assert self.next_offset <= header.base_offset, "offsets only increase"
         assert relative <= RELATIVE_OFFSET_MAX, "the next segment begins before"
-        indexed_at = self._offsets.values
-        if not indexed_at or self.size_bytes - indexed_at[-1] >= self._index_interval_bytes:
+        indexed_positions = self._offsets.values
+        if not indexed_positions or self.size_bytes - indexed_positions[-1] >= self._index_interval_bytes:
             self._offsets.add(relative, self.size_bytes)
             if self._max_timestamp is not None:
                 self._times.add(self._max_timestamp, relative)
@@ -357,18 +359,28 @@ class Segment:
 
     def positions_around(self, offset: int) -> tuple[int, int]:
         """Return positions between which the batch with `offset` lies. The indexes must be loaded."""
-        after = self._offsets.above(relative := offset - self.base_offset)
-        return self._offsets.floor(relative)[1], self.size_bytes if after is None else after[1]
+        relative = offset - self.base_offset
+        _, start = self._offsets.floor(relative)
+        next_entry = self._offsets.above(relative)
+        if next_entry is None:
+            return start, self.size_bytes
+        _, end = next_entry
+        return start, end
 
     def indexed_offset_after(self, offset: int) -> int:
         """Return the first offset with other `positions_around`; `offset` if the indexes are not loaded."""
-        if (after := self._offsets.above(offset - self.base_offset)) is None:
-            return self.next_offset if self._indexed else offset
-        return self.base_offset + after[0]
+        next_entry = self._offsets.above(offset - self.base_offset)
+        if next_entry is not None:
+            relative, _ = next_entry
+            return self.base_offset + relative
+        if self._indexed:
+            return self.next_offset
+        return offset
 
     def batches_from(self, offset: int) -> Iterator[StoredBatch]:
         """Yield valid batches from the one that contains `offset`, or the next one. Raises as `batches`."""
-        for stored in self.batches(self.entry_before(offset)[1]):
+        _, position = self.entry_before(offset)
+        for stored in self.batches(position):
             if stored.batch.header.next_offset > offset:
                 yield stored
 
@@ -376,24 +388,27 @@ class Segment:
         """Return the end of the last batch that ends at or before `offset`, or the base offset. Raises
         LogDamaged, OSError.
         """
-        at = offset
+        searched_offset = offset
         intact_end = self.base_offset
         try:
             while True:
-                intact_end, position = self.entry_before(at)
-                at = intact_end - 1
+                intact_end, position = self.entry_before(searched_offset)
+                searched_offset = intact_end - 1
                 end = None
                 for stored in self.batches(position):
                     header = stored.batch.header
-                    if not follows(header, intact_end, gap_ok=not stored.position == position > 0):
+                    is_at_index_entry = position > 0 and stored.position == position
+                    if not follows(header, intact_end, gap_ok=not is_at_index_entry):
                         raise LogDamaged(
                             intact_end, f"expected offset {intact_end}, found {header.base_offset}"
                         )
                     if header.next_offset > offset:
                         break
                     end = intact_end = header.next_offset
-                if end is not None or not position:
-                    return self.base_offset if end is None else end
+                if end is not None:
+                    return end
+                if not position:
+                    return self.base_offset
                 # The index entry belongs to the batch that ends after `offset`. Continue from the entry
                 # before it; there is no third round.
         except BadBatch as bad:
@@ -468,9 +483,11 @@ class Segment:
             self._read_index_files()
             self._indexed = self._offsets.covered == self._times.covered == self.size_bytes
         finally:
-            if not self._indexed:
+            if self._indexed:
+                self._max_timestamp = self._times.last_key()
+            else:
                 self._reset_indexes()
-            self._max_timestamp = self._times.last_key() if self._indexed else latest
+                self._max_timestamp = latest
         return self._indexed
 
     def _rebuild_indexes(self) -> None:
@@ -512,9 +529,10 @@ class Segment:
         self.restart()
         self._read_index_files()
         if self._offsets.covered != self._times.covered:
-            self.restart()  # one of them has lost its end, so their entries may not match
+            self.restart()  # one index file has lost its end, so the entries of the two may not match
             return
-        self._cut_indexes(self._offsets.floor(checkpoint - self.base_offset)[1])
+        _, position = self._offsets.floor(checkpoint - self.base_offset)
+        self._cut_indexes(position)
 
     def _cut_indexes(self, position: int) -> None:
         """Keep the index entries of the batches before `position`, which is the position of an entry."""

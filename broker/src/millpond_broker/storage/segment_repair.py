@@ -59,11 +59,14 @@ class SegmentRepair:
         self._postponed = log.postponed
         self._output = replacing.output_directory(log.directory, unique)
         self._durable_end = log.durable_end
-        self._damaged_at = offset = log.corruption.offset
+        offset = log.corruption.offset
+        self._damaged_at = offset
         # After a start that found damage, the log ends at the damage, so the end of the segment is not known.
         self._is_cut_short = log.recovery.corruption is not None
         segments = log.segments()
         if log.recovery.corruption != log.corruption:
+            # A read has found this damage later, so it may lie in any segment. Only the last can be cut
+            # short.
             self._is_cut_short &= offset >= segments[-1].base_offset
             segments = [info for info in segments if info.base_offset <= offset] or segments
         self._base_offset = segments[-1].base_offset
@@ -73,11 +76,15 @@ class SegmentRepair:
         )
         self._writer = SegmentWriter(self._segment)
         self._old: File | None = None
-        self._found: Iterator[StoredBatch | Hole] = iter(())
+        self._old_content: Iterator[StoredBatch | Hole] = iter(())
         self._hole: Hole | None = None
-        # The offset up to which the new segment is complete, and the offset at which its last batch ends.
-        self._offset = self._written_to = self._base_offset
-        self._filled_bytes = self._size_bytes = 0
+        self._offset = self._base_offset
+        """The offset up to which the new segment is complete."""
+        self._written_to = self._base_offset
+        """Where the last batch of the new segment ends. A gap of compaction may follow, up to `_offset`."""
+        self._filled_bytes = 0
+        """The size of the batches that were written into the present hole."""
+        self._size_bytes = 0
         self._has_fetched_transactions = False
         self._has_lost_batches = False
         self.fetched_batches = 0
@@ -92,8 +99,13 @@ class SegmentRepair:
             raise Unrepairable("its small files are not written yet")
         checkpoint = Checkpoint.read(files, directory)
         epochs = stored_epochs(files, directory)
-        if checkpoint is not None and self._is_cut_short and checkpoint.durable_end <= self._damaged_at:
-            epochs = self._with_late_epochs(epochs or LeaderEpochs(), may_have_gaps=checkpoint.may_have_gaps)
+        if checkpoint is not None and self._is_cut_short:
+            # Past the checkpoint, the file may lack epochs. Recovery has added them only up to the damage.
+            may_lack_epochs = checkpoint.durable_end <= self._damaged_at
+            if may_lack_epochs:
+                epochs = self._with_late_epochs(
+                    epochs or LeaderEpochs(), may_have_gaps=checkpoint.may_have_gaps
+                )
         if checkpoint is None or epochs is None:
             raise Unrepairable("its checkpoint or its leader epochs are damaged, too")
         if self._base_offset > self._damaged_at:
@@ -106,30 +118,34 @@ class SegmentRepair:
             may_have_gaps=checkpoint.may_have_gaps,
         )
         if self._is_cut_short:
-            later = [
-                at for at, size in segment_bases(files, directory).items() if size and at > self._base_offset
-            ]
-            begins_at = {end: first for first, end in checkpoint.holes}
-            self._next_offset = begins_at.get(later[0], later[0]) if later else None
+            self._next_offset = self._end_by_later_files(checkpoint)
         files.make_directory(self._output)
         self._segment.make()
         try:
             self._old = files.open(segment_path(directory, self._base_offset))
         except FileNotFoundError:
-            self._found = iter([Hole(self._base_offset, self._next_offset or self._base_offset, 0)])
+            self._old_content = iter([Hole(self._base_offset, self._next_offset or self._base_offset, 0)])
         else:
-            self._found = walk(
+            self._old_content = walk(
                 self._old, self._base_offset, self._next_offset, may_have_gaps=checkpoint.may_have_gaps
             )
+
+    def _end_by_later_files(self, checkpoint: Checkpoint) -> int | None:
+        """Return where the next segment begins, or the known hole before it. None if no segment follows."""
+        for base, size in segment_bases(self._files, self._directory).items():
+            if size and base > self._base_offset:
+                hole_start_by_end = {end: first for first, end in checkpoint.holes}
+                return hole_start_by_end.get(base, base)
+        return None
 
     def _with_late_epochs(self, epochs: LeaderEpochs, *, may_have_gaps: bool) -> LeaderEpochs:
         """Add the epochs of the intact batches, which a crash may have kept out of their file (rule 70)."""
         end = self._base_offset
         path = segment_path(self._directory, self._base_offset)
         with suppress(FileNotFoundError), closing(self._files.open(path)) as file:
-            for found in walk(file, end, None, may_have_gaps=may_have_gaps):
-                if not isinstance(found, Hole):
-                    header = found.batch.header
+            for batch_or_hole in walk(file, end, None, may_have_gaps=may_have_gaps):
+                if not isinstance(batch_or_hole, Hole):
+                    header = batch_or_hole.batch.header
                     if epochs.latest is None or header.leader_epoch > epochs.latest:
                         epochs.begin(header.leader_epoch, end)
                     end = header.next_offset
@@ -140,17 +156,20 @@ class SegmentRepair:
         new segment is complete and durable. Raises Unrepairable, UnsupportedFormat.
         """
         while self._hole is None or self._offset >= self._hole.next_offset:
-            found = next(self._found, None)
-            if found is None and self._next_offset is None and self._offset < self._checkpoint.durable_end:
-                found = Hole(self._offset, self._offset, 0)  # the disk has forgotten the end of the log
-            if found is None:
+            batch_or_hole = next(self._old_content, None)
+            lacks_end = self._next_offset is None and self._offset < self._checkpoint.durable_end
+            if batch_or_hole is None and lacks_end:
+                batch_or_hole = Hole(
+                    self._offset, self._offset, 0
+                )  # the disk has forgotten the end of the log
+            if batch_or_hole is None:
                 self._finish()
                 return None
-            if isinstance(found, Hole):
-                self._begin_hole(found)
+            if isinstance(batch_or_hole, Hole):
+                self._begin_hole(batch_or_hole)
             else:
                 self._check_filled()
-                self._add(found.batch)
+                self._add(batch_or_hole.batch)
                 self._offset = self._written_to
         return max(self._offset, self._damaged_log.log_start)
 
@@ -158,13 +177,15 @@ class SegmentRepair:
         self._hole = hole
         self._filled_bytes = 0
         if self._next_offset is None and hole.first_offset == hole.next_offset:
+            # Damaged bytes without offsets can only be the end of the log. The checkpoint says how far it
+            # went.
             self._hole = hole._replace(next_offset=max(hole.first_offset, self._checkpoint.durable_end))
-            if next(self._found, None) is not None:
+            if next(self._old_content, None) is not None:
                 raise Unrepairable(f"there are foreign bytes before offset {hole.next_offset}")
-        if self._hole.first_offset < self._hole.next_offset and (
-            filling := self._damaged_log.trimmed(self._hole)
-        ):
-            self._add_filling(filling)
+        if self._hole.first_offset < self._hole.next_offset:
+            filling = self._damaged_log.trimmed(self._hole)
+            if filling is not None:
+                self._add_filling(filling)
 
     def _check_filled(self) -> None:
         """Check that the batches that filled a hole are no larger than the hole, unless the log is compacted.
@@ -173,7 +194,9 @@ class SegmentRepair:
         """
         hole = self._hole
         self._hole = None
-        if hole is not None and not self._damaged_log.may_have_gaps and self._filled_bytes > hole.size_bytes:
+        if hole is None or self._damaged_log.may_have_gaps:
+            return
+        if self._filled_bytes > hole.size_bytes:
             raise Unrepairable(f"the damage from offset {hole.first_offset} on has no certain end")
 
     def fill(self, fetched: FetchedBatches) -> bool:
@@ -252,14 +275,11 @@ class SegmentRepair:
         if self._old is not None:
             written_ms = self._files.written_ms(segment_path(self._directory, self._base_offset))
             self._files.set_written_ms(self._segment.path, written_ms)  # retention depends on it (rule 35)
-        if (
-            self._next_offset is None
-            and self._hole is not None
-            and self._filled_bytes != self._hole.size_bytes
-            and not self.given_up
-        ):
-            # Nobody knows what the last bytes were, as after a crash in an append (rule 15).
-            self._checkpoint = replace(self._checkpoint, has_lost=True)
+        if self._next_offset is None and self._hole is not None:  # the log has ended in a hole
+            is_explained = self._filled_bytes == self._hole.size_bytes or bool(self.given_up)
+            if not is_explained:
+                # Nobody knows what the last bytes were, as after a crash in an append (rule 15).
+                self._checkpoint = replace(self._checkpoint, has_lost=True)
 
     def close(self) -> None:
         """Close both files."""
@@ -280,9 +300,11 @@ class SegmentRepair:
         directory = self._directory
         checkpoint = replace(self._checkpoint, clean=None, corrupt_at=self._damaged_at)
         checkpoint.write(files, directory)
-        if self._has_lost_batches or (self._has_fetched_transactions and any(self._damaged_log.marks)):
-            # Compaction may have removed these batches, and forgotten their abort. The markers still tell.
-            # After a loss, all replicas must go by what is left.
+        # In two cases, the producer state must be rebuilt from the new segment. Compaction may have removed
+        # the fetched transactional batches here and forgotten their abort, which the markers still tell. And
+        # after a loss, all replicas must go by what is left.
+        may_have_forgotten_aborts = self._has_fetched_transactions and any(self._damaged_log.marks)
+        if may_have_forgotten_aborts or self._has_lost_batches:
             ProducerFiles(files, directory).forget_from(self._base_offset + 1)
         replacing.begin(files, self._segment.path, directory, self._offset)
         replacing.complete(files, directory)

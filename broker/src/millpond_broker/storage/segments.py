@@ -73,7 +73,6 @@ class Segments:
         open_max: int,
         may_have_gaps: bool,
     ) -> None:
-        # Whether compaction may have left gaps. Otherwise a gap means damage.
         self.may_have_gaps = may_have_gaps
         self._files = files
         self._directory = directory
@@ -114,9 +113,9 @@ class Segments:
 
     def info_from(self, offset: int) -> SegmentInfo | None:
         """Describe the first segment that has batches and ends after `offset`."""
-        for each in self._from(offset):
-            if each.size_bytes and each.next_offset > offset:
-                return SegmentInfo(each.base_offset, each.next_offset, each.size_bytes)
+        for segment in self._from(offset):
+            if segment.size_bytes and segment.next_offset > offset:
+                return SegmentInfo(segment.base_offset, segment.next_offset, segment.size_bytes)
         return None
 
     def _from(self, offset: int) -> Iterator[Segment]:
@@ -147,9 +146,9 @@ class Segments:
                     intact_end, position = segment.entry_before(offset)
                 for stored in segment.batches(position, chunk_bytes, wants=wants):
                     header = stored.batch.header
-                    # The batch of an index entry must begin at the offset of the entry, so no gap is allowed
-                    # there.
-                    gap_ok = self.may_have_gaps and not stored.position == position > 0
+                    # The batch of an index entry must begin at the entry's offset: no gap is allowed there.
+                    is_at_index_entry = position > 0 and stored.position == position
+                    gap_ok = self.may_have_gaps and not is_at_index_entry
                     if not follows(header, intact_end, gap_ok=gap_ok):
                         raise LogDamaged(
                             intact_end, f"expected offset {intact_end}, found {header.base_offset}"
@@ -163,7 +162,8 @@ class Segments:
                 raise LogDamaged(intact_end, f"{segment.path.name} is missing", segment.next_offset) from None
             finally:
                 self._note_read(segment)
-            if (end := segment.next_offset) != intact_end:
+            end = segment.next_offset
+            if end != intact_end:
                 raise LogDamaged(
                     intact_end, f"{segment.path.name} ends there, and the next begins at {end}", end
                 )
@@ -174,7 +174,8 @@ class Segments:
         """
         for segment in self.as_list():
             latest = self.max_timestamp(segment)
-            if latest is None or latest < timestamp or segment.next_offset <= log_start:
+            is_late_enough = latest is not None and latest >= timestamp
+            if not is_late_enough or segment.next_offset <= log_start:
                 continue
             for stored in self.batches_from(max(log_start, segment.offset_before_time(timestamp))):
                 if stored.batch.header.max_timestamp >= timestamp:
@@ -183,7 +184,8 @@ class Segments:
 
     def at(self, offset: int) -> Segment:
         """Return the last segment that begins at or before `offset`, or else the first."""
-        return self._list[max(0, bisect_right(self._list, offset, key=lambda each: each.base_offset) - 1)]
+        following = bisect_right(self._list, offset, key=lambda segment: segment.base_offset)
+        return self._list[max(0, following - 1)]
 
     def has(self, segment: Segment) -> bool:
         """Whether a segment was neither deleted nor replaced."""
@@ -205,14 +207,15 @@ class Segments:
 
     def adopt_indexes(self, segment: Segment, twin: Segment) -> None:
         """Give a segment the indexes that its twin has loaded."""
-        # Indexes are a cache. They do not queue behind other writes, which may be waiting for room.
+        # Rebuilt indexes are only a cache. They are not stored if other writes are due, which may be waiting
+        # for room.
         if segment.adopt_indexes(twin) and not self._postponed.is_due:
             self._postponed.add(twin.store_rebuilt_indexes)
         self._note_read(segment)
 
     def adopt_file(self, segment: Segment, file: File) -> None:
         """Give a closed segment the file that another thread has opened, and no longer uses."""
-        with suppress(OSError):  # the log's own read meets it again
+        with suppress(OSError):  # the log's own read meets the error again
             segment.adopt_file(file)
         self._note_read(segment)
 
@@ -248,18 +251,30 @@ class Segments:
     ) -> int:
         """Return the log start according to the retention (rule 35). Raises LogDamaged, OSError."""
         retention_ms = options.retention_ms
-        old_ms = None if retention_ms is None else now_ms - retention_ms
+        old_ms = None
+        if retention_ms is not None:
+            old_ms = now_ms - retention_ms
 
         def newest_ms(segment: Segment) -> int | None:
             own_ms = self.newest_ms(segment, old_ms)
-            if uptime is None or retention_ms is None or not is_far_ahead(own_ms, now_ms):
+            if uptime is None or retention_ms is None:
                 return own_ms
-            # The later segment may be the one with the wrong time, so only uptime counts for its age.
+            if not is_far_ahead(own_ms, now_ms):
+                return own_ms
+            # A segment that is dated ahead goes by a later one. The later segment may be the one with the
+            # wrong time, so only uptime counts for its age.
             later_ms = self.plausible_ms(segment, partial(self.newest_ms, old_ms=old_ms), now_ms)
-            return later_ms if later_ms is not None and uptime.since_ms(later_ms) > retention_ms else own_ms
+            if later_ms is not None and uptime.since_ms(later_ms) > retention_ms:
+                return later_ms
+            return own_ms
 
+        # A generator, since the times of a segment may have to be read, and few segments are asked.
+        described = (
+            RetentionSegment(segment.next_offset, segment.size_bytes, newest_ms(segment))
+            for segment in self.as_list()
+        )
         return log_start_after_retention(
-            (RetentionSegment(at.next_offset, at.size_bytes, newest_ms(at)) for at in self.as_list()),
+            described,
             log_start,
             size_bytes=self.size_bytes,
             now_ms=now_ms,
@@ -278,8 +293,12 @@ class Segments:
         own_ms = time_of(segment)
         if not is_far_ahead(own_ms, now_ms):
             return own_ms
-        later = (time_of(it) for it in self.as_list() if it.base_offset > segment.base_offset)
-        return next((it for it in later if it is not None and not is_far_ahead(it, now_ms)), own_ms)
+        for later in self.as_list():
+            if later.base_offset > segment.base_offset:
+                later_ms = time_of(later)
+                if later_ms is not None and not is_far_ahead(later_ms, now_ms):
+                    return later_ms
+        return own_ms
 
     def newest_ms(self, segment: Segment, old_ms: int | None) -> int | None:
         """Return the greatest timestamp in a segment or the time of the last write to it, whichever is later,
@@ -287,13 +306,15 @@ class Segments:
         no difference. Raises LogDamaged, OSError.
         """
         latest = self.max_timestamp(segment)
-        if latest is None or old_ms is None or latest >= old_ms:
+        if latest is None:
+            return None
+        if old_ms is None or latest >= old_ms:
             return latest
         return max(latest, self._files.written_ms(segment.path))
 
     def max_timestamp(self, segment: Segment) -> int | None:
         """Return the greatest timestamp in a segment, or None. Raises LogDamaged, OSError."""
-        if segment.knows_max_timestamp:  # this is no read, and must not close the segments of readers
+        if segment.knows_max_timestamp:  # not noted as a read, which could close another segment
             return segment.max_timestamp()
         try:
             return segment.max_timestamp()
@@ -304,7 +325,7 @@ class Segments:
 
     def first_timestamp(self, segment: Segment) -> int | None:
         """Return the timestamp from which the age of a segment counts, or None. Raises as `max_timestamp`."""
-        if segment.knows_first_timestamp:  # as above
+        if segment.knows_first_timestamp:  # as in `max_timestamp`
             return segment.first_timestamp()
         try:
             return segment.first_timestamp()
@@ -319,7 +340,10 @@ class Segments:
         """
         full = self.last
         new = self._plan_segment(self.last.next_offset)
-        self.last = new.make() if is_sealed else new.create()
+        if is_sealed:
+            self.last = new.make()
+        else:
+            self.last = new.create()
         self._list.append(self.last)
         if not is_sealed:
             self._pinned[full] = math.inf
@@ -330,7 +354,9 @@ class Segments:
         continue empty at `end`. Durable when it returns, each step before the next (rule 41). After an
         OSError, the disk may contain more than this object knows, until a truncation succeeds.
         """
-        kept = [] if keep_none else [segment for segment in self._list if segment.base_offset < end]
+        kept: list[Segment] = []
+        if not keep_none:
+            kept = [segment for segment in self._list if segment.base_offset < end]
         self._drop_segments_after(kept, end, {})
         if not kept:
             self.last.make()
@@ -352,25 +378,27 @@ class Segments:
     def move_to(self, offset: int, record: Callable[[], None]) -> None:
         """Let a log without batches begin at `offset`, which `record` stores. The writes are postponed."""
         old = self._list
-        made = self._plan_segment(offset)
+        made = self._plan_segment(offset)  # for the postponed write, which must not share the owner's object
         self._forget(self.last)
         self._set_list([self._plan_segment(offset)])
         self.last.restart()
-        self._postponed.add(lambda: made.make().close())  # first, since a log without segments counts as lost
+        # The new file is made before the old ones go, since a log without segments counts as lost.
+        self._postponed.add(lambda: made.make().close())
         record()
         self._postponed.add(partial(self._remove, old))
 
     def _drop_segments_after(self, kept: list[Segment], end: int, asides: Mapping[int, Path]) -> None:
         # List the files, because a failed truncation or roll may have left segments that are not in the list.
-        held = {segment.base_offset: segment for segment in self._list}
+        by_base = {segment.base_offset: segment for segment in self._list}
         doomed = [
-            held.get(base) or self._plan_segment(base)
+            by_base.get(base) or self._plan_segment(base)
             for base in segment_bases(self._files, self._directory)
             if not kept or base > kept[-1].base_offset
         ]
         self._set_list(kept or [self._plan_segment(end)])
         self._pinned.pop(self.last, None)
-        for segment in (*doomed, *list(held.values())[len(kept) :]):
+        unlisted = list(by_base.values())[len(kept) :]  # also those whose files are already gone
+        for segment in (*doomed, *unlisted):
             self._forget(segment)
         for segment in reversed(doomed):
             segment.remove(asides.get(segment.base_offset))
@@ -387,15 +415,19 @@ class Segments:
         """Delete the segments completely below `log_start`, which the checkpoint must have. After a crash,
         the next start deletes those that are left. Raises OSError.
         """
-        if dead := list(
-            takewhile(lambda at: at is not self.last and at.next_offset <= log_start, self._list)
-        ):
-            if dead[-1] in self._pinned:  # the name of its successor may not be durable
-                self._postponed.add(partial(self._files.sync_directory, self._directory))
-            self._set_list(self._list[len(dead) :])
-            for segment in dead:
-                self._forget(segment)
-            self._postponed.insist(partial(self._remove, dead))
+
+        def is_dead(segment: Segment) -> bool:
+            return segment is not self.last and segment.next_offset <= log_start
+
+        dead = list(takewhile(is_dead, self._list))
+        if not dead:
+            return
+        if dead[-1] in self._pinned:  # the name of its successor may not be durable yet
+            self._postponed.add(partial(self._files.sync_directory, self._directory))
+        self._set_list(self._list[len(dead) :])
+        for segment in dead:
+            self._forget(segment)
+        self._postponed.insist(partial(self._remove, dead))
 
     def _remove(self, dead: list[Segment]) -> None:
         """What cannot be deleted is left to the next start, and does not keep the log out of service."""
@@ -412,7 +444,9 @@ class Segments:
         where they begin. Return False if they are not there any more. Raises OSError.
         """
         base_offset = int(new.stem)
-        old = [at for at in self._list[:-1] if base_offset <= at.base_offset < next_offset]
+        old = [
+            candidate for candidate in self._list[:-1] if base_offset <= candidate.base_offset < next_offset
+        ]
         if not old or (old[0].base_offset, old[-1].next_offset) != (base_offset, next_offset):
             return False
         cleaned = Segment.planned(self._files, new.parent, base_offset, self._index_interval_bytes)
@@ -424,8 +458,12 @@ class Segments:
             self._postponed.add(partial(replacing.begin, self._files, new, self._directory, next_offset))
         except (BadBatch, OSError) as error:
             cleaned.close()
-            raise error if isinstance(error, OSError) else OSError(errno.EIO, f"{new}: {error}") from None
-        cleaned.path, first = old[0].path, self._list.index(old[0])
+            if isinstance(error, OSError):
+                raise error from None
+            raise OSError(errno.EIO, f"{new}: {error}") from None
+        # Until the postponed writes are done, the new segment is read through its open descriptor.
+        cleaned.path = old[0].path
+        first = self._list.index(old[0])
         self._set_list([*self._list[:first], cleaned, *self._list[first + len(old) :]])
         for segment in old:
             self._forget(segment)
@@ -437,9 +475,10 @@ class Segments:
         return True
 
     def _finish_replacing(self, new: Path) -> None:
-        if not replacing.complete(self._files, self._directory):  # only the last sync had failed
+        if not replacing.complete(self._files, self._directory):
+            # An earlier attempt has done everything but the last sync.
             self._files.sync_directory(self._directory)
-        with suppress(OSError):
+        with suppress(OSError):  # an index is a cache and can be rebuilt later
             replacing.keep_indexes(self._files, new, self._directory)
 
     def _plan_segment(self, base_offset: int) -> Segment:
@@ -466,7 +505,8 @@ class Segments:
 
     def unpin_written(self) -> None:
         """Let go of the segments whose files have caught up."""
-        for segment in [each for each, number in self._pinned.items() if number <= self._postponed.done]:
+        written = [segment for segment, number in self._pinned.items() if number <= self._postponed.done]
+        for segment in written:
             del self._pinned[segment]
             if segment in self.replacing:
                 self._forget(segment)
@@ -519,8 +559,10 @@ class Segments:
             for segment in self._recently_read:
                 self._retire(segment)
         else:
-            for segment in self._recently_read if keeps_last else (*self._recently_read, self.last):
+            for segment in self._recently_read:
                 segment.rest()
+            if not keeps_last:
+                self.last.rest()
 
     def close(self) -> None:
         """Close all files."""

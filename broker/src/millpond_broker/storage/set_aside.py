@@ -34,13 +34,16 @@ DAMAGED_JOURNAL: Final = "journal.damaged"
 def copies_in(files: Files, data_dir: Path) -> tuple[Path, ...]:
     """Return the copies in a data directory. Raises OSError."""
     directory = data_dir / _DIRECTORY
-    names = sorted(files.list(directory)) if files.exists(directory) else []
+    if not files.exists(directory):
+        return ()
+    names = sorted(files.list(directory))
     return tuple(directory / name for name in names if name.endswith((_SUFFIX, DAMAGED_JOURNAL)))
 
 
 def mark_journal_as_damaged(files: Files, data_dir: Path) -> None:
     """Durably note that any log may lack its last records. Raises OSError."""
-    if files.exists(path := data_dir / _DIRECTORY / DAMAGED_JOURNAL):  # the disk may be full by now
+    path = data_dir / _DIRECTORY / DAMAGED_JOURNAL
+    if files.exists(path):  # it is not written again, since the disk may be full by now
         files.sync_directory(path.parent)
         return
     _make_directory(files, data_dir)
@@ -68,10 +71,12 @@ def intact_batches(files: Files, segments: Iterable[Path], near: IndexEntry | No
     """
     for path in segments:
         with closing(files.open(path)) as file:
-            position = 0 if near is None else position_before(file, near.offset, near)
-            for found in walk(file, 0, None, may_have_gaps=True, position=position):
-                if isinstance(found, StoredBatch):
-                    yield found.batch
+            position = 0
+            if near is not None:
+                position = position_before(file, near.offset, near)
+            for batch_or_hole in walk(file, 0, None, may_have_gaps=True, position=position):
+                if isinstance(batch_or_hole, StoredBatch):
+                    yield batch_or_hole.batch
 
 
 def set_aside(
@@ -85,7 +90,9 @@ def set_aside(
     if first is None:
         return None
     path = _make_directory(files, data_dir) / f"{log.name[-NAME_CHARACTERS_MAX:]}-{label}{_SUFFIX}"
-    if files.exists(path):  # a crash has interrupted the removal, so the log may have less by now
+    if files.exists(path):
+        # A crash has interrupted the removal of the records. The earlier copy stays, since the log may have
+        # fewer by now.
         files.sync_directory(path.parent)
         return path
     write_beside(files, path, _within(files.free_bytes(path.parent) // 2, chain([first], lines)))
@@ -104,7 +111,7 @@ def _within(bytes_max: int, parts: Iterator[bytes]) -> Iterator[bytes]:
 def _lines_of(batch: Batch, offset: int) -> bytes:
     if not batch.header.record_count:
         return b""
-    return "".join(json.dumps(each) + "\n" for each in _objects(batch, offset)).encode()
+    return "".join(json.dumps(record) + "\n" for record in _objects(batch, offset)).encode()
 
 
 def _objects(batch: Batch, offset: int) -> list[dict[str, object]]:

@@ -33,14 +33,18 @@ class SideBySide:
 
     def is_cheaper_than_syncfs(self, files: int) -> bool:
         """Whether a sync of the whole file system may have to write much more than these files."""
-        if (now := time.monotonic()) >= self._dirty_known_until:
+        now = time.monotonic()
+        if now >= self._dirty_known_until:
             self._dirty_bytes = dirty_bytes()
             self._dirty_known_until = now + DIRTY_KNOWN_SECONDS
         return self._dirty_bytes > files * DIRTY_BYTES_PER_FILE
 
     def map(self, call: Callable[[T], R], items: Sequence[T]) -> list[R]:
         """Return the result of `call` for each item."""
-        width = min(THREADS, len(items)) if self._is_slow or len(items) > THREADS else 1
+        if self._is_slow or len(items) > THREADS:
+            width = min(THREADS, len(items))
+        else:
+            width = 1
         results: dict[int, R] = {}
 
         def share(first: int) -> None:
@@ -51,6 +55,7 @@ class SideBySide:
             others = [self._pool.submit(share, first) for first in range(1, width)]
             began = time.monotonic()
             share(0)
+            # The caller's thread has made about one in `width` of the calls.
             self._is_slow = (time.monotonic() - began) * width > SLOW_SECONDS * len(items)
             for other in others:
                 other.result()

@@ -68,14 +68,19 @@ def _keep_old_segments_open(files: Files, job: CleaningJob, cleaned: CleanedSegm
     loop.
     """
     with ExitStack() as stack:
+        replaced = [
+            info for info in job.segments if cleaned.base_offset <= info.base_offset < cleaned.next_offset
+        ]
         held = [
             stack.enter_context(closing(files.open(segment_path(job.directory, info.base_offset))))
-            for info in job.segments
-            if cleaned.base_offset <= info.base_offset < cleaned.next_offset
-            and info.size_bytes >= HELD_BYTES_MIN
+            for info in replaced
+            if info.size_bytes >= HELD_BYTES_MIN
         ]
         yield to_line(cleaned)
-        new, deadline = segment_path(job.output, cleaned.base_offset), time.monotonic() + HELD_SECONDS_MAX
+        deadline = time.monotonic() + HELD_SECONDS_MAX
+        if not held:
+            return
         # The last step of a replacement moves the new segment's indexes.
-        while held and files.exists(new.with_suffix(TIME_INDEX_SUFFIX)) and time.monotonic() < deadline:
+        new_index = segment_path(job.output, cleaned.base_offset).with_suffix(TIME_INDEX_SUFFIX)
+        while files.exists(new_index) and time.monotonic() < deadline:
             time.sleep(POLL_SECONDS)

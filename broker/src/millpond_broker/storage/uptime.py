@@ -22,7 +22,9 @@ def read_uptime(files: Files, directory: Path) -> list[Span]:
         content = read_document(files, directory / _NAME, _NAME)
     except (DocumentDamaged, OSError):
         return []
-    return [] if content is None else [Span(*each) for each in content["spans"]]
+    if content is None:
+        return []
+    return [Span(*fields) for fields in content["spans"]]
 
 
 def write_uptime(files: Files, directory: Path, spans: Sequence[Span]) -> None:

@@ -30,12 +30,17 @@ class BatchSettings(NamedTuple):
     @classmethod
     def of(cls, config: TopicConfig) -> BatchSettings:
         """Extract the batch settings from a topic's settings."""
+        codec = None
+        if config.compression != "producer":
+            codec = codec_named(config.compression)
         settings = cls(
-            config.cleanup_policy != "delete",
-            None if config.compression == "producer" else codec_named(config.compression),
-            config.timestamp_type == "append",
+            needs_keys=config.cleanup_policy != "delete",
+            codec=codec,
+            has_append_time=config.timestamp_type == "append",
         )
-        return AS_SENT if settings == AS_SENT else settings
+        if settings == AS_SENT:
+            return AS_SENT
+        return settings
 
 
 AS_SENT: Final = BatchSettings()

@@ -64,7 +64,8 @@ def admit(data: bytes | memoryview, limits: AdmissionLimits, now_ms: int) -> Bat
     if not 0 <= header.base_timestamp <= header.max_timestamp:
         stated = f"timestamps from {header.base_timestamp} to {header.max_timestamp}"
         raise InvalidRecord(reason=f"{stated} are not in order from 1970 on")
-    if header.max_timestamp > (latest := now_ms + limits.timestamp_ahead_ms_max):
+    latest = now_ms + limits.timestamp_ahead_ms_max
+    if header.max_timestamp > latest:
         reason = f"timestamp {header.max_timestamp} lies too far ahead; {latest} is allowed"
         raise InvalidRecord(reason=reason, timestamp_max=latest)
     _check_producer_fields(header)

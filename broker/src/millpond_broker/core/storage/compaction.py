@@ -61,7 +61,9 @@ def is_full_compaction_due(
     """
     if lag_ms_max is None:
         return False
-    return swept_ms is None or not 0 <= now_ms - swept_ms < (lag_ms_max - lag_ms_min) / 2
+    if swept_ms is None or now_ms < swept_ms:  # the latter if the clock was put back
+        return True
+    return now_ms - swept_ms >= (lag_ms_max - lag_ms_min) / 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,6 +98,12 @@ class _Remainder(NamedTuple):
 
     kept: Sequence[int] | None
     delete_at: int | None
+
+
+def _remainder(kept: Sequence[int], record_count: int, delete_at: int | None) -> _Remainder:
+    if len(kept) == record_count:
+        return _Remainder(None, delete_at)
+    return _Remainder(kept, delete_at)
 
 
 class Compaction:
@@ -138,32 +146,32 @@ class Compaction:
             return
         batch = self._resolve_transaction(batch)
         header = batch.header
-        is_remembered = header.base_offset in rules.remembered or (
-            header.producer_id >= KEYED_ID_MIN
-            and rules.keys_from is not None
-            and header.base_offset >= rules.keys_from
-        )
+        is_remembered = header.base_offset in rules.remembered
+        if header.producer_id >= KEYED_ID_MIN and rules.keys_from is not None:
+            is_remembered |= header.base_offset >= rules.keys_from
+        may_join = header.next_offset <= rules.settled_below and not is_remembered
         try:
-            left = self._remainder_of(batch)
-            is_same = left.kept is None and left.delete_at == delete_at_ms(header)
-            joins = header.next_offset <= rules.settled_below and not is_remembered
-            if is_same and header.record_count and (not joins or header.size_bytes > SMALL_BYTES_MAX):
+            remainder = self._remainder_of(batch)
+            is_same = remainder.kept is None and remainder.delete_at == delete_at_ms(header)
+            keeps_all_records = is_same and header.record_count != 0
+            is_worth_joining = may_join and header.size_bytes <= SMALL_BYTES_MAX
+            if keeps_all_records and not is_worth_joining:
                 yield from self._pass_unchanged(batch)
                 return
-            records = _decode_kept_records(batch, left.kept)
+            records = _decode_kept_records(batch, remainder.kept)
         except (CorruptBatch, UnsupportedFormat):  # the producer sent it so; readers get the error
             yield from self._pass_unchanged(batch)
             return
         self.records_removed += header.record_count - len(records.values)
-        if joins:
-            yield from self._join(batch, records, left.delete_at)
+        if may_join:
+            yield from self._join(batch, records, remainder.delete_at)
             return
         yield from self._flush()
         if is_same and is_remembered:
             yield from self._pass_unchanged(batch)
         elif is_remembered or records.values:
             yield from self._fill_gap_before(header)
-            yield self._note_written(_rewritten(header, records, left.delete_at))
+            yield self._note_written(_rewritten(header, records, remainder.delete_at))
         else:
             self._left_out = batch
 
@@ -198,7 +206,7 @@ class Compaction:
         keys, valueless, offsets = keys_of(batch)
         if self._unwanted:
             kept = [index for index, offset in enumerate(offsets) if offset not in self._unwanted]
-            return _Remainder(None if len(kept) == len(offsets) else kept, None)
+            return _remainder(kept, len(offsets), None)
         if keys is None:
             return _Remainder(None, None)
         kept = self._latest_record_indexes(keys, offsets)
@@ -216,9 +224,11 @@ class Compaction:
                 kept = [index for index in kept if index not in tombstones]
                 delete_at = None
         if delete_at is not None:
-            due_ms = delete_at if delete_at > self._rules.now_ms else self._rules.now_ms + _OVERDUE_MS
+            due_ms = delete_at
+            if delete_at <= self._rules.now_ms:  # the tombstones have expired, but some replica lacks them
+                due_ms = self._rules.now_ms + _OVERDUE_MS
             self.next_deletion_ms = min(due_ms, self.next_deletion_ms or due_ms)
-        return _Remainder(None if len(kept) == len(keys) else kept, delete_at)
+        return _remainder(kept, len(keys), delete_at)
 
     def _latest_record_indexes(self, keys: Sequence[bytes | None], offsets: Sequence[int]) -> list[int]:
         """Return the indexes of the latest records of their keys. Records without a key, from before the
@@ -227,8 +237,9 @@ class Compaction:
         if None not in keys:
             return self._latest.latest(keys, offsets)  # type: ignore[arg-type]  # as was just checked
         keyed = [index for index, key in enumerate(keys) if key is not None]
-        found = self._latest.latest([keys[at] or b"" for at in keyed], [offsets[at] for at in keyed])
-        return sorted({*range(len(keys))} - {*keyed} | {keyed[at] for at in found})
+        latest = self._latest.latest([keys[at] or b"" for at in keyed], [offsets[at] for at in keyed])
+        keyless = {*range(len(keys))} - {*keyed}
+        return sorted(keyless | {keyed[at] for at in latest})
 
     # --- what is written ------------------------------------------------------------------------------
 
@@ -241,8 +252,9 @@ class Compaction:
     def _keep_as_empty_batch(self, batch: Batch) -> Iterator[Batch]:
         """Yield a batch that was left out, without records."""
         yield from self._fill_gap_before(batch.header)
-        is_empty = not batch.header.record_count
-        yield self._note_written(batch if is_empty else _rewritten(batch.header, _NOTHING, None))
+        if batch.header.record_count:
+            batch = _rewritten(batch.header, _NOTHING, None)
+        yield self._note_written(batch)
 
     def _pass_unchanged(self, batch: Batch) -> Iterator[Batch]:
         yield from self._flush()
@@ -271,14 +283,16 @@ class Compaction:
     def _can_join(self, header: BatchHeader, records: int, delete_at: int | None) -> bool:
         """Whether a batch can be joined with those before it."""
         first = self._joining[0].header
-        deletion = {delete_at, self._joined_delete_at} - {None}
-        return (
-            (first.leader_epoch, first.codec) == (header.leader_epoch, header.codec)
-            and self._joined_bytes + header.size_bytes <= JOINED_BYTES_MAX
-            and self._joined_records + records <= RECORDS_MAX
-            and header.next_offset - self._joined_start <= SPAN_MAX
-            and len(deletion) <= 1
-        )
+        if first.leader_epoch != header.leader_epoch or first.codec != header.codec:
+            return False
+        if self._joined_bytes + header.size_bytes > JOINED_BYTES_MAX:
+            return False
+        if self._joined_records + records > RECORDS_MAX:
+            return False
+        if header.next_offset - self._joined_start > SPAN_MAX:
+            return False
+        deletion_times = {delete_at, self._joined_delete_at} - {None}
+        return len(deletion_times) <= 1  # a batch has one such time for all its tombstones
 
     def _flush(self) -> Iterator[Batch]:
         """Yield the buffered small batches, joined into one."""
@@ -313,7 +327,9 @@ def part_of(batch: Batch, start: int, end: int) -> Batch:
     records = _decode_kept_records(
         batch, [index for index, offset in enumerate(offsets) if start <= offset < end]
     )
-    delete_at = delete_at_ms(batch.header) if records.values else None
+    delete_at = None
+    if records.values:
+        delete_at = delete_at_ms(batch.header)
     return _rewritten(_header_covering(batch.header, start, end), records, delete_at)
 
 
@@ -343,10 +359,16 @@ def _decode_kept_records(batch: Batch, kept: Sequence[int] | None) -> DecodedBat
     decoded = decode_batch(batch)
     if kept is None:
         return decoded
+    keys = None
+    if decoded.keys is not None:
+        keys = _select_rows(decoded.keys, kept)
+    headers = None
+    if decoded.headers is not None:
+        headers = _select_rows(decoded.headers, kept)
     return DecodedBatch(
         _select_rows(decoded.values, kept),
-        None if decoded.keys is None else _select_rows(decoded.keys, kept),
-        None if decoded.headers is None else _select_rows(decoded.headers, kept),
+        keys,
+        headers,
         _select_rows(decoded.timestamps, kept),
         _select_rows(decoded.offsets, kept),
     )
@@ -362,14 +384,17 @@ def _join_columns(parts: Sequence[DecodedBatch]) -> DecodedBatch:
         return _NOTHING
     if len(parts) == 1:
         return parts[0]
-    has_keys = any(part.keys is not None for part in parts)
-    has_headers = any(part.headers is not None for part in parts)
+    # If any batch has keys or headers, those without get a default for each record.
+    keys = None
+    if any(part.keys is not None for part in parts):
+        keys = [key for part in parts for key in part.keys or [None] * len(part.values)]
+    headers = None
+    if any(part.headers is not None for part in parts):
+        headers = [own for part in parts for own in part.headers or [NO_HEADERS] * len(part.values)]
     return DecodedBatch(
         [value for part in parts for value in part.values],
-        [key for part in parts for key in part.keys or [None] * len(part.values)] if has_keys else None,
-        [each for part in parts for each in part.headers or [NO_HEADERS] * len(part.values)]
-        if has_headers
-        else None,
+        keys,
+        headers,
         [timestamp for part in parts for timestamp in part.timestamps],
         [offset for part in parts for offset in part.offsets],
     )

@@ -43,6 +43,13 @@ class KeyedBatch(NamedTuple):
     timestamp: int
 
 
+class _Mark(NamedTuple):
+    """Says that all keys below an offset were here at a time."""
+
+    offset: int
+    time_ms: int
+
+
 class KeyBlock:
     """Consecutive keyed batches. `ids` is sorted, and `places` says where each is in the other columns."""
 
@@ -73,14 +80,14 @@ class KeyBlock:
 
     def part(self, first: int, end: int) -> KeyBlock:
         """Return a new block with the batches between two places. Later ones must not be added meanwhile."""
-        made = KeyBlock()
+        block = KeyBlock()
         for producer_id, place in zip(self.ids, self.places, strict=True):
             if first <= place < end:
-                made.ids.append(producer_id)
-                made.places.append(place - first)
-        for column, whole in zip(made._fields, self._fields, strict=True):
+                block.ids.append(producer_id)
+                block.places.append(place - first)
+        for column, whole in zip(block._fields, self._fields, strict=True):
             column.extend(whole[first:end])
-        return made
+        return block
 
     def to_bytes(self) -> bytes:
         """Return the columns one after the other, little-endian."""
@@ -121,13 +128,19 @@ class IdempotencyKeys:
         """Whether they are known to have had some."""
         self.begins_ms: int | None = None
         """While it lacks any: the time since which it has seen all batches."""
-        self._floor_ms = 0  # the latest `clock_ms`: no further batch is older
-        self._ceiling = (0, 0)  # an offset and a time, as in `_marks`, after all keys whose time is a guess
-        self._has_guessed = True  # since `_ceiling` was set
-        self._forgotten = 0  # keys at the start of the first block
-        self._displaced_ms: int | None = None  # the time of the latest key that made room for others
-        # Pairs of an offset and a time at which all keys below it were here. They span a day at most.
-        self._marks: list[tuple[int, int]] = []
+        # The latest `clock_ms`. No further batch is dated earlier.
+        self._floor_ms = 0
+        # Without the clock, the time of a key is guessed from timestamps, which may lie in the future. This
+        # mark is an upper bound for such guesses.
+        self._ceiling = _Mark(0, 0)
+        # Whether any time was guessed since `_ceiling` was set.
+        self._has_guessed = True
+        # How many keys at the start of the first block are forgotten.
+        self._forgotten = 0
+        # The time of the latest key that was lost, or None.
+        self._displaced_ms: int | None = None
+        # The marks by which keys expire, oldest first. They span a day at most.
+        self._marks: list[_Mark] = []
 
     @property
     def size_bytes(self) -> int:
@@ -137,12 +150,14 @@ class IdempotencyKeys:
     @property
     def first_offset(self) -> int | None:
         """The offset from which all keys are remembered, or None if there are none."""
-        return self.blocks[0].offsets[self._forgotten] if self.blocks else None
+        if not self.blocks:
+            return None
+        return self.blocks[0].offsets[self._forgotten]
 
     def add(self, producer_id: int, batch: KeyedBatch) -> None:
         """Remember a batch."""
-        full = min(max(self.count // 3, BLOCK_KEYS_MIN), BLOCK_KEYS_MAX)
-        if not self.blocks or len(self.blocks[-1]) >= full:
+        block_keys_max = min(max(self.count // 3, BLOCK_KEYS_MIN), BLOCK_KEYS_MAX)
+        if not self.blocks or len(self.blocks[-1]) >= block_keys_max:
             self.keep_latest(KEYS_MAX)
             self.blocks.append(KeyBlock())
         self.blocks[-1].add(producer_id, batch)
@@ -158,9 +173,10 @@ class IdempotencyKeys:
         self.clock_ms = now_ms if is_current else 0
         self._floor_ms = self.clock_ms or self._floor_ms
         if self._has_guessed and self.blocks:
-            self._ceiling = (self.blocks[-1].offsets[-1] + 1, now_ms)
+            self._ceiling = _Mark(self.blocks[-1].offsets[-1] + 1, now_ms)
             self._has_guessed = False
-        self._displaced_ms = self._displaced_ms and min(self._displaced_ms, now_ms)
+        if self._displaced_ms:
+            self._displaced_ms = min(self._displaced_ms, now_ms)
         if self.is_owed or self.begins_ms:
             self.begins_ms = min(self.begins_ms or now_ms, now_ms)
 
@@ -171,18 +187,24 @@ class IdempotencyKeys:
     @property
     def is_blank(self) -> bool:
         """Whether there is nothing to store."""
-        return not self.blocks and self._displaced_ms is None and not self.lacks_below
+        if self.blocks or self.lacks_below:
+            return False
+        return self._displaced_ms is None
 
     @property
     def is_incomplete(self) -> bool:
         """Whether the log uses keys, and those of its first batches are lacking."""
-        return self.lacks_below > 0 and (self.is_owed or self.count > 0)
+        uses_keys = self.is_owed or self.count > 0
+        return uses_keys and self.lacks_below > 0
 
     def matter_below(self, offset: int) -> bool:
         """Whether a replica that lacks the keys below an offset would miss any, or overrate its window."""
+        if offset <= 0:
+            return False
         first = self.first_offset
-        has_some = first is not None and first < offset
-        return offset > 0 and (has_some or self.is_incomplete or self._displaced_ms is not None)
+        if first is not None and first < offset:
+            return True
+        return self.is_incomplete or self._displaced_ms is not None
 
     def lack_nothing(self) -> None:
         """Note that there are no earlier keys to get."""
@@ -195,15 +217,15 @@ class IdempotencyKeys:
         milliseconds.
         """
         part = KeyBlock()
-        rest = min(self.lacks_below, below)
+        still_lacking = min(self.lacks_below, below)
         first = self.first_offset
         if first is not None and first < below:
-            block = next(each for each in reversed(self.blocks) if each.offsets[0] < below)
+            block = next(candidate for candidate in reversed(self.blocks) if candidate.offsets[0] < below)
             part = block.part(bisect_left(block.offsets, first), bisect_left(block.offsets, below))
             if block is not self.blocks[0]:
-                rest = part.offsets[0]
-        head = _EXPORT_HEAD.pack(rest, -1 if self._displaced_ms is None else self._displaced_ms)
-        return head + part.to_bytes()
+                still_lacking = part.offsets[0]
+        lost_ms = -1 if self._displaced_ms is None else self._displaced_ms
+        return _EXPORT_HEAD.pack(still_lacking, lost_ms) + part.to_bytes()
 
     def merge_fetched(self, exported: bytes) -> bool:
         """Take what another replica has exported below `lacks_below`. Return whether less is lacking now.
@@ -211,20 +233,21 @@ class IdempotencyKeys:
         """
         if len(exported) % KEY_BYTES != _EXPORT_HEAD.size:
             raise ValueError(f"fetched keys cannot have {len(exported)} bytes")
-        rest, lost_ms = _EXPORT_HEAD.unpack_from(exported)
+        still_lacking, lost_ms = _EXPORT_HEAD.unpack_from(exported)
         block = KeyBlock.from_bytes(exported[_EXPORT_HEAD.size :])
-        if rest < 0 or (block and not rest <= block.offsets[0] <= block.offsets[-1] < self.lacks_below):
-            raise ValueError(f"the fetched keys are not between {rest} and {self.lacks_below}")
-        if rest >= self.lacks_below:
+        is_in_range = not block or still_lacking <= block.offsets[0] <= block.offsets[-1] < self.lacks_below
+        if still_lacking < 0 or not is_in_range:
+            raise ValueError(f"the fetched keys are not between {still_lacking} and {self.lacks_below}")
+        if still_lacking >= self.lacks_below:
             return False
         if block:
             self.blocks.insert(0, block)
             self.count += len(block)
         if lost_ms >= 0:
             self.note_lost(lost_ms)
-        self.lacks_below = rest
+        self.lacks_below = still_lacking
         self._has_guessed = True
-        if not rest:
+        if not still_lacking:
             self.lack_nothing()
         return True
 
@@ -241,48 +264,63 @@ class IdempotencyKeys:
 
     def latest(self, count: int) -> Iterator[tuple[int, KeyedBatch]]:
         """Yield the last `count` batches with their ids. Of those with one id, the latest comes first."""
-        left = min(count, self.count)
+        remaining = min(count, self.count)
         for block in reversed(self.blocks):
-            if left <= 0:
+            if remaining <= 0:
                 return
-            first = len(block) - left
+            first = len(block) - remaining
             for producer_id, place in zip(block.ids, block.places, strict=True):
                 if place >= first:
                     yield producer_id, block.batch(place)
-            left -= len(block)
+            remaining -= len(block)
 
     def window_ms(self, now_ms: int) -> int:
         """Return how far back every key is remembered, up to a day."""
-        begins_ms = (self.begins_ms or now_ms) if self.is_incomplete else None
-        lost = [at for at in (self._displaced_ms, begins_ms) if at is not None]
-        return min(max(now_ms - max(lost), 0), WINDOW_MS) if lost else WINDOW_MS
+        lost_times_ms = []
+        if self._displaced_ms is not None:
+            lost_times_ms.append(self._displaced_ms)
+        if self.is_incomplete:
+            lost_times_ms.append(self.begins_ms or now_ms)
+        if not lost_times_ms:
+            return WINDOW_MS
+        return min(max(now_ms - max(lost_times_ms), 0), WINDOW_MS)
 
     def keep_latest(self, count: int) -> None:
         """Forget the oldest keys beyond this number."""
         if self.count > count:
-            self._forget(self.count - count - 1)
-            last, (below, ceiling_ms) = self.blocks[0].batch(self._forgotten), self._ceiling
-            self.note_lost(min(last.timestamp, ceiling_ms) if last.base_offset < below else last.timestamp)
+            self._forget(self.count - count - 1)  # all but the latest of them, whose time is needed
+            latest_lost = self.blocks[0].batch(self._forgotten)
+            lost_ms = latest_lost.timestamp
+            if latest_lost.base_offset < self._ceiling.offset:
+                lost_ms = min(lost_ms, self._ceiling.time_ms)
+            self.note_lost(lost_ms)
             self._forget(1)
 
     def free_block(self) -> bool:
         """Forget the oldest block, unless fewer than KEYS_MIN would be left. Return whether it is gone."""
-        left = self.count + self._forgotten - len(self.blocks[0]) if self.blocks else 0
-        if left >= KEYS_MIN:
-            self.keep_latest(left)
-        return left >= KEYS_MIN
+        remaining = 0
+        if self.blocks:
+            remaining = self.count + self._forgotten - len(self.blocks[0])
+        if remaining < KEYS_MIN:
+            return False
+        self.keep_latest(remaining)
+        return True
 
     def expire(self, now_ms: int) -> None:
         """Forget the keys that were here at a call more than a day ago, down to KEYS_KEPT."""
         marks = self._marks
-        while marks and marks[-1][1] > now_ms:  # the clock was put back
+        while marks and marks[-1].time_ms > now_ms:  # the clock was put back
             marks.pop()
-        while marks and now_ms - marks[0][1] > WINDOW_MS:
-            self._forget_before(marks.pop(0)[0], KEYS_KEPT)
-        if self.blocks:
-            end = self.blocks[-1].offsets[-1] + 1
-            if not marks or (end > marks[-1][0] and now_ms - marks[-1][1] >= MARK_MS):
-                marks.append((end, now_ms))
+        while marks and now_ms - marks[0].time_ms > WINDOW_MS:
+            self._forget_before(marks.pop(0).offset, KEYS_KEPT)
+        if not self.blocks:
+            return
+        end = self.blocks[-1].offsets[-1] + 1
+        if marks:
+            has_new_keys = end > marks[-1].offset
+            if not has_new_keys or now_ms - marks[-1].time_ms < MARK_MS:
+                return
+        marks.append(_Mark(end, now_ms))
 
     def _forget_before(self, offset: int, keep: int = 0) -> None:
         below = sum(bisect_left(block.offsets, offset) for block in self.blocks)
@@ -290,7 +328,7 @@ class IdempotencyKeys:
 
     def _forget(self, count: int) -> None:
         if count and self.lacks_below:
-            self.lack_nothing()  # earlier keys would have gone first
+            self.lack_nothing()  # the keys that are lacking are older, and would have gone first
         self.count -= count
         self._forgotten += count
         while self.blocks and self._forgotten >= len(self.blocks[0]):
@@ -298,10 +336,10 @@ class IdempotencyKeys:
 
     def frozen(self) -> IdempotencyKeys:
         """Return a copy for another thread to read. It shares the blocks that no longer change."""
-        made = copy(self)
-        made.blocks = self.blocks[:-1] + [KeyBlock.from_bytes(last.to_bytes()) for last in self.blocks[-1:]]
-        made._marks = self._marks.copy()  # noqa: SLF001 - of this class
-        return made
+        frozen = copy(self)
+        frozen.blocks = self.blocks[:-1] + [KeyBlock.from_bytes(last.to_bytes()) for last in self.blocks[-1:]]
+        frozen._marks = self._marks.copy()  # noqa: SLF001 - of this class
+        return frozen
 
     def snapshot(self) -> dict[str, Any]:
         """Return all but the blocks as plain values."""
@@ -319,10 +357,14 @@ class IdempotencyKeys:
     def restore(cls, snapshot: dict[str, Any], blocks: Sequence[KeyBlock]) -> IdempotencyKeys:
         """Return the keys of a snapshot and its blocks, which may have lost some."""
         keys = cls()
-        keys.blocks, keys.count = list(filter(None, blocks)), sum(map(len, blocks))
-        keys._displaced_ms, keys._marks = snapshot["displaced_ms"], list(map(tuple, snapshot["marks"]))
-        keys.begins_ms, keys._floor_ms = snapshot.get("begins_ms"), snapshot.get("floor_ms", 0)
-        keys.lacks_below, keys.is_owed = snapshot.get("lacks_below", 0), snapshot.get("is_owed", False)
+        keys.blocks = list(filter(None, blocks))
+        keys.count = sum(map(len, blocks))
+        keys._displaced_ms = snapshot["displaced_ms"]
+        keys._marks = list(map(_Mark._make, snapshot["marks"]))
+        keys.begins_ms = snapshot.get("begins_ms")
+        keys._floor_ms = snapshot.get("floor_ms", 0)
+        keys.lacks_below = snapshot.get("lacks_below", 0)
+        keys.is_owed = snapshot.get("is_owed", False)
         keys._forget_before(snapshot["start"])
         return keys
 
@@ -332,10 +374,11 @@ def share_memory(tables: Sequence[IdempotencyKeys], bytes_max: int) -> None:
     excess = sum(table.size_bytes for table in tables) - bytes_max
     if excess <= 0:
         return
-    largest = sorted((-table.size_bytes, at) for at, table in enumerate(tables))
+    # A sorted list is a heap. The sizes are negated, so that the largest comes first.
+    largest = sorted((-table.size_bytes, number) for number, table in enumerate(tables))
     while excess > 0 and largest:
-        _, at = heapq.heappop(largest)
-        before = tables[at].size_bytes
-        if tables[at].free_block():
-            excess -= before - tables[at].size_bytes
-            heapq.heappush(largest, (-tables[at].size_bytes, at))
+        _, number = heapq.heappop(largest)
+        before = tables[number].size_bytes
+        if tables[number].free_block():
+            excess -= before - tables[number].size_bytes
+            heapq.heappush(largest, (-tables[number].size_bytes, number))

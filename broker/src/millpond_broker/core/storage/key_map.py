@@ -43,19 +43,23 @@ class KeyMap:
         map is too full.
         """
         first = self._first_offset
-        if len(keys) > self._room or (offsets and offsets[-1] - first > _DISTANCE_MAX):
+        if len(keys) > self._room:
+            return False
+        if offsets and offsets[-1] - first > _DISTANCE_MAX:
             return False
         hashes = self._hashes
         distances = self._distances
         buckets = len(self._hashes)
-        for wanted, bucket, offset in zip(*_hashes_and_buckets(keys, buckets), offsets, strict=True):
+        for key_hash, bucket, offset in zip(*_hashes_and_buckets(keys, buckets), offsets, strict=True):
             at = bucket
-            while (found := hashes[at]) != wanted:
-                if not found:
-                    hashes[at] = wanted
+            while (stored_hash := hashes[at]) != key_hash:
+                if not stored_hash:
+                    hashes[at] = key_hash
                     self._room -= 1
                     break
-                at = at + 1 if at + 1 < buckets else 0
+                at += 1
+                if at == buckets:
+                    at = 0
             distances[at] = offset - first
         return True
 
@@ -66,13 +70,15 @@ class KeyMap:
         distances = self._distances
         buckets = len(self._hashes)
         kept = []
-        for index, (wanted, bucket, offset) in enumerate(
+        for index, (key_hash, bucket, offset) in enumerate(
             zip(*_hashes_and_buckets(keys, buckets), offsets, strict=True)
         ):
             at = bucket
-            while (found := hashes[at]) != wanted and found:
-                at = at + 1 if at + 1 < buckets else 0
-            if not found or distances[at] + first <= offset:
+            while (stored_hash := hashes[at]) != key_hash and stored_hash:
+                at += 1
+                if at == buckets:
+                    at = 0
+            if not stored_hash or distances[at] + first <= offset:
                 kept.append(index)
         return kept
 
@@ -81,5 +87,5 @@ def _hashes_and_buckets(keys: Sequence[bytes], buckets: int) -> tuple[list[int],
     """Return the hash to store for each key, and the bucket at which the search for it begins."""
     hashes = list(map(hash, keys))
     if 0 in hashes:  # for example the hash of an empty key; 0 marks a free bucket
-        hashes = [found or 1 for found in hashes]
+        hashes = [key_hash or 1 for key_hash in hashes]
     return hashes, list(map(mod, map(add, hashes, map(crc32c, keys)), repeat(buckets)))

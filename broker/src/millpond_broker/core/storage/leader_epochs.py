@@ -68,7 +68,10 @@ class LeaderEpochs:
         at = bisect_right(self._epochs, epoch)
         if not at:
             return None
-        return self._epochs[at - 1], self._starts[at] if at < len(self._starts) else log_end
+        end = log_end
+        if at < len(self._starts):
+            end = self._starts[at]  # where the next epoch begins
+        return self._epochs[at - 1], end
 
     def diverged_at(self, offset: int, epoch: int, log_start: int, log_end: int) -> int | None:
         """Return the offset from which the log lacks records that a reader has read, or None if it has all.
@@ -76,11 +79,13 @@ class LeaderEpochs:
         The reader is at `offset`, and has seen records of `epoch` but of no later epoch. Offsets below
         `log_start` are not compared.
         """
-        found = self.end_offset_for(epoch, log_end)
-        if found is not None:
-            _, end = found
-        else:  # the log has only later epochs, or has lost all its records
-            end = log_end if self.start is None else self.start
+        epoch_and_end = self.end_offset_for(epoch, log_end)
+        if epoch_and_end is not None:
+            _, end = epoch_and_end
+        elif self.start is not None:  # the log has only later epochs
+            end = self.start
+        else:  # the log has lost all its records
+            end = log_end
         if offset <= max(end, log_start):
             return None
         return max(end, log_start)

@@ -110,7 +110,9 @@ class Producers:
         # Where the latest batch ends, if that is known, and where the latest gap between batches ends.
         self._end = first_offset or None
         self._gap_end = 0
-        self._forgotten_gap_length = 0  # of the last gap that made room in `gaps`
+        # The length of the last gap that was dropped from `gaps` to make room.
+        self._forgotten_gap_length = 0
+        # See `take_displaced_ms`.
         self._displaced_ms = 0
         self.transactions = LogTransactions()
         """What the log says about transactions."""
@@ -127,15 +129,17 @@ class Producers:
         """Return the state of a producer, or None if there is none."""
         if producer_id < KEYED_ID_MIN:
             return self._states.get(producer_id)
-        found = list(islice(self.keys.find(producer_id), BATCHES_REMEMBERED))
-        return _state_of_key(found) if found else None
+        batches = list(islice(self.keys.find(producer_id), BATCHES_REMEMBERED))
+        if not batches:
+            return None
+        return _state_of_key(batches)
 
     def describe(self) -> list[ActiveProducer]:
         """Return the producers that the partition remembers, without idempotency keys."""
-        began: dict[int, int] = {}
+        first_offsets: dict[int, int] = {}
         for transaction, offsets in self.transactions.open.items():
-            began.setdefault(transaction.producer_id, next(iter(offsets)).start)
-        found = []
+            first_offsets.setdefault(transaction.producer_id, next(iter(offsets)).start)
+        producers = []
         for producer_id, state in self._states.items():
             last = state.batches[-1]
             epoch = state.epoch
@@ -143,8 +147,10 @@ class Producers:
             if _ends_with_marker(state) and state.before_marker is not None:
                 epoch = state.before_marker.epoch
                 sequence = (state.before_marker.sequence - 1) % _SEQUENCE_MODULUS
-            found.append(ActiveProducer(producer_id, epoch, sequence, last.timestamp, began.get(producer_id)))
-        return found
+            producers.append(
+                ActiveProducer(producer_id, epoch, sequence, last.timestamp, first_offsets.get(producer_id))
+            )
+        return producers
 
     def check(self, header: BatchHeader, first_epoch: int | None = None) -> SeenBatch | None:
         """Check whether a batch may be appended next (rules 17 and 18). Return None, or the earlier batch
@@ -155,10 +161,12 @@ class Producers:
         after the append.
         """
         state = self.get(header.producer_id)
-        if first_epoch is not None and first_epoch < 0 and _has_no_sequence(state):
-            self._check_continues_predecessor(header, first_epoch)
+        if first_epoch is not None:
+            began_under_predecessor = first_epoch < 0
+            if began_under_predecessor and _has_no_sequence(state):
+                self._check_continues_predecessor(header, first_epoch)
         if state is None:
-            return None  # none, unknown or dropped: any sequence number is accepted
+            return None  # no producer id, or one that is unknown or dropped: any sequence number is accepted
         if header.producer_epoch < state.epoch:
             raise ProducerFenced(producer_id=header.producer_id, epoch=header.producer_epoch)
         first = header.base_sequence
@@ -170,11 +178,15 @@ class Producers:
                 if seen.first_sequence == first and seen.last_sequence == last:
                     return seen
             expected = (state.batches[-1].last_sequence + 1) % _SEQUENCE_MODULUS
-        if first_epoch is not None and (header.producer_epoch > state.epoch or _ends_with_marker(state)):
-            following = self.next_sequence(header.producer_id)
-            if following is None:
-                return None  # as for an unknown producer
-            expected = following.sequence if following.epoch >= first_epoch else 0
+        if first_epoch is not None:
+            begins_transaction = header.producer_epoch > state.epoch or _ends_with_marker(state)
+            if begins_transaction:
+                following = self.next_sequence(header.producer_id)
+                if following is None:
+                    return None  # as for an unknown producer
+                expected = 0
+                if following.epoch >= first_epoch:  # the earlier transaction was this producer's too
+                    expected = following.sequence
         if first != expected:
             raise OutOfOrderSequence(producer_id=header.producer_id, sequence=first, expected=expected)
         return None
@@ -214,8 +226,11 @@ class Producers:
             self._gap_end = header.base_offset
             self.note_gap(self._end, header.base_offset)
         self._end = header.next_offset
-        if self.keys.lacks_below and self.keys.begins_ms is None and not self.keys.is_owed:
-            self.keys.begins_ms = header.max_timestamp
+        if self.keys.lacks_below:  # noqa: SIM102 - one thought to a line
+            # The window of keys begins with the first batch that was seen. If keys are owed, the clock says
+            # when.
+            if self.keys.begins_ms is None and not self.keys.is_owed:
+                self.keys.begins_ms = header.max_timestamp
         if header.max_timestamp > self._latest:  # noqa: PLR1730 - `max` takes longer
             self._latest = header.max_timestamp
         if header.producer_id == NO_PRODUCER_ID:
@@ -254,7 +269,8 @@ class Producers:
 
     def note_gap(self, start: int, end: int) -> None:
         """Record that the log has no records from `start` up to `end`."""
-        if end - start <= self._forgotten_gap_length:  # a compacted log can have one before each batch
+        # A compacted log can have a gap before each batch. Those that would be dropped anyway cost no copy.
+        if end - start <= self._forgotten_gap_length:
             return
         gaps = self.gaps.copy()
         gaps.add(start, end)
@@ -311,16 +327,20 @@ class Producers:
 
     def expire(self, now_ms: int, keep: int = PRODUCERS_KEPT) -> None:
         """Drop producers that were silent for EXPIRY_MS, the longest silent first, down to `keep`."""
-        spare = len(self._states) - keep
-        if spare <= 0:
+        excess = len(self._states) - keep
+        if excess <= 0:
             return
-        old = takewhile(lambda item: now_ms - item[1].batches[-1].timestamp > EXPIRY_MS, self._states.items())
+
+        def is_silent(item: tuple[int, ProducerState]) -> bool:
+            _, state = item
+            return now_ms - state.batches[-1].timestamp > EXPIRY_MS
+
         silent = sorted(
             (state.batches[-1].timestamp, producer_id)
-            for producer_id, state in old
+            for producer_id, state in takewhile(is_silent, self._states.items())
             if not self._has_open_transaction(producer_id, state)
         )
-        for _, producer_id in silent[:spare]:
+        for _, producer_id in silent[:excess]:
             del self._states[producer_id]
 
     def remembered(self, below: int) -> frozenset[int]:
@@ -358,7 +378,7 @@ class Producers:
         still_lacking = min(self.lacks_below, below)
         if len(rows) > EXPORT_BATCHES_MAX:
             rows = rows[-EXPORT_BATCHES_MAX:]
-            still_lacking = rows[0][0]
+            still_lacking, *_ = rows[0]  # its base offset
         packed = (_EXPORT_ROW.pack(producer_id, epoch, *batch) for _, producer_id, epoch, batch in rows)
         return _EXPORT_HEAD.pack(_EXPORT_TAG, still_lacking) + b"".join(packed)
 
@@ -375,7 +395,9 @@ class Producers:
         fetched: dict[int, ProducerState] = {}  # in the order of their latest batches, as the rows come
         for producer_id, epoch, *fields in _EXPORT_ROW.iter_unpack(exported[_EXPORT_HEAD.size :]):
             earlier = fetched.pop(producer_id, None)
-            batches = () if earlier is None else earlier.batches
+            batches: tuple[SeenBatch, ...] = ()
+            if earlier is not None:
+                batches = earlier.batches
             fetched[producer_id] = ProducerState(epoch, (*batches, SeenBatch(*fields)))
         for producer_id in fetched.keys() & self._states.keys():
             self._states[producer_id] = _merged(self._states[producer_id], fetched.pop(producer_id))
@@ -386,19 +408,22 @@ class Producers:
 
     def frozen(self) -> Producers:
         """Return a copy of which another thread can take snapshots."""
-        made = copy(self)
-        made._states, made.keys = self._states.copy(), self.keys.frozen()  # noqa: SLF001 - of this class
-        made.transactions = self.transactions.frozen()
-        return made
+        frozen = copy(self)
+        frozen._states = self._states.copy()  # noqa: SLF001 - of this class
+        frozen.keys = self.keys.frozen()
+        frozen.transactions = self.transactions.frozen()
+        return frozen
 
     def snapshot(self, keys: int = 0) -> list[Any]:
         """Return the producers and so many of the latest idempotency keys as plain lists:
         [[producer id, epoch, [[first, last, offset, timestamp], …]], …].
         """
         keyed: dict[int, list[KeyedBatch]] = {}
-        for producer_id, each in self.keys.latest(keys):
-            keyed.setdefault(producer_id, []).append(each)
-        states = self._states | {producer_id: _state_of_key(found) for producer_id, found in keyed.items()}
+        for producer_id, keyed_batch in self.keys.latest(keys):
+            keyed.setdefault(producer_id, []).append(keyed_batch)
+        states = self._states | {
+            producer_id: _state_of_key(batches) for producer_id, batches in keyed.items()
+        }
         return [
             [producer_id, states[producer_id].epoch, [list(batch) for batch in states[producer_id].batches]]
             for producer_id in sorted(states)
@@ -424,19 +449,23 @@ class Producers:
         """Restore the state from the snapshots of the producers, the transactions and the sequences, which
         were taken at `log_end`. Without `keys`, those among the producers are used.
         """
-        table = cls()
-        table._end = log_end
+        producers = cls()
+        producers._end = log_end
         if transactions is not None:
-            table.transactions = LogTransactions.restore(transactions)
-        # Snapshots are sorted by id. Order the producers by the offset of their latest batch.
-        entries = sorted(snapshot, key=lambda entry: entry[2][-1][2])
-        for producer_id, epoch, batches in [each for each in entries if each[0] < KEYED_ID_MIN][
-            -PRODUCERS_MAX:
-        ]:
-            state = table._states[producer_id] = ProducerState(epoch, map(SeenBatch._make, batches))
-            table._latest = max(table._latest, state.batches[-1].timestamp)
+            producers.transactions = LogTransactions.restore(transactions)
+        # A snapshot is sorted by id, and `_states` by the offset of each producer's latest batch.
+        entries = sorted(snapshot, key=_latest_offset)
+        unkeyed = [
+            (producer_id, epoch, batches)
+            for producer_id, epoch, batches in entries
+            if producer_id < KEYED_ID_MIN
+        ]
+        for producer_id, epoch, batches in unkeyed[-PRODUCERS_MAX:]:
+            state = ProducerState(epoch, map(SeenBatch._make, batches))
+            producers._states[producer_id] = state
+            producers._latest = max(producers._latest, state.batches[-1].timestamp)
         if keys is not None:
-            table.keys = keys
+            producers.keys = keys
         else:
             keyed = [
                 (producer_id, KeyedBatch(epoch, *batch))
@@ -444,25 +473,38 @@ class Producers:
                 if producer_id >= KEYED_ID_MIN
                 for batch in batches
             ]
-            for pair in sorted(keyed, key=lambda pair: pair[1].base_offset):
-                table.keys.add(*pair)
+            keyed.sort(key=lambda pair: pair[1].base_offset)
+            for producer_id, keyed_batch in keyed:
+                producers.keys.add(producer_id, keyed_batch)
         for producer_id, epoch, sequence in sequences:
-            if producer_id in table._states:
-                table._states[producer_id].before_marker = NextSequence(epoch, sequence)
-        return table
+            if producer_id in producers._states:
+                producers._states[producer_id].before_marker = NextSequence(epoch, sequence)
+        return producers
+
+
+def _latest_offset(entry: list[Any]) -> int:
+    """Return the base offset of a producer's latest batch, from its entry in a snapshot."""
+    _, _, batches = entry
+    return SeenBatch._make(batches[-1]).base_offset
 
 
 def _state_of_key(latest_first: list[KeyedBatch]) -> ProducerState:
+    """Return the batches of an idempotency key as a producer's state, with those of its latest epoch."""
     epoch = latest_first[0].epoch
-    return ProducerState(
-        epoch, [SeenBatch(*each[1:]) for each in reversed(latest_first) if each.epoch == epoch]
-    )
+    batches = [
+        SeenBatch(batch.first_sequence, batch.last_sequence, batch.base_offset, batch.timestamp)
+        for batch in reversed(latest_first)
+        if batch.epoch == epoch
+    ]
+    return ProducerState(epoch, batches)
 
 
 def _merged(own: ProducerState, fetched: ProducerState) -> ProducerState:
     """Return the state of a producer that has the batches of both. A newer epoch replaces an older one."""
-    if own.epoch != fetched.epoch:
-        return own if own.epoch > fetched.epoch else fetched
+    if own.epoch > fetched.epoch:
+        return own
+    if own.epoch < fetched.epoch:
+        return fetched
     by_offset = {batch.base_offset: batch for batch in (*fetched.batches, *own.batches)}
     merged = ProducerState(own.epoch, (by_offset[offset] for offset in sorted(by_offset)))
     merged.before_marker = own.before_marker
@@ -471,7 +513,9 @@ def _merged(own: ProducerState, fetched: ProducerState) -> ProducerState:
 
 def _has_no_sequence(state: ProducerState | None) -> bool:
     """Whether a partition knows nothing of a producer, or only markers."""
-    return state is None or (_ends_with_marker(state) and state.before_marker is None)
+    if state is None:
+        return True
+    return _ends_with_marker(state) and state.before_marker is None
 
 
 def _ends_with_marker(state: ProducerState) -> bool:

@@ -56,14 +56,19 @@ def log_start_after_retention(
     record is older, and `retention_bytes` if the remaining segments still hold that much. An old segment with
     records that are needed stays; `is_needed` is asked only about segments that would go.
     """
-    surplus = None if retention_bytes is None else size_bytes - retention_bytes
+    surplus = None
+    if retention_bytes is not None:
+        surplus = size_bytes - retention_bytes
     for segment in sealed:
         if segment.next_offset > below or segment.newest_ms is None:
             break
         too_old = retention_ms is not None and now_ms - segment.newest_ms > retention_ms
         too_much = surplus is not None and surplus - segment.size_bytes >= 0
-        is_due = too_old or too_much
-        if not is_due or (is_needed(segment.next_offset, too_much) and not too_much):
+        if not too_old and not too_much:
+            break
+        # Also asked if the segment goes regardless, so that a queue learns of its loss.
+        has_needed_records = is_needed(segment.next_offset, too_much)
+        if has_needed_records and not too_much:
             break
         if surplus is not None:
             surplus -= segment.size_bytes

@@ -92,7 +92,8 @@ class DamagedLog:
         """Return an empty batch to fill a hole below the log start, or None if the hole reaches beyond it."""
         if hole.next_offset > self.log_start:
             return None
-        return Filling([batch_without_records(*hole[:2], hole.epoch_before)], hole.next_offset)
+        empty = batch_without_records(hole.first_offset, hole.next_offset, hole.epoch_before)
+        return Filling([empty], hole.next_offset)
 
     def given_up(self, hole: Hole, offset: int, resumes_at: Iterable[int]) -> Filling:
         """Return a batch in place of lost records from `offset` on (rule 52). It ends where a source's intact
@@ -100,7 +101,7 @@ class DamagedLog:
         """
         first = max(offset, self.log_start)
         ends = (*resumes_at, *(start for _, start in self.epochs.entries()), hole.next_offset)
-        end = min(offset + SPAN_MAX, *(each for each in ends if each > first))
+        end = min(offset + SPAN_MAX, *(candidate for candidate in ends if candidate > first))
         epoch = self.epochs.at(first) or hole.epoch_before
         return Filling([marked_as_lost(batch_without_records(offset, end, epoch))], end)
 
@@ -120,27 +121,38 @@ class DamagedLog:
         batches: list[Batch] = []
         end = offset
         needed_from = max(offset, self.log_start)
+        is_either_compacted = self.may_have_gaps or any(marks)
         for batch in offered:
             header = batch.header
-            last = max(header.base_offset, min(header.next_offset, hole.next_offset) - 1)
-            has_gap = header.base_offset > max(end, needed_from)
-            overlaps = header.base_offset < end or header.base_offset < hole.next_offset < header.next_offset
-            if (
-                header.next_offset <= max(end, needed_from)
-                or self.epochs.at(last) != header.leader_epoch
-                or ((has_gap or overlaps) and not (self.may_have_gaps or any(marks)))
-            ):
+            covered_to = max(end, needed_from)
+            if header.next_offset <= covered_to:
                 break
-            if end < (begins := min(header.base_offset, needed_from)):  # this range was trimmed
-                batches.append(batch_without_records(end, begins, hole.epoch_before))
+            last_in_hole = max(header.base_offset, min(header.next_offset, hole.next_offset) - 1)
+            if self.epochs.at(last_in_hole) != header.leader_epoch:
+                break  # the batch belongs to another history of the partition
+            has_gap = header.base_offset > covered_to
+            overlaps = header.base_offset < end or header.base_offset < hole.next_offset < header.next_offset
+            has_other_bounds = has_gap or overlaps
+            if has_other_bounds and not is_either_compacted:
+                break  # only compaction leaves gaps and joins batches
+            trimmed_to = min(header.base_offset, needed_from)
+            if end < trimmed_to:  # an empty batch stands for what lies below the log start
+                batches.append(batch_without_records(end, trimmed_to, hole.epoch_before))
             if header.base_offset < hole.next_offset:
-                first = max(end, header.base_offset)
-                stop = min(header.next_offset, hole.next_offset)
-                batches.append(part_of(batch, first, stop) if overlaps else batch)
+                if overlaps:
+                    first = max(end, header.base_offset)
+                    stop = min(header.next_offset, hole.next_offset)
+                    batches.append(part_of(batch, first, stop))
+                else:
+                    batches.append(batch)
             end = min(header.next_offset, hole.next_offset)
             if end == hole.next_offset:
                 break
-        return Filling(batches, end, None if is_alike else marks.cleaned_to) if end > offset else None
+        if end <= offset:
+            return None
+        if is_alike:
+            return Filling(batches, end)
+        return Filling(batches, end, dirty_from=marks.cleaned_to)
 
     def _is_compacted_alike(self, hole: Hole, source: CompactionMarks) -> bool:
         """Whether no deleted key and no aborted record can reappear through the source's batches."""
@@ -160,19 +172,15 @@ class DamagedLog:
         own = self.marks
         if own.settled_below <= source.cleaned_to:
             return source.cleaned_to < own.cleaned_to
-        has_all_later_ones = own.settled_below <= hole.next_offset
-        return (
-            has_all_later_ones
-            and source.cleaned_to <= own.cleaned_to
-            and not self._lacks_deletions(hole, source)
-        )
+        has_all_deletions_after_hole = own.settled_below <= hole.next_offset
+        if not has_all_deletions_after_hole or source.cleaned_to > own.cleaned_to:
+            return False
+        return not self._lacks_deletions(hole, source)
 
 
 def _is_the_lost_batch(hole: Hole, batch: Batch) -> bool:
     """Whether the hole held exactly this batch, which then fits however far the source has compacted."""
     header = batch.header
-    return (
-        FRAME_BYTES + header.size_bytes == hole.size_bytes
-        and header.crc in hole.checksums
-        and hole.first_offset <= header.base_offset < header.next_offset <= hole.next_offset
-    )
+    if FRAME_BYTES + header.size_bytes != hole.size_bytes or header.crc not in hole.checksums:
+        return False
+    return hole.first_offset <= header.base_offset < header.next_offset <= hole.next_offset
