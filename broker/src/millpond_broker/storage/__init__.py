@@ -1,11 +1,62 @@
-"""The logs on disk. Everything in this package uses one replaceable file layer, `files`.
+"""The logs on disk, and the other files of a data directory. Begin with `log`.
 
-`directory` identifies and locks a data directory. `log` is the log of one partition. It consists of
-`segment`s with sparse `index`es, of which the last may end in `prepared` space; `recovery` opens it and
-`reading` reads it, while truncation and retention shorten it.
-`replica` verifies the batches that a leader has pushed. `document` is a small checksummed file for
-checkpoints and settings; `group_commit` makes the unsynced segments of many logs durable in one call, as
-`journal` (with `journal_file` and `journal_ends`) does for small appends, and `postponed` keeps a log's other
-writes for another thread. Only `side_by_side` starts threads and reads a clock: callers pass `now_ms` and
-decide where a blocking call runs.
+Everything here reaches the disk through one replaceable file layer, `files`, and each method says what is
+durable when it returns. Callers pass the time, and decide in which thread a blocking call runs. The
+exceptions are `side_by_side`, which starts threads and times them, and `throttled_cleaning`, which sleeps.
+The decisions that need no file are in `core.storage`.
+
+One partition's log:
+
+    log                 `Log`: append, sync, read, truncate, trim, compact, close
+    options             the settings of a log
+    segments            the list of its segments, and their descriptors
+    segment, index      one file of batches, and its sparse indexes
+    scan                reads and verifies stored batches
+    replica             verifies the batches that a leader has pushed
+    prepared            filler after the last batch, which makes small syncs cheaper
+    checkpoint          what a start may rely on without reading batches
+    epoch_file          where each leader epoch began
+    producer_files      snapshots of the producer state, and blocks of idempotency keys
+
+Making logs durable:
+
+    group_commit        syncs many logs in one call, with the threads of `side_by_side`
+    journal             one sync for the small appends of many logs; with `journal_file` and `journal_ends`
+    postponed           a log's other writes, which another thread does
+    sealing             full segments that wait for their sync
+
+Reading:
+
+    reading             verified reads, by offset and by time
+    page_cache, cold    find out whether a read would wait for the disk, and do it in another thread
+    in_file             large batches that go straight from a file to a socket
+    keys, job_records   single records, for a key index and for the owner of jobs
+
+Compaction:
+
+    cleaning_planner    decides when, and plans a job
+    cleaning            runs a job; `throttled_cleaning` does so in the cleaner's process
+    replacing           puts the new segments in place
+
+After a crash, damage or loss:
+
+    recovery            opens a log, and tells torn writes from corruption
+    inventory, missing  which logs there must be and how long; what a log lacks by that
+    salvage             reads the intact batches of damaged segments
+    segment_repair      rewrites a damaged segment
+    set_aside           saves records that a replica has to remove
+
+The data directory:
+
+    directory           its identity, layout and lock
+    cluster_record      the cluster to which it belongs
+    uptime              when its broker has served
+    reserve, space      the free space that new work may not take; noticing a full disk
+
+Files:
+
+    files               the file layer
+    document            a small checksummed file that is replaced as a whole
+    line_file           a checksummed file that grows by lines
+    atomic_file         replaces any file atomically
 """

@@ -1,4 +1,8 @@
-"""The checkpoint of a log: what the next start may rely on without reading any batch."""
+"""The checkpoint of a log: what the next start may rely on without reading any batch.
+
+`log` changes the checkpoint of an open log through `CheckpointFile`. `recovery`, `missing`, `salvage` and
+`segment_repair` use the file directly.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,11 @@ _CHECKPOINT: Final = "checkpoint"
 
 
 class CleanClose(NamedTuple):
-    """What a clean close guarantees: the last segment, its length, and the leader epoch of the last batch in
-    the log. For `broker_epoch`, see rule 15.
+    """The mark of a clean close. If the last segment still has this base offset and size, a start does not
+    verify the log.
+
+    `last_epoch` is the leader epoch of the log's last batch. `broker_epoch` says which run of the broker has
+    closed the log (rule 15).
     """
 
     broker_epoch: int
@@ -61,8 +68,9 @@ class Checkpoint:
     """Set by a clean close, and removed before anything is changed after the next start."""
     high_watermark: int = 0
     """All records below this offset had been committed, and were durable here, when the checkpoint was
-    written (rule 7). It may be older than the other fields, because it is written only now and then, or
-    together with them."""
+    written (rule 7). The real high watermark may be higher, because this field is written only now and then,
+    or together with others.
+    """
     may_have_gaps: bool = False
     """Whether offsets may be missing between batches because compaction removed them. Otherwise a gap means
     damage (rule 41)."""
@@ -73,8 +81,9 @@ class Checkpoint:
     """How often the log was truncated, which shows whether the inventory describes its current state. None if
     the checkpoint was written by a version without an inventory."""
     next_offset_min: int = 0
-    """The lowest offset that the next record may get, because earlier ones were given to records that were
-    lost. 0 once the replica follows another one, which determines the offsets."""
+    """The lowest offset that the next record may get, because earlier offsets were given to records that were
+    lost. It becomes 0 once the replica follows a leader, which then determines the offsets.
+    """
     holes: tuple[tuple[int, int], ...] = ()
     """Ranges between two segments that are known to be lost, as (first offset, next offset)."""
     last_base: int = 0
@@ -138,7 +147,9 @@ class Checkpoint:
 
 
 class CheckpointFile:
-    """The checkpoint of an open log. `current` is ahead of `stored` while its write is postponed."""
+    """The checkpoint of an open log. `current` has all changes, and `stored` is what a crash would leave.
+    They differ while a write is postponed.
+    """
 
     def __init__(self, files: Files, directory: Path, current: Checkpoint, postponed: Postponed) -> None:
         self._files = files
@@ -162,8 +173,10 @@ class CheckpointFile:
         compacted_to: int | None = None,
         is_cut: bool = False,
     ) -> None:
-        """Change the given fields. The others stay the same, except that any change removes the clean close.
-        `is_cut` means that the log is about to be truncated. With that or `clean`, the write is never
+        """Change the fields that are not None. The others stay the same, except that any change removes the
+        mark of a clean close.
+
+        `is_cut` means that the log is about to be truncated. With `is_cut` or `clean`, the write is never
         postponed. After an OSError, the old checkpoint is valid.
         """
         old = self.current
@@ -187,11 +200,13 @@ class CheckpointFile:
         self._replace(new, may_wait=not is_cut and clean is None)
 
     def assume_compacted_to(self, offset: int) -> None:
-        """Narrow a bound of compaction that is unknown or too high. The next change stores it."""
+        """Set `compacted_to` where it is unknown or too high, in memory only. The next `save` stores it."""
         self.current = replace(self.current, compacted_to=offset)
 
     def begin_anew(self, offset: int, *, may_wait: bool = False) -> None:
-        """Replace the checkpoint durably by that of an empty log which starts at `offset`. Raises OSError."""
+        """Replace the checkpoint by that of an empty log which starts at `offset`. That is durable at once,
+        unless it `may_wait` among the postponed writes. Raises OSError.
+        """
         cuts = (self.current.cuts or 0) + 1
         self._replace(
             Checkpoint(
@@ -213,8 +228,8 @@ class CheckpointFile:
         self.stored = new
 
     def mark_in_use(self) -> None:
-        """Remove the clean close before the log is changed. That may be postponed, since a start sees that
-        the last segment has changed. Raises OSError.
+        """Remove the mark of a clean close, before the log is changed. The write may be postponed, since a
+        start also ignores the mark if the last segment has changed. Raises OSError.
         """
         if self.current.clean is not None:
             self.save()

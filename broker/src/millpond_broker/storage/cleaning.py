@@ -4,6 +4,9 @@
 once the file is durable, for the owner of the log to put it in place (`replacing`). Only the records written
 since the last pass are compared; older ones already have distinct keys. If there are more keys than `KeyMap`
 can hold, only a part of the log is cleaned, and the next pass continues there.
+
+`cleaning_planner` plans the jobs. `throttled_cleaning` runs them for a broker, and
+`millpond.embedded.partition` for an embedded queue.
 """
 
 from __future__ import annotations
@@ -29,15 +32,18 @@ from millpond_broker.storage.segment import Segment, segment_path
 from millpond_broker.storage.segments import SegmentInfo
 
 PIECE_BYTES: Final = 32 << 10
-"""How much is compared between two pauses: a millisecond of work, or less."""
+"""How much is read and compared between two calls of the `Pace`: a millisecond of work, or less."""
 SYNC_BYTES: Final = 4 << 20
 """How much is written between two syncs, so that syncs of other files never wait for long."""
 
 SPARE_BYTES: Final = 4 << 20
 """The space that a pass leaves free for other writers on a disk that is almost full."""
 URGENT_SPARE_BYTES: Final = 256 << 10
-"""The same on a disk with a reserve, where results may have taken more than that (rule 73)."""
+"""The space that an urgent pass leaves free. It is less, since on a disk with a reserve the results of jobs
+may have left less than SPARE_BYTES (rule 73).
+"""
 _LATER_MS: Final = 3_600_000
+"""After how long a pass is due again that had to skip segments."""
 
 Pace = Callable[[int], None]
 """Called with the number of bytes that were read or written. It may wait."""
@@ -72,6 +78,7 @@ class CleaningJob:
     is_urgent: bool = False
     """Whether the disk is short of space, so that the pass must not wait for an idle processor."""
     spare_bytes: int = SPARE_BYTES
+    """The space that the pass leaves free on the disk."""
 
     def as_urgent(self) -> CleaningJob:
         """Return this job for a disk that is near its reserve."""
@@ -100,8 +107,8 @@ class CleaningReport(NamedTuple):
 def clean(
     files: Files, job: CleaningJob, pace: Pace = _no_pacing
 ) -> Iterator[CleanedSegment | CleaningReport]:
-    """Run a cleaning job, and yield each new segment and finally the report. Segments from which nothing is
-    removed are not reported, and stay as they are.
+    """Run a cleaning job, and yield each new segment and finally the report. A segment that was cleaned
+    before, and that this pass would not change, is not reported and stays as it is.
 
     On a disk that is almost full, segments whose new files do not fit are skipped until the cleaning of
     others has made room. Raises LogDamaged, and OSError: ENOSPC if there is no room for any, ENOENT if a

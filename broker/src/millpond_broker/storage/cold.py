@@ -1,4 +1,8 @@
-"""Reads batches that are not in the page cache, in a way that needs nothing of the open log."""
+"""Reads batches that are not in the page cache, in another thread than the log's owner (rule 70).
+
+The read has a descriptor of its own, and needs nothing of the open log, which may change meanwhile.
+`Log.plan_cold_read` plans it, and `replication.cold_reads` runs it.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +22,18 @@ class ColdRead:
     file: ColdFile
     """To be closed after `run`."""
     generation: int
+    """The log's generation when the read was planned."""
     may_have_gaps: bool
     entry: tuple[int, int] | ColdIndex
     """The offset and position at which the scan begins, or the index that has them."""
     size_bytes: int
-    """Of the segment."""
+    """The size of the segment when the read was planned."""
     offsets: range
     bytes_max: int
 
     def run(self) -> list[StoredBatch]:
         """Return verified batches, in any thread. They count only if `Log.still_has` them afterwards. Any
-        error ends the result: the log's own read then finds it, and draws the consequences.
+        error ends the result: the log's own read then meets it again, and records the damage or failure.
         """
         batches: list[StoredBatch] = []
         entry = self.entry

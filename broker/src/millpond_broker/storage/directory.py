@@ -8,6 +8,8 @@
 <directory>/partitions/     one directory for each partition log
 <directory>/appends-<n>     the journal (`journal`)
 <directory>/journal-ends    document: how far the journal's files were synced (`journal_ends`)
+
+A broker opens its directory in `app`, and an embedded queue in `millpond.embedded._store`.
 """
 
 from __future__ import annotations
@@ -26,10 +28,11 @@ from millpond_broker.storage.replacing import remove_outputs
 LAYOUT: Final = 3
 """The latest version of the directory layout. Directories with a greater version are refused."""
 LAYOUT_WITH_OWNED_JOBS: Final = 3
-"""That of an app's embedded state while it has records of the owner of jobs (rule J9)."""
+"""The layout of an app's embedded state while it has records of the owner of jobs (rule J9)."""
 LAYOUT_WITH_JOURNAL: Final = 2
+"""The layout from the journal's first record until a clean stop (rule 72)."""
 LAYOUT_WITHOUT_JOURNAL: Final = 1
-"""That of a directory whose logs are whole without a journal, so that earlier versions may open it."""
+"""The layout of a directory whose logs are whole without a journal, so that earlier versions may open it."""
 _IDENTITY: Final = "identity"
 LOCK: Final = "lock"
 _PARTITIONS: Final = "partitions"

@@ -5,6 +5,8 @@ sectors, so one damaged sector can affect only one of them. A new version is wri
 and renamed over the old one. If the disk is too full for that, a new version of the same length is written
 over the old one, one copy after the other with a sync in between. This is needed to trim a log when the disk
 is full.
+
+Most small files of this package are documents, and so are the settings and offsets of an embedded queue.
 """
 
 from __future__ import annotations
@@ -22,7 +24,9 @@ from millpond_broker.storage.files import DISK_FULL, File, Files
 _SECTOR_BYTES: Final = 512
 """The unit that a disk writes completely or not at all. The two copies never share one."""
 _ITEMS_AT_ONCE: Final = 1000
-"""Of a long list. No other thread runs during a call of the encoder, not even the event loop."""
+"""How many items of a long list are encoded in one call. No other thread runs during a call of the encoder,
+not even the event loop.
+"""
 
 
 class DocumentDamaged(Exception):
@@ -47,6 +51,9 @@ def write_document(files: Files, path: Path, kind: str, content: Mapping[str, An
 
 
 def _to_json(value: Any) -> str:
+    """Return compact JSON with sorted keys. Long lists are encoded in parts, so that other threads can run in
+    between.
+    """
     encode = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
     if not _is_long(value):
         return encode(value)
@@ -78,6 +85,9 @@ def _replace(files: Files, path: Path, beside: Path, copy: bytes) -> None:
 
 
 def _overwrite(files: Files, path: Path, copy: bytes, full: OSError) -> None:
+    """Write the new copies over the old ones, which takes no space. Raises the error `full` if their size
+    differs.
+    """
     file = files.open(path)
     try:
         if file.size() != 2 * len(copy):

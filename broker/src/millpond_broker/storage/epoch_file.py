@@ -1,4 +1,11 @@
-"""The leader epochs of an open log, and when they are written to their file (rule 1)."""
+"""The file `leader-epochs` of a log, which says where each leader epoch began (rule 1).
+
+The file can be rebuilt from the batches, and saves a start from reading all of them. A start adds the epochs
+that the file lacks, but would believe an entry that has become wrong. So a new entry may be written late,
+while a wrong one must be removed before further batches are written.
+
+`log` keeps the file up to date through `EpochFile`. `recovery` and `segment_repair` use the functions.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +23,16 @@ from millpond_broker.storage.segment import Segment, headers_from
 
 _LEADER_EPOCHS: Final = "leader-epochs"
 _FILE: Final = "epochs"
+"""The name under which writes of the file are postponed."""
 
 
 class EpochFile:
-    """A start adds the epochs that the file lacks, but would believe an entry that has become wrong. All
-    methods raise OSError.
-    """
+    """The leader epochs of an open log. `current` may be ahead of the file. Changes raise OSError."""
 
     def __init__(
         self, files: Files, directory: Path, postponed: Postponed, current: LeaderEpochs, *, is_due: bool
     ) -> None:
+        """`is_due` means that recovery had no room to store `current`."""
         self._files = files
         self._directory = directory
         self._postponed = postponed
@@ -40,7 +47,7 @@ class EpochFile:
         return new_entries[: len(entries)] != entries
 
     def begin(self, log_end: int, headers: Sequence[BatchHeader], *, is_optional: bool) -> None:
-        """Record the epochs of the batches that follow `log_end`."""
+        """Record the epochs of the batches that follow `log_end`. For `is_optional`, see `Postponed.add`."""
         epochs = with_epochs(self.current, log_end, headers)
         if epochs.entries() != self.current.entries():
             self._postponed.add(self._saving(epochs), _FILE, is_optional=is_optional)
@@ -52,7 +59,9 @@ class EpochFile:
             self._postponed.add(self._saving(self.current), _FILE, is_optional=True)
 
     def cut_from(self, log_end: int) -> None:
-        """Remove the epochs that were truncated. Durable when it returns."""
+        """Remove the epochs that were truncated. Durable when it returns, unless the disk is full and the
+        file has no wrong entry.
+        """
         self.current.cut_from(log_end)
         write = self._saving(self.current)
         try:
@@ -70,6 +79,9 @@ class EpochFile:
         self._postponed.now(self._saving(self.current), _FILE)
 
     def _saving(self, epochs: LeaderEpochs) -> Write:
+        """Return a write of the epochs as they are now. It has a copy, since another thread may do it
+        later.
+        """
         return partial(save_epochs, self._files, self._directory, LeaderEpochs(epochs.entries()))
 
 
@@ -88,8 +100,8 @@ def load_epochs(
 
 
 def completed_epochs(epochs: LeaderEpochs, segments: list[Segment], checkpoint_end: int) -> LeaderEpochs:
-    """Add the epochs that a crash has kept out of the file (rule 1). Unless writing the file has failed, it
-    has all that began before `checkpoint_end`.
+    """Add the epochs that a crash has kept out of the file (rule 1). Unless a write of the file has failed,
+    the file has all epochs that began before `checkpoint_end`.
     """
     end = segments[0].base_offset
     if epochs.latest is not None:
@@ -115,13 +127,14 @@ def stored_epochs(files: Files, directory: Path) -> LeaderEpochs | None:
 
 
 def with_epochs(epochs: LeaderEpochs, log_end: int, headers: Sequence[BatchHeader]) -> LeaderEpochs:
-    """Return the epochs after these batches are appended at the log end. Each epoch begins at the end of the
-    previous batch.
+    """Return the epochs as they are once these batches are appended at the log end.
 
-    It does not begin at its own first batch, because compaction may have removed records of either epoch
-    before it. A follower that has records of the older epoch there must not conclude that the logs agree
-    (rule 3). Existing entries at the log end belong to batches that were not written, unless to these;
-    greater epochs come from a log that was emptied since and lost an election.
+    A new epoch begins at the end of the previous batch. It does not begin at its own first batch, because
+    compaction may have removed records of either epoch in between. A follower that has records of the older
+    epoch there must not conclude that the logs agree (rule 3).
+
+    Two kinds of existing entries are dropped. Those at the log end were recorded for batches that are not
+    written yet. Those with a greater epoch come from a log that has lost an election and was emptied since.
     """
     first_epoch = headers[0].leader_epoch
     extended = LeaderEpochs(
@@ -140,8 +153,8 @@ def save_epochs(files: Files, directory: Path, epochs: LeaderEpochs) -> None:
 
 
 def can_wait_for_room(files: Files, directory: Path, epochs: LeaderEpochs, error: OSError) -> bool:
-    """Whether `save_epochs` has failed on a full disk, and the file only lacks what a start can add. Such a
-    log must still open and be trimmed.
+    """Whether a log may go on after this `error` of `save_epochs`: the disk is full, and the file only lacks
+    what a start can add. A log on a full disk must still open, so that it can be trimmed.
     """
     if error.errno not in DISK_FULL:
         return False

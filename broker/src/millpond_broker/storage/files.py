@@ -6,6 +6,8 @@ not synced. The documentation of each method says what is durable when it return
 Writes stay in the page cache, and so do created, renamed and removed names, until `File.sync` or
 `Files.sync_directory` has returned. Errors are the OSErrors of the system; the layers above interpret them
 (rule 40).
+
+The broker's metadata and the embedded queue reach the disk through this layer too.
 """
 
 from __future__ import annotations
@@ -180,6 +182,7 @@ class OsFile:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._identity: tuple[int, int] | None = None
+        """The device and the inode of the file, once they were needed."""
 
     def _identify(self) -> tuple[int, int]:
         status = os.fstat(self._descriptor)

@@ -1,9 +1,14 @@
 """Group commit: makes the unsynced segments of many logs durable in one call.
 
-The method depends on the number of files, by measurement (docs/internals/decisions.md, "Storage"): up to
-FILES_SYNCED_ONE_BY_ONE_MAX files are synced one by one; for more, one sync covers all files of a file system.
-If the file system does not report errors, or has reported one, its files are always synced one by one. A
-broker syncs them side by side instead, also if other programs have left much for a whole sync to write.
+The method depends on the number of files, by measurement (docs/internals/decisions.md, "Storage"):
+
+- Up to FILES_SYNCED_ONE_BY_ONE_MAX files are synced one by one.
+- For more, one `syncfs` covers all files of a file system.
+- If a file system does not report errors to `syncfs`, or has reported one, its files are synced one by one.
+- A broker makes such single syncs in several threads (`side_by_side`). It also prefers them while other
+  programs have left many dirty pages, which `syncfs` would have to write.
+
+`replication.group_sync` calls this in a broker, and `millpond.embedded.commits` in an embedded queue.
 """
 
 from __future__ import annotations
@@ -24,8 +29,9 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 FILES_SYNCED_ONE_BY_ONE_MAX: Final = 2
-"""Above this number, one syncfs is cheaper than a sync of each file, which has to wait for the journal every
-time."""
+"""Above this number, one `syncfs` is cheaper than a sync of each file, which has to wait for the file
+system's journal every time.
+"""
 
 
 class NotJournaled(OSError):
@@ -33,8 +39,8 @@ class NotJournaled(OSError):
 
 
 class PendingSync(NamedTuple):
-    """One log's part in a group commit: `sync` makes it durable. Pass it back to the log exactly
-    once.
+    """One log's part in a group commit, from `Log.begin_sync`. Its result must be passed back to the log
+    exactly once.
     """
 
     log: Log
@@ -43,9 +49,11 @@ class PendingSync(NamedTuple):
     generation: int
     next_offset: int
     seal: Callable[[], None] | None = None
-    """Syncs earlier segments, and the name of this one (rule 70)."""
+    """Syncs the earlier segments that are not sealed yet, and the name of this segment (rule 70)."""
     unsynced: tuple[int, bytes] | None = None
-    """For the journal: the position and the bytes of all that is not durable (rule 72)."""
+    """For the journal: the position in the file from which nothing is durable, and the bytes from there on
+    (rule 72).
+    """
 
     def sync(self) -> None:
         """Make the log durable up to `next_offset`, in any thread. Raises OSError."""
@@ -55,8 +63,10 @@ class PendingSync(NamedTuple):
 
 
 class Synced(NamedTuple):
-    """The result of a group commit for one log. `error` is None if the sync succeeded. `is_gone`: the file
-    was not at its path afterwards. `is_alone`: it was not part of a larger group.
+    """The result of a group commit for one log.
+
+    `error` is None if the sync succeeded. `is_gone` means that the file was not at its path afterwards, and
+    `is_alone` that the sync was not part of a larger group.
     """
 
     pending: PendingSync
@@ -93,6 +103,7 @@ class GroupCommit:
         self.has_threads: Final = threads is not None
         self._one_by_one_max = one_by_one_max
         self._file_systems: dict[int | None, FileSystem | None] = {}
+        """By device, the handle for `syncfs`. None if that cannot be trusted there."""
         for path in (directory, *(directory / name for name in files.list(directory))):
             # A path that does not exist, such as a link to an unmounted device, is reported by its own log.
             with suppress(OSError):

@@ -3,6 +3,8 @@
 Only their headers are read, and those are sent from memory. A header has the checksum of the rest. So a
 reader that verifies it accepts only the very batch that was found here, even if the file is truncated and
 written again while the kernel still holds its pages.
+
+`serving.fetch` calls this through `Log.find_in_file`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,9 @@ from millpond_broker.storage.segment import Segment
 
 _FRONT_BYTES: Final = FRAME_BYTES + HEADER_BYTES
 _FIELDS: Final = struct.Struct(">I4xqi4xb4xHi").unpack_from
-"""The few fields of a frame and a header that are needed. Parsing both whole costs as much as sending."""
+"""Unpacks the few fields of a frame and a header that are needed. To parse both whole would cost as much as
+sending the batch.
+"""
 
 
 class NotResident(Exception):
@@ -44,7 +48,7 @@ class BatchesInFile:
     ) -> None:
         self._file = file
         self.batches: Final = batches
-        """The header of each, and the position and size of the rest."""
+        """For each batch: its header, and the position and size of its body in the file."""
         self.size_bytes: Final = size_bytes
         self.next_offset: Final = next_offset
 
@@ -71,7 +75,7 @@ class BatchesInFile:
         return sent
 
     def read(self, start: int) -> list[bytes]:
-        """Return the bytes from `start` on, in pieces. Raises OSError."""
+        """Return what `send` would send from byte `start` on, in pieces. Raises OSError."""
         pieces: list[bytes] = []
         for header, position, size in self.batches:
             if start < HEADER_BYTES + size:
@@ -86,9 +90,11 @@ class BatchesInFile:
 def find_in_file(
     segment: Segment, offsets: range, bytes_max: int, aborted: OffsetSet
 ) -> BatchesInFile | None:
-    """Return the batches that follow each other from exactly the first of `offsets`: up to `bytes_max`, but
-    at least one, and while they are large on average. An aborted batch or anything unusual ends the result,
-    and is left to a verified read. The indexes must be loaded. Raises NotResident, OSError.
+    """Return consecutive batches that begin exactly at the first of `offsets`: up to `bytes_max` but at least
+    one, and only while they are large on average. None if they have less than LARGE_BYTES together.
+
+    An aborted batch or anything unusual ends the result, and is left to a verified read. The indexes must be
+    loaded. Raises NotResident, OSError.
     """
     batches: list[tuple[bytes, int, int]] = []
     file = segment.file

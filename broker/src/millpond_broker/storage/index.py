@@ -5,6 +5,8 @@ which an entry (T, O) means that T is the greatest timestamp before offset O (ru
 Each block has a checksum, which includes the base offset of the segment, and the position that it covers.
 Invalid parts are rebuilt from the segment. The files are synced only on request, because losing an index
 costs only a scan.
+
+Only `segment` calls this.
 """
 
 from __future__ import annotations
@@ -20,11 +22,13 @@ from crc32c import crc32c
 from millpond_broker.storage.files import File
 
 OFFSET_KEY: Final = "I"
+"""The `array` type code for the keys of an offset index. TIME_KEY is that of a time index."""
 TIME_KEY: Final = "q"
 _VALUE: Final = "I"
 _BLOCK: Final = struct.Struct("<IQ")  # entries, position covered
 _CHECKSUM: Final = struct.Struct("<I")
 _SWAP: Final = sys.byteorder == "big"
+"""Whether bytes have to be swapped: the files are little-endian."""
 
 
 class SparseIndex:

@@ -8,6 +8,9 @@ The inventory is kept apart from the logs, because a log cannot report that it w
 before its first record is written, and removed from the list before its directory is deleted. A directory
 that is not listed was created by an earlier version, and is added. The ends are updated only now and then, so
 a log may be longer than listed.
+
+`missing` compares a log with its entry. `replication.log_tasks` and the embedded queue keep the entries up to
+date.
 """
 
 from __future__ import annotations
@@ -92,6 +95,7 @@ class Inventory:
         """Whether all listed ends are exact."""
 
     def _read_topic(self, topic_id: str) -> dict[str, Any] | None:
+        """Return the document of an earlier version in the form of a line, or None if it is damaged."""
         try:
             content = read_document(self._files, self._path / topic_id, _INVENTORY)
         except DocumentDamaged:
@@ -100,6 +104,9 @@ class Inventory:
         return {log: [*known, content["lost"].get(log, ())] for log, known in content["logs"].items()}
 
     def _set_entry(self, name: str, entry: list[Any] | None) -> None:
+        """Take a stored entry: the fields of `KnownEnd`, followed by the lost ranges. None removes the
+        log.
+        """
         self._logs.pop(name, None)
         self._lost.pop(name, None)
         if entry is not None:
@@ -188,7 +195,7 @@ class Inventory:
                 raise
 
     def save(self) -> None:
-        """Write all changed entries durably; another thread may do it. Raises OSError."""
+        """Write all changed entries durably, unless another thread has just done so. Raises OSError."""
         with self._lock:
             wanted = self._changes
         with self._writing:

@@ -1,6 +1,9 @@
 """The keys of an app's state topic as the owner of its jobs reads and writes them (rule J1).
 
-Brokers and embedded queues share this. Nothing else may append while an owner decides a change.
+Nothing else may append while an owner decides a change. A read that would wait for the disk raises `Cold`
+instead.
+
+`jobs.leader` uses this in a broker, and `millpond.embedded.keys` in an embedded queue.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from millpond_broker.storage.keys import IsCached, Read, RecordReader
 RECENT_BYTES_MAX: Final = 2 << 20
 """The latest records stay in memory up to this size, since the next command often needs them."""
 PRELOADED_MAX: Final = 4096
-"""How many of the records that a thread has read last are taken to be in memory."""
+"""How many of the records that a thread has preloaded last are taken to be in the page cache."""
 SLICE_BYTES: Final = 128 << 10
 """How much of the log the catalog of jobs reads in one step."""
 _JOB: Final = JOB.encode()
@@ -52,7 +55,9 @@ class JobRecords:
         no_room: Callable[[], TooManyKeys | None],
         check_space: CheckSpace,
     ) -> None:
-        """`no_room` returns the error if the index has as many keys as it may."""
+        """`no_room` returns the error to raise if the index has as many keys as it may. The owner's
+        `Partition` describes `home`, `packs_histories` and `is_local`.
+        """
         self.keys: Final = keys
         self.index: Final = keys.jobs
         self.home: Final = home
@@ -65,8 +70,10 @@ class JobRecords:
         self._no_room = no_room
         self._reader = RecordReader(read)
         self._recent: dict[int, tuple[str, bytes]] = {}
+        """The key and the value of the records that the owner has written last, by their versions."""
         self._recent_bytes = 0
         self._preloaded: dict[int, None] = {}
+        """The versions that `note_brought` has named, oldest first. It is used as an ordered set."""
 
     def _version(self, key: str) -> int:
         """Return the version of a key, or 0 if it is absent."""
@@ -120,6 +127,7 @@ class JobRecords:
         return LogSlice(records, end, is_last=end >= self.keys.end)
 
     def _current_jobs(self, batch: Batch) -> Iterator[tuple[int, bytes]]:
+        """Yield the version and the value of each record in a batch that is the latest one of a job."""
         if batch.header.attributes & Attributes.CONTROL:
             return
         try:
@@ -143,7 +151,9 @@ class JobRecords:
         return self._reader
 
     def note_brought(self, version: int) -> None:
-        """Let a record be read without a probe. A probe can stay cold for ever if memory is short."""
+        """Note that a thread has preloaded a record, so that it is read without a probe of the page cache. If
+        memory is short, a probe could find it cold for ever.
+        """
         self._preloaded[version] = None
         if len(self._preloaded) > PRELOADED_MAX:
             del self._preloaded[next(iter(self._preloaded))]

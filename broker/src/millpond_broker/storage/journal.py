@@ -1,13 +1,16 @@
 """The journal of a broker's small appends: one write and one sync make those of many logs durable (rule 72).
 
-Its files are `<data directory>/appends-<n>`, and have copies of bytes that segments have in the page cache.
-*Writing back* puts all copies into their segments once more, syncs those, and removes the files. That is the
-same after a crash and while the broker runs, so it does not matter what became of the segments' pages
-meanwhile. The invariant is:
+Its files are `<data directory>/appends-<n>`, and have *copies* of bytes that segments have in the page cache.
+The journal *holds* a log while it may have copies of it. *Writing back* puts all copies into their segments
+once more, syncs those, and removes the files. That is the same after a crash and while the broker runs, so it
+does not matter what became of the segments' pages meanwhile. The invariant is:
 
     while the journal holds a log, the bytes of its segments change only by appends
 
 So copies can be written back in any order and any number of times, and a segment that is missing was deleted.
+
+`replication.group_sync` syncs through the journal, and has it written back. `replication.log_tasks`,
+`replication.cleaner` and `cluster.takeover` have it `release` a log before they open or change that.
 """
 
 from __future__ import annotations
@@ -35,47 +38,61 @@ from millpond_broker.storage.side_by_side import SideBySide
 FILE_BYTES: Final = 16 << 20
 """A file of this size is due to be written back. That costs one sync for each log."""
 FILES_MAX: Final = 2
-"""One is written back while the other takes records. If that is full too, logs sync their own files."""
+"""One file is written back while the other takes records. If the second is full too, logs sync their own
+files.
+"""
 COMPARED_BYTES: Final = 256
-"""So much of a segment's last copy tells whether the segment still has it."""
+"""This many bytes at the end of a segment's last copy are compared, to tell whether the segment still has the
+copy.
+"""
 
 _NAME: Final = re.compile(r"appends-([0-9]+)(\.new)?")
 
 _Copies = dict[str, dict[int, bytes | memoryview]]
-"""By the path of a segment below the directory of logs, and by position."""
+"""The copied bytes, by the path of their segment below the directory of logs, and by their position."""
 
 
 class _Stuck(NamedTuple):
-    """A write-back could neither write some copies nor keep them apart, so all files of the journal stay."""
+    """The state after a write-back that could neither write some copies nor keep them in a file of their own.
+    All files of the journal then stay.
+    """
 
     error: OSError
     free_bytes: int
-    """Until there are more, only `write_back` tries again."""
+    """The free space at that time. Until there is more, only `write_back` tries again, and `release` fails at
+    once.
+    """
     last: int
-    """The number of the last file that it has read."""
+    """The number of the last file that the write-back has read."""
     written: dict[str, list[Piece]]
-    """By log whose copies are durable in its segments all the same: the end of the last copy in each."""
+    """For each log whose copies did become durable in its segments: the end of the last copy in each
+    segment.
+    """
 
 
 class Journal:
     """The journal of an open data directory. All methods that block are thread-safe."""
 
     def __init__(self, files: Files, directory: DataDirectory, *, has_threads: bool = False) -> None:
-        """Take over what an earlier start has left. If it `has_threads`, it writes back side by side. Raises
-        StorageFailed if a file cannot be read, and OSError.
+        """Take over what an earlier start has left. With `has_threads`, segments are written back side by
+        side. Raises StorageFailed if a file cannot be read, and OSError.
         """
         self._files = files
         self._directory = directory
         self._has_threads = has_threads
         self.has_found_damage = False
+        """Whether this process has marked the journal as damaged, for the administrator."""
         self.has_lost = False
-        """Whether any log may lack its last records, since a start found the journal damaged or a file
-        missing. It stays so, also over restarts, until `note_loss_reported`."""
+        """Whether any log may lack its last records, because a start has found the journal damaged or a file
+        missing. This lasts, also over restarts, until `note_loss_reported`.
+        """
         self._prefix_length = len(str(directory.partitions)) + 1
         self.device: Final = files.device(directory.path)
-        """It takes only logs on this one. Another could be absent at a start, and its logs seem deleted."""
+        """The journal takes only logs on this device. Another device could be absent at a start, and its logs
+        would then seem deleted.
+        """
         self._writing = threading.Lock()
-        """Guards the following."""
+        """Guards the open file, and the attributes from here to `_failed`."""
         self._file: File | None = None
         self._size_bytes = 0
         self._synced_bytes: dict[int, int] = {}
@@ -103,15 +120,20 @@ class Journal:
         # By the name of a log, the latest file that may have copies of it.
         self._held = dict.fromkeys(map(_log_of, self._segments), self._latest)
         self._is_paused = bool(left or self._synced_bytes)
+        """Whether the journal takes no records until it is written back."""
         self._failed = 0
-        """The latest file that may end in a failed write. No other may follow it: see `_read`."""
+        """The number of the latest file that may end in a failed write. No file may follow it before it is
+        written back, since `_read` would take that end for damage.
+        """
         self._writing_back = threading.Lock()
-        """Guards the following."""
+        """Lets one thread write back at a time, and guards `_stuck`."""
         self._stuck: _Stuck | None = None
 
     @property
     def has_room(self) -> bool:
-        """Whether `sync` would probably succeed. After an error, it has none until it is written back."""
+        """Whether `sync` would probably succeed. After an error, the journal has no room until it is written
+        back.
+        """
         if self._is_paused:
             return False
         if self._file is not None and self._size_bytes < FILE_BYTES:
@@ -129,7 +151,7 @@ class Journal:
         return self._size_bytes >= FILE_BYTES or self._latest - self._written_back >= FILES_MAX
 
     def holds(self, log: Path) -> bool:
-        """Whether it may have copies of the log in this directory."""
+        """Whether the journal may have copies of the log in this directory."""
         return log.name in self._held
 
     def _path(self, number: int) -> Path:
@@ -143,11 +165,11 @@ class Journal:
         return self._latest in self._synced_bytes and not self._ends.lists(self._latest)
 
     def save_ends(self) -> None:
-        """Durably note how far its files are synced. No append waits for this. Raises OSError."""
+        """Durably note how far the journal's files are synced. No append waits for this. Raises OSError."""
         self._ends.save()
 
     def note_loss_reported(self) -> None:
-        """Durably note that the controller knows what `has_lost` has said. Raises OSError."""
+        """Clear `has_lost` durably, once the controller knows of the loss. Raises OSError."""
         if self.has_lost:
             self.has_lost = False
             self._ends.save()
@@ -157,7 +179,9 @@ class Journal:
         return Listed(self._synced_bytes.copy(), self.has_lost)
 
     def _unlist(self, last: int) -> None:
-        """Let the files up to this number be removed or replaced. Raises OSError."""
+        """Take the files up to this number off the list, so that they may be removed or replaced. Raises
+        OSError.
+        """
         with self._writing:
             self._synced_bytes = {
                 number: size for number, size in self._synced_bytes.items() if number > last
@@ -167,7 +191,9 @@ class Journal:
     # --- writing ----------------------------------------------------------------------------------------
 
     def sync(self, pending: Sequence[PendingSync]) -> list[Synced]:
-        """As `GroupCommit.sync`, for syncs that have their `unsynced` bytes. An error is NotJournaled."""
+        """Make logs durable as `GroupCommit.sync` does, by one record with their `unsynced` bytes. Any error
+        of the journal is a NotJournaled.
+        """
         pieces = [
             Piece(str(part.path)[self._prefix_length :], *part.unsynced) for part in pending if part.unsynced
         ]
@@ -185,6 +211,9 @@ class Journal:
         return [sync_result(part, error, is_alone=False) for part in pending]
 
     def _write(self, record: bytes, segments: list[str]) -> None:
+        """Append a record with copies of these segments, in a new file if need be, and sync it. Raises
+        OSError.
+        """
         if self._size_bytes >= FILE_BYTES:
             self._close_file()
         is_new = self._file is None
@@ -216,21 +245,24 @@ class Journal:
             file.close()
 
     def close(self) -> None:
-        """Close its file. The next start writes back what is left."""
+        """Close the open file. The next start writes back what is left."""
         with self._writing:
             self._close_file()
 
     # --- writing back -----------------------------------------------------------------------------------
 
     def release(self, log: Path) -> None:
-        """Let the log in this directory change in other ways than by appends. Until it has, none of the
-        bytes that change may be passed to `sync`. Raises OSError.
+        """Write the journal back if it holds the log in this directory, so that the log may change in other
+        ways than by appends. Until the change is made, none of the bytes that change may be passed to `sync`.
+        Raises OSError.
         """
         self._release(log, None)
 
     def release_to_open(self, log: Path) -> None:
-        """As `release`, but it is enough that the log's segments have their copies. Call it again once the
-        log is open and before it takes appends, since recovery may have cut a damaged log before them.
+        """As `release`, but if the journal is stuck, it is enough that the log's segments have their copies.
+
+        Call this again once the log is open and before it takes appends, since recovery may have cut a
+        damaged log before those copies.
         """
         try:
             self._release(log, None)
@@ -253,7 +285,9 @@ class Journal:
             return file.read_at(piece.position, len(piece.data)) == piece.data
 
     def release_to_delete(self, log: Path) -> None:
-        """Drop the copies of a log if that is possible now. Deleting it may be what makes room."""
+        """Drop the copies of a log if that is possible now. Errors are ignored, since deleting the log may be
+        what makes room.
+        """
         with suppress(OSError):
             self._release(log, log.name)
 
@@ -270,19 +304,23 @@ class Journal:
                 raise error
 
     def write_back(self) -> None:
-        """Make all that it has so far durable in the segments, and drop it. Raises OSError."""
+        """Make all copies so far durable in their segments, and drop them. Raises OSError."""
         with self._writing_back:
             for error in self._write_back(None).values():
                 raise error
 
     def retire(self) -> None:
-        """Write it back for good, so that the directory is whole without it. Raises OSError."""
+        """Write the journal back for a clean stop, so that the directory is whole without it. Raises
+        OSError.
+        """
         if not self.is_empty:
             self.write_back()
         self._directory.note_journal(self._files, is_used=False)
 
     def _write_back(self, deleted: str | None) -> dict[str, OSError]:
-        """Return the errors of the logs whose copies have to stay. They hold up no other log."""
+        """Write back all files so far. Return, by log, the errors of the logs whose copies have to stay. Such
+        a log holds up no other one. Errors of the log that is about to be `deleted` are ignored.
+        """
         with self._writing:
             self._close_file()
             last = self._latest
@@ -318,7 +356,9 @@ class Journal:
         return failed
 
     def _keep_apart(self, copies: _Copies, failed: Collection[str], last: int, deleted: str | None) -> None:
-        """Replace the last file by one with the copies of the failed segments. Raises OSError."""
+        """Replace the last file by one with only the copies of the `failed` segments. If that file cannot be
+        written, the journal is stuck. Raises OSError.
+        """
         kept = (Piece(segment, *copy) for segment in failed for copy in copies[segment].items())
         # Damage to the last record would be taken for an interrupted write, so an empty one follows.
         records = b"".join(pack(pieces, self._directory.directory_id) for pieces in (kept, ()))
@@ -337,8 +377,11 @@ class Journal:
             self._ends.save()
 
     def _read(self, paths: Iterable[Path], synced_bytes: Mapping[int, int]) -> _Copies:
-        """Files are read as one, since only the end of the last can be an interrupted write. One that was
-        being written beside another has nothing of its own. `synced_bytes` is what the files must have.
+        """Return the copies in these files, and mark the journal as damaged if any are lacking.
+        `synced_bytes` says how much the files must have, by their numbers.
+
+        The files are read as one, since only the end of the last can be an interrupted write. Files with the
+        suffix `.new` are skipped: `_keep_apart` was writing them, and they have nothing of their own.
         """
         expected = {self._path(number): size_bytes for number, size_bytes in synced_bytes.items()}
         contents: list[bytes] = []
@@ -366,7 +409,12 @@ class Journal:
         self.has_found_damage = True
 
     def _write_segments(self, copies: _Copies) -> dict[str, OSError]:
-        """Each is synced by itself: syncfs would wait for other programs, and not say which has failed."""
+        """Write the copies into their segments, and return the errors by segment. A missing segment is no
+        error.
+
+        Each segment is synced by itself: `syncfs` would wait for other programs, and not say which file has
+        failed.
+        """
 
         def write(segment: str) -> OSError | None:
             try:

@@ -3,6 +3,8 @@
 The document `<data directory>/journal-ends` is for the journal what the inventory is for the logs. A file is
 listed only after its sync, and is taken off the list before it is removed. So a file may be longer than
 listed, or not listed yet, but less than the list says is a loss.
+
+Only `journal` calls this.
 """
 
 from __future__ import annotations
@@ -23,17 +25,18 @@ class Listed(NamedTuple):
     """The content of the document."""
 
     synced_bytes: Mapping[int, int]
-    """By the number of a file."""
+    """How far each file was synced, by its number."""
     has_lost: bool = False
-    """A start has found damage, and the broker has not reported that yet. Like `Checkpoint.has_lost`, it
-    keeps a crash before the report from hiding the loss."""
+    """Whether a start has found damage, and the broker has not reported that yet. Like `Checkpoint.has_lost`,
+    this keeps a crash before the report from hiding the loss.
+    """
 
 
 NOTHING_LISTED: Final = Listed({})
 
 
 def read_listed(files: Files, directory: Path) -> Listed:
-    """Return the stored list. One that is damaged vouches for nothing, so that is a loss. Raises OSError."""
+    """Return the stored list. A damaged list vouches for nothing, and so counts as a loss. Raises OSError."""
     try:
         content = read_document(files, directory / _DOCUMENT, _DOCUMENT)
     except DocumentDamaged:

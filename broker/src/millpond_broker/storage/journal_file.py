@@ -1,8 +1,10 @@
-"""The bytes of a journal's file (rule 72).
+"""The format of the journal's files (rule 72). Only `journal` calls this.
 
 A *record* is a marker, a checksum, a length, and pieces. A *piece* is the path of a segment below the
-directory of logs, a position, and the bytes that belong there. The checksum also covers the id of the data
-directory, so that the search for the record behind a damaged one cannot mistake a user's bytes for it.
+directory of logs, a position, and the bytes that belong there.
+
+After a damaged record, the next one is found by its marker. A user's bytes could look like a record there, so
+the checksum also covers the id of the data directory.
 """
 
 from __future__ import annotations
@@ -37,9 +39,11 @@ def pack(pieces: Iterable[Piece], directory_id: str) -> bytes:
 
 
 def unpack(content: bytes, directory_id: str, synced_bytes: int = 0) -> Iterator[Piece | None]:
-    """Yield the pieces of a file, and None where records are damaged. Each record is synced before the next
-    is written, so only the last can be one that a crash has interrupted, and only if it ends after the
-    `synced_bytes` that are known to have been durable.
+    """Yield the pieces of a file, and None where records are damaged.
+
+    An invalid end of the file is no damage if a crash may have interrupted its write. Each record is synced
+    before the next is written, so that can only be the last one, and only if it ends after the `synced_bytes`
+    that are known to have been durable.
     """
     view = memoryview(content)
     at = 0

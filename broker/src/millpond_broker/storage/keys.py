@@ -1,7 +1,9 @@
 """What a key index reads from its log: batches to catch up with, values, and the keys that have expired.
 
-Brokers and embedded queues share this. Each function or step does a bounded amount of work, and raises what
-`read` raises.
+A key's *version* is the offset of its latest record plus one. Each function or step does a bounded amount of
+work, and raises what `read` raises.
+
+`keys.leader` calls this in a broker, and `millpond.embedded.keys` in an embedded queue.
 """
 
 from __future__ import annotations
@@ -20,19 +22,22 @@ from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 
 Read = Callable[[int, int], Sequence[StoredBatch]]
-"""`Log.read` up to the end of the log, with an offset and the most bytes."""
+"""`Log.read` up to the end of the log. The arguments are an offset and the most bytes."""
 IsCached = Callable[[int, int], bool]
-"""Whether such a read may be done now. If not, the step ends without it."""
+"""Whether a `Read` with these arguments would not wait for the disk. Otherwise the step ends without that
+read.
+"""
 
 OVERFLOW: Final = 2
-"""An index stops at this many times `keys_max`. Its log may have more keys than are accepted now.
-Keys of open transactions do not count, since an index that has stopped would never reach their markers.
+"""An index stops at this many times `keys_max`. The margin is for a log that has more keys than are accepted
+now. Keys of open transactions do not count, since an index that has stopped would never reach their markers.
 """
 STEP_BYTES: Final = 256 << 10
 """How much a reader of single records reads between two pauses."""
 _FEED_BYTES: Final = 16 << 10
+"""How much of the log an index is given at a time."""
 _READ_COST_BYTES: Final = 8 << 10
-"""A read takes as long as this many bytes, besides its own."""
+"""The fixed cost of a read: it takes as long as this many bytes, besides its own."""
 _EXPIRED_MAX: Final = 1 << 14
 """How many expired keys are looked up in the log together, in the order of their offsets."""
 
@@ -64,7 +69,7 @@ class RecordReader:
 
     def __init__(self, read: Read) -> None:
         self.cost_bytes = 0
-        """Grows with the work done."""
+        """The work done so far, counted as bytes. The caller pauses by it, and may reset it."""
         self._read = read
         self._records: Slices | None = None
         self._offsets = range(0)
@@ -127,8 +132,11 @@ def lifetimes(versions: Iterable[int], read: Read) -> Iterator[Lifetime]:
 def with_their_uptime(
     index: KeyIndex, due: Iterable[bytes], read: Read, uptime: Uptime, now_ms: int
 ) -> list[bytes]:
-    """Return the due keys of an app's state that may go, and put off the expiry of the others (rule K5).
-    Those are failed jobs, which somebody may want to retry, and what the continuation of a batch needs.
+    """Return those of the `due` keys of an app's state that may expire now, and put off the expiry of the
+    others (rule K5).
+
+    A key that was to live for FAILED_MS or longer must also have had that much uptime. Such keys are failed
+    jobs, which somebody may want to retry, and what the continuation of a batch needs.
     """
     key_by_version = {}
     for key in due:
@@ -146,7 +154,9 @@ def with_their_uptime(
 
 
 def _is_only_result(key: bytes, value: bytes | None) -> bool:
-    """Whether a record is that of a done job in no batch. Its time is its `keep`, which a user has set."""
+    """Whether a record is that of a done job in no batch. Such a record needs no uptime: it lives for the
+    `keep` that a user has set.
+    """
     if not key.startswith(JOB.encode()):
         return False
     try:
@@ -162,8 +172,8 @@ def _is_only_result(key: bytes, value: bytes | None) -> bool:
 def expiring_keys(
     index: KeyIndex, read: Read, now_ms: int, is_cached: IsCached = _always
 ) -> Iterator[list[bytes]]:
-    """Yield, step by step, the keys that had expired at this time. One may have been written again before it
-    is yielded, so pass them through `KeyIndex.expired_among`.
+    """Yield, step by step, the keys that had expired at this time. A step may yield none. A key may have been
+    written again before it is yielded, so pass them through `KeyIndex.expired_among`.
     """
     versions: list[int] = []
     for expired in index.entries.expired(now_ms):
@@ -176,6 +186,9 @@ def expiring_keys(
 
 
 def _keys_of(versions: list[int], read: Read, is_cached: IsCached) -> Iterator[list[bytes]]:
+    """Yield the keys of these versions, step by step. A step ends after STEP_BYTES, or at a record that is
+    not cached.
+    """
     reader = RecordReader(read)
     keys = list[bytes]()
     for version in sorted(versions):

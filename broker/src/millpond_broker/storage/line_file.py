@@ -2,6 +2,8 @@
 
 Each line is `<crc32c> <json>`. It is written with one call and synced before the next one, so a crash can
 damage only the last line, which then was not confirmed.
+
+Only `inventory` uses this.
 """
 
 from __future__ import annotations
@@ -44,7 +46,9 @@ class LineFile:
         return [_unpack(line) for line in lines]
 
     def is_due(self) -> bool:
-        """Whether the file has to be replaced before another line is appended."""
+        """Whether the next write has to be `replace` and not `append`: the file may end in a damaged line,
+        has grown too much, or is missing.
+        """
         grown_bytes = self._size_bytes - self._whole_bytes
         if not self._size_bytes or grown_bytes > max(APPENDED_BYTES_MIN, self._whole_bytes):
             return True

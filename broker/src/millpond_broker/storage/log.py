@@ -1,16 +1,18 @@
-"""One partition's log: append to it, sync, read, truncate, trim, compact and close it.
+"""One partition's log: it appends, syncs, reads, truncates, trims and compacts batches in one directory.
 
-A log has one owner at a time (an event loop, or the holder of its lock). Only the blocking sync of a
-`PendingSync`, the `postponed` writes and cold reads may run elsewhere. The invariants are:
+A log has one *owner* at a time: an event loop, or the thread that holds the partition's lock. Only the
+blocking sync of a `PendingSync`, the `postponed` writes and cold reads may run elsewhere. The invariants are:
 
     log_start <= durable_end <= log_end
     a segment is sealed by a sync before anything in its successor is reported as durable
     what was reported as durable was confirmed by a sync that returned without an error
 
-With `postpones_files`, only a truncation and `close` are durable when they return (rule 70).
+An append only writes to the page cache. To make it durable, the owner calls `begin_sync`, has `group_commit`
+or `journal` sync the result, and answers with `confirm` or `sync_failed`. With the option `postpones_files`,
+only a truncation and `close` are durable when they return (rule 70).
 
-Two problems make a log refuse appends, while intact records can still be read: a failed sync (`failure`,
-until `reopen`: rule 40) and proven corruption (`corruption`, until the log is repaired: rules 15 and 48).
+In a broker, the owner is `replication.partition` with the other modules of `replication`. In an embedded
+queue, it is `millpond.embedded.partition`. Both open their logs with `missing.open_log`.
 """
 
 from __future__ import annotations
@@ -73,21 +75,26 @@ from millpond_broker.storage.segments import Appended, SegmentInfo, Segments
 __all__ = ["Appended", "Log", "LogOptions", "PendingSync"]
 
 LAST_APPEND_BYTES_MAX: Final = 16 << 10
-"""Above this, a copy would cost more than a read."""
+"""The largest batch that is kept as `Log.last_append`. To copy a larger one would cost more than to read it
+again.
+"""
 JOURNALED_BYTES_MAX: Final = 16 << 10
 """A log with more unsynced bytes syncs its own file, since the journal would write them twice (rule 72)."""
 REPLAYED_BATCHES: Final = 50_000
-"""After so many batches, a checkpoint also stores the producer state. A start or a truncation reads all
-batches since then, and a segment can have ten times as many."""
+"""After this many batches, `checkpoint` also takes a snapshot of the producer state. A start or a truncation
+reads all batches since the latest snapshot, and a segment can have ten times as many.
+"""
 
 
 class Log:
     """A partition's log in one directory.
 
-    `failure` is set by a failed sync, write or truncation, and cleared when the log is reopened. Meanwhile,
-    nothing beyond the durable end can be read. `corruption` is the point from which the log is known to be
-    damaged. It persists over restarts; only a repair and `Log.restart_at` end it. Nothing at or after it can
-    be read (rule 15). While either is set, no appends are accepted.
+    Two problems make a log refuse appends, while its intact records can still be read:
+
+    - `failure` is set by a failed sync, write or truncation, and cleared by `reopen` (rule 40). Meanwhile,
+      nothing beyond the durable end can be read.
+    - `corruption` is the point from which the log is known to be damaged. Nothing at or after that point can
+      be read. It lasts over restarts, until a repair or `restart_at` ends it (rules 15 and 48).
     """
 
     def __init__(self, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> None:
@@ -195,7 +202,9 @@ class Log:
             raise StorageFailed(path=str(directory), reason=str(error)) from error
 
     def set_partition(self, partition: TopicPartition) -> None:
-        """Set the name that errors use, since the name of the directory may be shortened."""
+        """Set the partition that errors name. A log that was opened by its directory's name may have a
+        shortened topic name.
+        """
         self.partition = partition
 
     # --- state ----------------------------------------------------------------------------------------
@@ -229,12 +238,14 @@ class Log:
 
     @property
     def cuts(self) -> int:
-        """The number of truncations over all starts, by which the inventory recognizes its entry."""
+        """How often the log was truncated, over all starts. The inventory's entry for the log is valid only
+        if it has the same count.
+        """
         return self._checkpoint.current.cuts or 0
 
     @property
     def is_skipping(self) -> bool:
-        """Whether the files have yet to follow a `skip_to`."""
+        """Whether the postponed writes of a `skip_to` are not done yet."""
         return self.cuts != (self._checkpoint.stored.cuts or 0)
 
     @property
@@ -299,8 +310,10 @@ class Log:
         self._noted_high_watermark = min(offset, self.durable_end)
 
     def note_loss_reported(self, *, is_copied: bool = False) -> None:
-        """Clear the checkpoint's loss flag once the loss was reported (rule 15); `is_copied`: a leader has
-        the records. Raises as `checkpoint`.
+        """Clear the checkpoint's flag `has_lost`, once the loss was reported (rule 15).
+
+        `is_copied` means that a leader has the lost records, so this replica will copy them and need not skip
+        their offsets. Raises as `checkpoint`.
         """
         checkpoint = self._checkpoint.current
         if is_copied:
@@ -312,7 +325,10 @@ class Log:
                 self._checkpoint.save(has_lost=False)
 
     def checkpoint(self) -> None:
-        """Store the high watermark if it has moved. Takes two syncs. Raises StorageFailed, StorageFull."""
+        """Store the high watermark if it has moved, and a snapshot of the producer state if one is due.
+
+        Does nothing while postponed writes are waiting. Takes two syncs. Raises StorageFailed, StorageFull.
+        """
         if not self._is_writable or self.postponed.done < self.postponed.added:
             return
         if self.options.postpones_files:
@@ -329,13 +345,16 @@ class Log:
         self._sealing.interim = InterimSnapshot(self.log_end, self._saving_producers())
 
     def store_snapshot(self) -> bool:
-        """Hand that snapshot to `postponed` if it is due. Return whether none is held back any more."""
+        """Hand the result of `snapshot_producers` to `postponed`, if the log is committed that far. Return
+        whether no snapshot is held back any more.
+        """
         self._sealing.note_committed(self.high_watermark)
         return not self._sealing.holds_producers
 
     def _save_checkpoint(
         self, *, log_start: int | None = None, clean: CleanClose | None = None, last_base: int | None = None
     ) -> None:
+        """Store the durable end and the high watermark, with the given fields. Raises OSError."""
         self._checkpoint.save(
             log_start=log_start,
             durable_end=self.durable_end,
@@ -376,16 +395,19 @@ class Log:
         return CorruptBatch(reason=f"{topic}-{partition}: {corruption.reason}", offset=corruption.offset)
 
     def fail(self, error: OSError) -> StorageFailed:
-        """Refuse changes until the log is reopened. Return an error to raise, which is a copy, since the
-        traceback of an error grows every time it is raised.
+        """Refuse changes until the log is reopened, and return an error for the caller to raise.
+
+        The error is a copy of `failure`, since the traceback of an error grows every time it is raised.
         """
         self.failure = StorageFailed(path=str(self.directory), reason=str(error))
         return copy(self.failure)
 
     def note_damage(self, damage: LogDamaged) -> None:
-        """Record damage that was found while the log was open. Below the durable end it is corruption, which
-        is stored so that the next start begins its verification there (rule 15). Above it, unsynced bytes are
-        missing because a write failed in the background; StorageFailed is raised.
+        """Record damage that was found while the log was open.
+
+        Below the durable end, damage is corruption. Its offset is stored, so that the next start begins its
+        verification there (rule 15). From the durable end on, damage means that the kernel has failed to
+        write unsynced bytes: the log fails, and StorageFailed is raised.
         """
         if damage.offset >= self.durable_end:
             raise self.fail(OSError(errno.EIO, f"unsynced bytes are missing {damage}"))
@@ -432,7 +454,9 @@ class Log:
             raise self.fail(error) from error
 
     def _note_synced(self, end: int, base_offset: int) -> None:
-        """The log is durable up to `end`, in the segment that begins at `base_offset`. Raises OSError."""
+        """Note that the log is durable up to `end`, which lies in the segment that begins at `base_offset`.
+        All earlier segments are sealed by that. Raises OSError.
+        """
         has_sealed = self._sealing.note_sealed(base_offset)
         self.durable_end = max(self.durable_end, end)
         self._sealing.note_durable(end)
@@ -468,6 +492,7 @@ class Log:
                     raise
 
     def _saving_producers(self) -> Write:
+        """Take a snapshot of the producer state at the log end, and return the write that stores it."""
         self._unsaved_batches = 0
         return self._producer_files.saving(
             self.producers,
@@ -477,11 +502,14 @@ class Log:
         )
 
     def _catch_up(self) -> None:
+        """Do all postponed writes now, in the owner's thread. Raises OSError."""
         self.postponed.catch_up()
         self.note_written()
 
     def note_written(self, error: OSError | None = None) -> None:
-        """Take the result of `postponed.catch_up`. Raises StorageFailed or StorageFull for an error."""
+        """Take the result of `postponed.catch_up`: segments whose files are up to date may be closed again.
+        Raises StorageFailed or StorageFull for an `error`.
+        """
         self._segments.unpin_written()
         if error is not None:
             self.raise_translated(error)
@@ -489,11 +517,12 @@ class Log:
     # --- append ---------------------------------------------------------------------------------------
 
     def append(self, batches: Sequence[Batch], leader_epoch: int) -> Appended:
-        """Append the batches in one write, under `leader_epoch`. The caller has validated them.
+        """Append the batches in one write, under `leader_epoch`. The caller has validated them. They are
+        durable once a sync has confirmed the returned `next_offset`.
 
-        Either all or none are appended: after StorageFull, none is in the log, and unless its outcome is
-        unknown, not even after a crash. Raises StorageFailed or CorruptBatch if the log does not accept
-        appends. The batches are durable once a sync has confirmed `next_offset`.
+        Either all or none are appended. After StorageFull, none is in the log, and unless the error's outcome
+        is unknown, a crash brings none back. Raises StorageFailed or CorruptBatch if the log does not accept
+        appends.
         """
         if self.failure or self.corruption:
             self.check_writable()
@@ -532,8 +561,8 @@ class Log:
         return Appended(base_offset, offset)
 
     def prepare_replica(self, pushed: PushedBatches) -> bool:
-        """Begin the writes that must precede these batches. Return whether `append_replica` would not wait
-        for any. Raises as that.
+        """Begin the postponed writes that must be durable before these batches are. Return whether all such
+        writes are done, so that `append_replica` would not wait for the disk. Raises as `append_replica`.
         """
         has_gaps = pushed.has_gaps or pushed.bounds.base_offset > self.log_end
         if has_gaps or pushed.headers[-1].leader_epoch != self.last_epoch:
@@ -545,8 +574,8 @@ class Log:
 
     def append_replica(self, pushed: PushedBatches) -> Appended:
         """Append a leader's batches unchanged in one write, with their offsets, their leader epochs, and the
-        gaps before them that compaction left. `core.follower` has checked that they begin at or after the log
-        end, and that their epochs do not decrease.
+        gaps before them that compaction left. `core.replication.follower` has checked that they begin at or
+        after the log end, and that their epochs do not decrease.
 
         Either all or none are appended. Raises as `append`, and UnsupportedFormat if a gap is too large for a
         segment.
@@ -567,7 +596,9 @@ class Log:
     def _before_append(
         self, headers: Sequence[BatchHeader], next_offset: int, added_bytes: int, *, has_gaps: bool
     ) -> None:
-        """Write what must be on disk before an append. After an error, its batches are not written."""
+        """Make the log ready for these batches: begin a new segment if need be, write what must be on disk
+        before them, and prepare space. Every error says that the batches were not written.
+        """
         if added_bytes > APPEND_BYTES_MAX:
             raise RecordTooLarge(size_bytes=added_bytes, limit_bytes=APPEND_BYTES_MAX)
         if self.postponed.done < self._full_until:
@@ -612,8 +643,8 @@ class Log:
             self._segments.last.prepare(min(end, self.options.segment_bytes))
 
     def release_idle_space(self) -> None:
-        """Free the preallocated space if nothing was appended since the last call. A crash may undo that.
-        Raises StorageFailed, StorageFull.
+        """Free the prepared space if nothing was appended since the last call. A crash may undo that. Raises
+        StorageFailed, StorageFull.
         """
         if self._idle_at == self.log_end and self._is_writable:
             self._demand = Demand()
@@ -622,8 +653,11 @@ class Log:
         self._idle_at = self.log_end
 
     def _announce(self, headers: Sequence[BatchHeader], *, has_gaps: bool) -> None:
-        """Record what a start must know if it finds these batches (rules 1 and 41). If they are not written
-        after all, the next start or the next append of another epoch removes their epoch. Raises OSError.
+        """Record what a start must know if it finds these batches: their leader epochs, and that gaps are no
+        damage (rules 1 and 41).
+
+        If the batches are not written after all, the next start or the next append of another epoch removes
+        their epoch. Raises OSError.
         """
         before = self.postponed.added
         # A log that postpones its files records a new epoch after the batches, since a start adds missing
@@ -693,8 +727,8 @@ class Log:
         return Outcome.NOT_WRITTEN
 
     def _undo_partial_write(self) -> None:
-        """Remove an incomplete write. Nothing is appended until that is durable, or a power loss could mix
-        its bytes with those of later batches (rule 70).
+        """Cut an incomplete write off the last segment. Nothing is appended until the cut is durable, or a
+        power loss could mix the bytes of that write with those of later batches (rule 70).
         """
         last = self._segments.last
         try:
@@ -708,7 +742,9 @@ class Log:
             self._sync(last)
 
     def _sync_removal(self, path: Path) -> None:
-        """Runs in any thread, with a descriptor that the owner cannot close. It confirms no records."""
+        """Make the cut of `_undo_partial_write` durable. This may run in any thread, so it uses a descriptor
+        of its own, which the owner cannot close. It confirms no records.
+        """
         if self._files.exists(path):  # the log's own next sync reports a missing file
             with closing(self._files.open(path)) as file:
                 try:
@@ -719,7 +755,9 @@ class Log:
     # --- durability -----------------------------------------------------------------------------------
 
     def fits_journal(self, device: int) -> bool:
-        """Whether a copy of a few bytes would make the log durable, and they lie on this device (rule 72)."""
+        """Whether the journal can make this log durable: `_unsynced` has all that is not durable, no segment
+        waits to be sealed, and the log lies on the journal's `device` (rule 72).
+        """
         if not self._unsynced:
             return False
         if self._unsynced_generation != self.generation or self._unsynced_offset != self.durable_end:
@@ -735,8 +773,11 @@ class Log:
             return False
 
     def begin_sync(self, *, for_journal: bool = False) -> PendingSync | None:
-        """Return the pending sync for the unsynced records, or None if there are none or the log has failed.
-        Answer each by `confirm` or `sync_failed`, in order. `for_journal`: if the log `fits_journal`.
+        """Return a sync of the unsynced records for any thread to run, or None if there are none or the log
+        has failed.
+
+        Answer each sync by `confirm` or `sync_failed`, in order. `for_journal` adds a copy of the unsynced
+        bytes, and is only for a log that `fits_journal`.
         """
         if self.failure is not None:
             return None
@@ -757,9 +798,11 @@ class Log:
         return PendingSync(self, file, last.path, self.generation, self.log_end, seal, unsynced)
 
     def confirm(self, pending: PendingSync, *, is_gone: bool = False, is_alone: bool = True) -> None:
-        """Advance the durable end after a successful sync, unless the log was truncated since. `is_gone`: the
-        file was not at its path then. The log fails, unless it has removed the file itself. `is_alone`: the
-        sync was not part of a larger group.
+        """Advance the durable end after a successful sync, unless the log was truncated since the sync began.
+
+        `is_gone` means that the file was not at its path after the sync. The log then fails, unless it has
+        removed the file itself. `is_alone` means that the sync was not part of a larger group; only such
+        syncs make the log prepare space.
         """
         is_removed = is_gone and not self._segments.has_retired(pending.file)
         self._segments.give_back()
@@ -777,9 +820,11 @@ class Log:
         assert self.durable_end <= self.log_end, "only appended records are durable"
 
     def sync_failed(self, pending: PendingSync, error: OSError) -> None:
-        """`pending.sync()` has raised: nothing that it covered may ever be reported as durable (rule
-        40). This includes syncs of earlier generations, since the lost pages may lie below a later
-        truncation. If only the journal has failed, or a descriptor was lacking, the log stays dirty.
+        """Note that `pending.sync()` has raised: nothing that it covered may ever be reported as durable
+        (rule 40).
+
+        The log fails even if the sync is of an earlier generation, since the lost pages may lie below a later
+        truncation. If only the journal has failed, or a descriptor was lacking, the log just stays dirty.
         """
         if error.errno not in NO_DESCRIPTORS and not isinstance(error, NotJournaled):
             self.fail(error)
@@ -821,12 +866,15 @@ class Log:
         return self._reader.read_framed(offset, bytes_max, below)
 
     def indexed_offset_after(self, offset: int) -> int:
-        """Return up to which offset single batches are read from the same pages as the one with `offset`."""
+        """Return the offset of the next index entry. A read of one batch between `offset` and there needs the
+        same pages as one at `offset`.
+        """
         return self._segments.at(offset).indexed_offset_after(offset)
 
     def find_in_file(self, offsets: range, bytes_max: int) -> BatchesInFile | None:
-        """Return unverified batches of one segment, as `in_file.find_in_file`, and no aborted ones. If there
-        are none, `read` has the answer. Raises NotResident.
+        """Return large batches of one segment that can be sent straight from its file, as
+        `in_file.find_in_file`. They are not verified, and none is aborted. After None, the caller uses
+        `read`. Raises NotResident.
         """
         if offsets and self._is_intact_at(offsets.start):
             segment = self._segments.at(offsets.start)
@@ -838,8 +886,11 @@ class Log:
     def plan_cold_read(
         self, offsets: range, bytes_max: int, now: float, *, is_cold: bool = False
     ) -> ColdRead | None:
-        """Return a read for another thread if `read` would wait for the disk, or the caller knows that it
-        `is_cold`; None also if it would fail.
+        """Return a read for another thread if `read` would wait for the disk, or if the caller already knows
+        that the batches are cold (`is_cold`).
+
+        None means that the caller uses `read`, which either need not wait or will report an error. `now` is a
+        monotonic time in seconds.
         """
         if not offsets or not self._is_intact_at(offsets.start):
             return None
@@ -878,7 +929,9 @@ class Log:
         return self.log_start <= offset < self.log_end
 
     def read_ahead(self) -> None:
-        """Read now what the first append would have to read. That meets any error again."""
+        """Read the first timestamp of the last segment now, so that the first append need not. Errors are
+        ignored, since that append meets them again.
+        """
         last = self._segments.last
         if last.size_bytes and self.corruption is None:
             was_open = last.open_file is not None
@@ -888,8 +941,8 @@ class Log:
                 last.close()
 
     def verify_at(self, offset: int) -> None:
-        """Read at an offset where another reader has found damage, so that the log records it. Files are
-        opened anew, because an open one can still be read after it was removed. Raises as `read`.
+        """Read at an offset where another reader has found damage, so that the log records the damage. Files
+        are opened anew, because an open file can still be read after it was removed. Raises as `read`.
         """
         self.rest()
         self.read_framed(max(offset, self.first_offset), 1, self.log_end)
@@ -1033,7 +1086,9 @@ class Log:
             self._segments.may_have_gaps = False
 
     def skip_to(self, offset: int) -> None:
-        """As `restart_at` for an empty log. If it never had a batch, the writes are postponed."""
+        """Let an empty log start at `offset`, as `restart_at` does. If the log postpones its files and never
+        had a batch, the writes are postponed too.
+        """
         may_postpone = self.options.postpones_files and self.epochs.latest is None
         if not may_postpone or not self._is_writable:
             self.restart_at(offset)
@@ -1048,8 +1103,8 @@ class Log:
         self.producers = Producers(offset)
 
     def drop_asides(self, *, is_in_sync: bool, rescue: Rescue | None = None) -> None:
-        """Delete the segments that were set aside after damage, once this log has grown past them. Raises
-        OSError.
+        """Delete the segments that were set aside after damage, once this log has grown past them. See
+        `salvage.drop_asides`. Raises OSError.
         """
         if self.has_asides and self.corruption is None:
             self.has_asides = drop_asides(
@@ -1091,16 +1146,17 @@ class Log:
         self.trim(max(ends, default=self.log_start))
 
     def redate(self, wrong_ms: range, now_ms: int) -> None:
-        """Set the modification time to `now_ms` for segment files whose time is in `wrong_ms`. Raises
-        OSError.
+        """Set the modification time to `now_ms` for the segment files whose time is in `wrong_ms`, because a
+        wrong clock has dated them. Retention goes by that time (rule 35). Raises OSError.
         """
         for segment in self._segments.as_list():
             if self._files.written_ms(segment.path) in wrong_ms:
                 self._files.set_written_ms(segment.path, now_ms)
 
     def seal_if_ahead(self, now_ms: int) -> None:
-        """Seal the last segment if a clock that was far ahead has begun it. Its age would never seal it, and
-        so it would keep later records too (rule 35). Raises StorageFailed.
+        """Seal the last segment if a clock that was far ahead has dated its first batch. The segment would
+        never be old enough to be sealed by age, and so would keep later records from retention too (rule 35).
+        Raises StorageFailed.
         """
         last = self._segments.last
         if not self._is_writable or not last.knows_first_timestamp:
@@ -1129,8 +1185,9 @@ class Log:
     def has_outlived_segment(self, now_ms: int) -> bool:
         """Whether the first segment began more than `segment_ms` ago, and so takes no further record.
 
-        An owner that trims its log itself then appends again what it needs, and trims the rest. That removes
-        the segment's file, with all that was obsolete in it (rule H7). Raises StorageFailed, CorruptBatch.
+        This is for an owner that trims its log itself, such as a coordinator. The owner then appends again
+        what it still needs, and trims the rest. That removes the segment's file, with all that was obsolete
+        in it (rule H7). Raises StorageFailed, CorruptBatch.
         """
         span_ms = self.options.segment_ms
         if span_ms is None or self.log_start == self.log_end:
@@ -1149,8 +1206,8 @@ class Log:
 
     @property
     def compacted_to(self) -> int:
-        """Records may have been removed in favour of later ones below this offset, here or in a log that
-        this one has copied (rule 24).
+        """The offset below which compaction may have removed records in favour of later ones, here or in a
+        log that this one has copied (rule 24).
         """
         return min(self._checkpoint.current.compacted_to or 0, self.log_end)
 
@@ -1164,12 +1221,16 @@ class Log:
         is_forced: bool = False,
         is_dry: bool = False,
     ) -> CleaningJob | None:
-        """Return the next compaction job, or None if a pass is not worthwhile.
+        """Return the next compaction job, or None if a pass is not worthwhile. The job may begin once its
+        segments are durable.
 
-        `below` is the last stable offset, and all replicas have everything below `settled_below`. `unique`
-        is a name for the pass. With `is_forced`, everything is cleaned that may be. Seals the last segment
-        then, if `lag_ms_max` asks for it, or if much of the log is in it. The job may begin once
-        its segments are durable. Raises StorageFailed, StorageFull, CorruptBatch.
+        `below` is the last stable offset, and all replicas have everything below `settled_below`. `unique` is
+        a name for the pass. With `is_forced`, everything is cleaned that may be. With `is_dry`, the job only
+        finds out what could be removed.
+
+        Unless the job is dry, the last segment is sealed if the pass is forced, if `lag_ms_max` asks for it,
+        or if the segment has enough bytes to be worth cleaning. Raises StorageFailed, StorageFull,
+        CorruptBatch.
         """
         options = self.options.compaction
         if options is None:
@@ -1189,23 +1250,25 @@ class Log:
         )
 
     def plan_removal(self, unwanted: OffsetSet, unique: str) -> CleaningJob:
-        """Return a job that removes some durable records from a log without replicas and transactions. Other
-        batches keep their bounds. Raises as `plan_cleaning`.
+        """Return a job that removes the durable records at the `unwanted` offsets. The log must have no
+        replicas and no transactions. Other batches keep their bounds. Raises as `plan_cleaning`.
         """
         assert unwanted, "without any, the job would compare keys"
         self.check_writable()
         return self._planner.plan_removal(unwanted, unique)
 
     def owes_erasure(self, now_ms: int) -> bool:
-        """Whether a sweep is due or unfinished. Raises as `plan_cleaning`."""
+        """Whether replaced values have to be erased in time, and a sweep for that is due or unfinished (see
+        `cleaning_planner`). Raises as `plan_cleaning`.
+        """
         options = self.options.compaction
         if options is None or not self._is_writable:
             return False
         return self._planner.owes_sweep(options, now_ms)
 
     def is_current(self, job: CleaningJob, settled_below: int) -> bool:
-        """Whether the results of a job may still be used: nothing was truncated, and all replicas have what
-        they had when it began.
+        """Whether the results of a job may still be used: the log is writable and was not truncated, and all
+        replicas still have what they had when the job was planned.
         """
         if self.generation != job.generation or not self._is_writable:
             return False
@@ -1265,8 +1328,8 @@ class Log:
         self.producers.transactions.forget_before(report.cleaned_to)
 
     def adopt_compacted(self, compacted_to: int) -> None:
-        """Take over the leader's `compacted_to` before copying batches from below it. Durable before the next
-        `append_replica`. Raises StorageFailed, StorageFull.
+        """Take over the leader's `compacted_to`, before this replica copies batches from below it (rule 24).
+        Durable before the next `append_replica`. Raises StorageFailed, StorageFull.
         """
         if compacted_to <= self.log_end:
             return
@@ -1276,8 +1339,9 @@ class Log:
             self._copy_after = self.postponed.added
 
     def adopt_settled(self, settled_below: int) -> None:
-        """Record that tombstones may be missing below this offset, if this log ends before it and so copies
-        that range from the leader (rule 43). It is durable, and raises, as `adopt_compacted`.
+        """Take over the leader's `settled_below`, if this log ends before it. The batches that this replica
+        is about to copy may lack tombstones (rule 43). Durable before the next `append_replica`. Raises
+        StorageFailed, StorageFull.
         """
         if settled_below > self.log_end and settled_below > self.compacted.settled_below:
             with self.safely():
@@ -1315,13 +1379,15 @@ class Log:
 
     def rest(self) -> None:
         """Close the files that are not needed now, to free their descriptors. A file with unsynced bytes
-        keeps its own, since only that is sure to learn of a failed write (rule 40).
+        stays open, since only its present descriptor is sure to learn of a failed write (rule 40).
         """
         if self._is_writable:
             self._segments.rest(keeps_last=self.is_dirty)
 
     def leave(self) -> None:
-        """Do the postponed writes as far as the disk allows, and `abandon` the log."""
+        """Close the log without the mark of a clean close, after doing the postponed writes as far as the
+        disk allows.
+        """
         try:
             with suppress(OSError):  # the next start finds what a crash would have left
                 self.postponed.catch_up()
@@ -1329,6 +1395,6 @@ class Log:
             self.abandon()
 
     def abandon(self) -> None:
-        """Close the files without any mark, as a crash would."""
+        """Close the files without any mark, and drop the postponed writes, as a crash would."""
         self.postponed.drop()
         self._segments.close()

@@ -4,6 +4,8 @@ them.
 Files or a whole directory may have been removed, or replaced by an old copy. If other replicas have the
 records, they are copied from there (rule 15), and only `open_log` is needed. `go_on` is for a log that has no
 other source: the rest can be read, new records are accepted, and no offset is assigned twice.
+
+`replication.log_tasks` calls this in a broker, and `millpond.embedded.logs` in an embedded queue.
 """
 
 from __future__ import annotations
@@ -81,7 +83,9 @@ def _has_known_loss(files: Files, directory: Path) -> bool:
 def open_log(
     files: Files, inventory: Inventory, directory: Path, partition: TopicPartition, options: LogOptions
 ) -> tuple[Log, Missing | None]:
-    """Open a log as `Log.open` does. Return it with what it lacks, which has been recorded by then."""
+    """Open a log as `Log.open` does, and compare it with the inventory. Return the log, and the records that
+    it lacks or None. A log that is not in the inventory is added.
+    """
     name = directory.name
     with _as_storage_errors(directory):
         was_there = files.exists(directory)

@@ -1,4 +1,7 @@
-"""The options with which a log is opened."""
+"""The options with which a log is opened, and how they follow from the settings of its topic.
+
+`replication.replica_manager` and `millpond.embedded._store` make them with `log_options_of`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,9 @@ from millpond.wire.companions import BUILT_IN_TOPICS
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
 PREPARE_AFTER_SYNCS: Final = 32
-"""Enough syncs to expect more, so that a log that is written now and then takes no extra space."""
+"""After this many syncs, more are to be expected. A log that is written only now and then prepares no
+space.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,7 +30,9 @@ class CompactionOptions:
     lag_ms_max: int | None = None
     """How long it may take until a record has been cleaned. None means no limit."""
     erases: bool = False
-    """Whether ERASURE_MS is the limit if there is no `lag_ms_max`."""
+    """Whether replaced values must go in bounded time even without a `lag_ms_max`: within ERASURE_MS after
+    `lag_ms_min`.
+    """
     delete_retention_ms: int | None = 24 * 3600 * 1000
     """How long tombstones stay after they were cleaned for the first time. None means for ever: the values
     that they delete may be in other logs."""
@@ -47,7 +54,7 @@ class LogOptions:
     """The size up to which the log is kept: the oldest segments may be deleted if the rest holds this much.
     None means no limit."""
     idempotency_keys_max: int = TopicConfig.idempotency_keys_max
-    """How many idempotency keys an append leaves (rule 71)."""
+    """How many of the latest idempotency keys the log remembers at most (rule 71)."""
     index_interval_bytes: int = 4096
     """The distance between two index entries: a look-up scans at most this much, and each entry takes
     memory."""
@@ -72,7 +79,7 @@ def log_options_of(
     postpones_files: bool = False,
     segment_bytes_max: int | None = None,
 ) -> LogOptions:
-    """Return the topic settings that concern its logs. `name` is that of the topic."""
+    """Return the options for the logs of a topic with these settings and this `name`."""
     retention_ms = None
     retention_bytes = None
     if config.cleanup_policy != "compact":

@@ -1,6 +1,11 @@
-"""Finds out what a read of a log would have to get from the disk, and plans that for another thread.
+"""Finds out what a read of a log would have to get from the disk, and plans that work for another thread
+(rule 70).
 
-Nothing tells whether opening a file would wait for the disk, so whatever lies in a closed file is cold.
+What is not in memory is *cold*: pages that the page cache lacks, and indexes that are not loaded. Nothing
+tells whether opening a file would wait for the disk, so whatever lies in a closed file is cold too.
+
+`replication.preloader` asks before the event loop reads, and runs the plans. `Log.plan_cold_read` asks for
+the reads of `replication.cold_reads`.
 """
 
 from __future__ import annotations
@@ -21,13 +26,13 @@ PROBE_BYTES: Final = 8 << 10
 BLOCK_BYTES: Final = 64 << 10
 """One probe answers for a block, and threads read whole blocks."""
 TRUST_SECONDS: Final = 0.1
-"""How long a block that was found is not looked for again."""
+"""How long a block that a probe has found in the page cache is not probed again."""
 BLOCKS_MAX: Final = 64
-"""How many such blocks a log remembers."""
+"""How many blocks a log remembers as cached."""
 
 
 class ColdIndex:
-    """The indexes of a sealed segment, which a thread loads or rebuilds in a twin of it."""
+    """The indexes of a sealed segment, which a thread loads or rebuilds in a `Segment.twin`."""
 
     def __init__(self, segment: Segment) -> None:
         self.segment: Final = segment
@@ -35,15 +40,19 @@ class ColdIndex:
         self.is_loaded = False
 
     def run(self) -> None:
-        """Load them, in any thread. The log's own read meets any error again, and draws the consequences."""
+        """Load the indexes, in any thread. Errors are ignored: the log's own read meets them again, and
+        records the damage or failure.
+        """
         with suppress(OSError, BadBatch, UnsupportedFormat), closing(self.twin):
             self.twin.load_indexes(stores=False)
             self.is_loaded = True
 
 
 class ColdFile:
-    """A segment's file, which a thread opens for itself. When the thread is done, the log's owner may give it
-    to the segment, and must `close` this in any case. So no two threads have the descriptor at a time.
+    """A segment's file, which a thread opens for itself.
+
+    When the thread is done, the log's owner may give the file to the segment (`PageCache.adopt_file`), and
+    must call `close` in any case. So no two threads have the descriptor at a time.
     """
 
     def __init__(self, files: Files, segment: Segment) -> None:
@@ -52,7 +61,7 @@ class ColdFile:
         self._file: File | None = None
 
     def open(self) -> File:
-        """Open it, in any thread. Raises OSError."""
+        """Open the file, in any thread. Raises OSError."""
         assert self._file is None, "it serves one read"
         self._file = self._files.open(self.segment.path)
         return self._file
@@ -78,12 +87,12 @@ class ColdRange(NamedTuple):
 
 
 class ColdPages(NamedTuple):
-    """Positions in segments, which a thread brings into the page cache. To be closed after `run`."""
+    """Ranges of segment files, which a thread brings into the page cache. To be closed after `run`."""
 
     parts: list[ColdRange]
 
     def run(self) -> None:
-        """Read and drop them, in any thread. Errors are left to the log's own read."""
+        """Read the ranges and drop the bytes, in any thread. Errors are left to the log's own read."""
         for cold_file, start, end in self.parts:
             stop = end + -end % BLOCK_BYTES  # up to a whole block
             with suppress(OSError):
@@ -101,19 +110,21 @@ Cold = ColdIndex | ColdPages
 
 
 class PageCache:
-    """What is in memory of one log. Each question returns the first thing that is not, or None, and may raise
-    OSError.
+    """Knows what of one log is in memory.
+
+    Each method `lacks…` returns the first thing that is cold, or None if nothing is, and may raise OSError.
+    `now` is a monotonic time in seconds.
     """
 
     def __init__(self, files: Files, segments: Segments) -> None:
         self._files = files
         self._segments = segments
         self._cached_blocks: set[tuple[int, int]] = set()
-        """Base offsets of segments, with numbers of blocks."""
+        """The blocks that probes have found, each as the base offset of its segment and its number."""
         self._trusted_until = 0.0
 
     def lacks(self, offsets: range, bytes_max: int, now: float, ahead_bytes: int = 0) -> Cold | None:
-        """Ask for a read. Cold pages are planned with `ahead_bytes` more."""
+        """Return what is cold for a read of these offsets. Cold pages are planned with `ahead_bytes` more."""
         if now >= self._trusted_until or len(self._cached_blocks) >= BLOCKS_MAX:
             self._cached_blocks = set()
             self._trusted_until = now + TRUST_SECONDS
@@ -145,6 +156,9 @@ class PageCache:
         return ColdPages(parts)
 
     def _is_cached(self, segment: Segment, start: int, end: int) -> bool:
+        """Whether both ends of a range of a segment are in the page cache. What lies between is not
+        probed.
+        """
         file = segment.open_file
         if file is None:
             return False
@@ -158,7 +172,7 @@ class PageCache:
         return True
 
     def lacks_at_time(self, timestamp: int, log_start: int, now: float) -> Cold | None:
-        """Ask for a look-up by time."""
+        """Return what is cold for a look-up of this timestamp."""
         for segment in self._segments.as_list():
             if not (segment.knows_max_timestamp or self._segments.has_indexes(segment)):
                 return ColdIndex(segment)
@@ -172,7 +186,9 @@ class PageCache:
         return None
 
     def lacks_for_retention(self, options: LogOptions, now_ms: int) -> Cold | None:
-        """Ask for the times of the segments that retention may delete, and of the next one."""
+        """Return the first cold index that retention needs for the time of a segment. It needs those of the
+        segments that it may delete, and of the next one.
+        """
         age_ms = options.retention_ms
         bytes_max = options.retention_bytes
         if age_ms is None and bytes_max is None:
@@ -190,13 +206,17 @@ class PageCache:
         return None
 
     def adopt(self, index: ColdIndex) -> None:
-        """Take what a thread has loaded. The log must not have been truncated since that was planned."""
+        """Take the indexes that a thread has loaded. The log must not have been truncated since they were
+        planned.
+        """
         if index.is_loaded and self._segments.has(index.segment):
             self._segments.adopt_indexes(index.segment, index.twin)
 
     def adopt_file(self, cold_file: ColdFile) -> None:
-        """Keep open what a thread has opened, if its segment is closed. The log must not have been truncated
-        since then, as it is after a failed sync, which that descriptor could report again (rule 40).
+        """Give a closed segment the file that a thread has opened.
+
+        The log must not have been truncated since the file was opened. A failed sync leads to a truncation,
+        and a descriptor from before it could report that failure again (rule 40).
         """
         segment = cold_file.segment
         if segment.open_file is not None or not self._segments.has(segment):

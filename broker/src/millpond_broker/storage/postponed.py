@@ -1,4 +1,11 @@
-"""Changes to a log's files that another thread makes, so that its owner waits for no sync (rule 70)."""
+"""Changes to a log's files that another thread makes, so that the log's owner waits for no sync (rule 70).
+
+Writes are done in the order in which they were added, with two exceptions. A write is skipped if the next one
+replaces the same file and is not optional. And an *optional* write that finds no room is *passed over*: it is
+tried again after every round, since the later writes may make room.
+
+`log` and its parts add writes. In a broker, `replication.background_writer` does them.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +22,8 @@ Write = Callable[[], None]
 
 
 class _Entry(NamedTuple):
+    """A write that waits. `file` names what it replaces as a whole, if anything."""
+
     number: int
     write: Write
     file: str | None
@@ -29,22 +38,27 @@ def _supersedes(later: _Entry, earlier: _Entry) -> bool:
 
 
 class Postponed:
-    """Writes that are done in their order. Only the owner of the log adds any; any thread may `catch_up`.
+    """The waiting writes of one log. Only the owner of the log adds any; any thread may `catch_up`.
 
-    Their number is bounded: a log stops rolling while many segments wait, and each epoch adds one.
+    Their number is bounded: a log begins no new segment while many wait for the disk, and each leader epoch
+    adds only one write.
     """
 
     def __init__(self, is_on: Callable[[], bool]) -> None:
-        """Unless it `is_on`, every write is done at once, and its OSError is raised."""
+        """While `is_on` returns False, every write is done at once, and its OSError is raised to the
+        caller.
+        """
         self._is_on = is_on
         self._lock = threading.Lock()
         self._entries: deque[_Entry] = deque()
         self._passed_over: dict[str | None, Write] = {}
+        """The optional writes that wait for room, by their files."""
         self.added = 0
         """The number of the latest write that was added. Writes are numbered from 1."""
         self.done = 0
         """The number of the latest write that was done or passed over."""
         self.on_added: Callable[[], None] = lambda: None
+        """Set by the owner, to wake whoever does the writes."""
 
     @property
     def is_due(self) -> bool:
@@ -52,12 +66,12 @@ class Postponed:
         return bool(self._entries or self._passed_over)
 
     def has_passed(self, file: str) -> bool:
-        """Whether an optional write of this file waits for room."""
+        """Whether an optional write of this file was passed over, and waits for room."""
         return file in self._passed_over
 
     def add(self, write: Write, file: str | None = None, *, is_optional: bool = False) -> None:
-        """Postpone a write. One that names a `file` makes earlier ones of that file needless. If it
-        `is_optional` and finds no room, later writes pass it, since they may make room.
+        """Postpone a write. If it replaces a `file` as a whole, it makes earlier writes of that file
+        needless. If it `is_optional`, a lack of space or descriptors does not hold up later writes.
         """
         if self._is_on():
             self._append(write, file, is_optional=is_optional)
@@ -65,7 +79,9 @@ class Postponed:
             self.now(write, file)
 
     def insist(self, write: Write) -> None:
-        """As `add`, for a change that the log has already made in memory: it stays due after an error."""
+        """As `add`, for a change that the log has already made in memory. Even if writes are not postponed,
+        this one stays due after an error.
+        """
         self._append(write, None, is_optional=False)
         if not self._is_on():
             self.catch_up()
@@ -76,14 +92,14 @@ class Postponed:
         self.on_added()
 
     def now(self, write: Write, file: str | None = None) -> None:
-        """Write at once, after all that waits. Raises OSError."""
+        """Do the waiting writes and then this one, in the caller's thread. Raises OSError."""
         self.catch_up()
         with self._lock:
             write()
             self._passed_over.pop(file, None)
 
     def when_there_is_room(self, write: Write | None, file: str) -> None:
-        """Set or remove the optional write of a file that every `catch_up` tries."""
+        """Set the write of a file that every `catch_up` tries until it succeeds, or remove it with None."""
         with self._lock:
             self._passed_over.pop(file, None)
             if write is not None:

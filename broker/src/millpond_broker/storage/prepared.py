@@ -2,7 +2,10 @@
 
 The sync of a file that has grown also writes its length, and waits for the journal of the file system. The
 sync of an overwrite does neither. Filler costs a write of its own, so only a log that takes small appends
-with a sync each gets it. Only the last segment of an open log has any, or of one that has crashed.
+with a sync each gets it.
+
+Only the last segment of a log has filler, and only while the log is open or after a crash. `log` decides when
+to prepare space, `segment` writes the filler, and `recovery` and `salvage` tell it from damage.
 """
 
 from __future__ import annotations
@@ -12,12 +15,16 @@ from typing import Final
 from millpond_broker.storage.files import DISK_FULL, File
 
 FILLER: Final = b"\xa5"
-"""Not zero: a disk that has lost a sector shows zeros, and recovery must report that (rule 15)."""
+"""The byte that fills prepared space. It is not zero: a disk that has lost a sector shows zeros, and recovery
+must report that (rule 15).
+"""
 PAGE_BYTES: Final = 4096
 PREPARED_BYTES_MAX: Final = 256 << 10
-"""How much is prepared at a time. One sync has to write it all, and a busy log takes as much extra space."""
+"""The most that is prepared at a time. One sync has to write it all, and every busy log takes that much extra
+space.
+"""
 FREE_BYTES_MIN: Final = 64 << 20
-"""With less free space on the disk, none is prepared: other logs need it for records."""
+"""With less free space on the disk than this, nothing is prepared: other logs need the space for records."""
 _GROWTH_MAX: Final = 8
 """The prepared space is at most this many times what was appended since the last decision."""
 _PAGE: Final = FILLER * PAGE_BYTES
@@ -28,14 +35,15 @@ class Demand:
 
     def __init__(self) -> None:
         self.syncs = 0
-        """The syncs of this file by itself since the last decision. One of a whole file system writes the
-        lengths anyway."""
+        """How often the file was synced by itself since the last decision. Syncs of a whole file system do
+        not count, since they write the lengths of files anyway.
+        """
         self.appended_bytes = 0
         """What was appended since the last decision."""
 
     def take_bytes(self) -> int:
-        """Return how many bytes to preallocate, and reset the counters. It is 0 if a sync wrote more than a
-        page on average.
+        """Return how many bytes to prepare, and reset the counters. The result is 0 if a sync wrote more than
+        a page on average.
         """
         syncs = self.syncs
         appended_bytes = self.appended_bytes

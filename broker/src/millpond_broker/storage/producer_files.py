@@ -1,7 +1,12 @@
 """The snapshots of a log's producer state, and the blocks of idempotency keys that they name (rule 71).
 
-They save the next start from reading all batches. Snapshots beyond the log end belong to records that were
-truncated. A block's name has its first and last offset and its checksum, so a name never gets other content.
+    <offset>.producers              the state after all batches below that offset
+    <first>-<last>-<checksum>.keys  a block of keys; such a name never gets other content
+
+The files save the next start from reading all batches. A block is durable before any snapshot that names it.
+Snapshots beyond the log end belong to records that were truncated.
+
+`log` stores snapshots, and loads the state after a truncation. `recovery` loads it at a start.
 """
 
 from __future__ import annotations
@@ -28,7 +33,9 @@ from millpond_broker.storage.postponed import Write
 from millpond_broker.storage.segment import Segment, headers_from, segment_name
 
 OLDER_KEYS_MAX: Final = 20_000
-"""How many keys the versions below feature level 11 remember. They look for them among the producers."""
+"""How many keys the versions below feature level 11 remember. Those versions know no blocks, and look for
+keys in a snapshot's list of producers.
+"""
 _KIND: Final = "producers"
 _SNAPSHOT: Final = re.compile(r"(\d{20})\.producers")
 _BLOCK: Final = re.compile(r"\d{20}-\d{20}-[0-9a-f]{8}\.keys(\.new)?")
@@ -47,9 +54,12 @@ class ProducerFiles:
     def saving(
         self, producers: Producers, log_end: int, *, for_older: bool, with_blocks: bool = True
     ) -> Write:
-        """Return a write that durably stores the present state as that at `log_end`. It keeps the previous
-        snapshot as well, and deletes older ones. `for_older`: a version without blocks may open the log.
-        Without `with_blocks`, new blocks are only named, and `load` reads their keys from the log.
+        """Return a write that durably stores the present state as the snapshot at `log_end`. The write keeps
+        the previous snapshot as well, and deletes older ones.
+
+        `for_older` means that a version without blocks may open the log, so the latest keys are also listed
+        among the producers. Without `with_blocks`, new blocks are only named, and `load` reads their keys
+        from the log.
         """
         keys_among_producers = 0
         if for_older:
@@ -165,7 +175,9 @@ class ProducerFiles:
         return producers
 
     def _keys(self, content: dict[str, Any], segments: list[Segment]) -> IdempotencyKeys:
-        """Return the keys of a snapshot. Those that cannot be found shorten the window."""
+        """Return the idempotency keys of a snapshot. Keys that cannot be found count as lost, which shortens
+        the window (rule 71).
+        """
         stored = content["keys"]
         blocks = list[KeyBlock]()
         lost_ms = []
@@ -192,7 +204,9 @@ class ProducerFiles:
     def _blocks(
         self, name: str, segments: list[Segment], spare: list[tuple[int, KeyedBatch]]
     ) -> list[KeyBlock]:
-        """Return the block of a file. If that is missing or damaged, use the log, and `spare` before it."""
+        """Return the block in this file. If the file is missing or damaged, rebuild its keys from the batches
+        in the log, and from the `spare` keys where the batches are gone. That may give any number of blocks.
+        """
         first, last, checksum = name.removesuffix(".keys").split("-")
         path = self._directory / name
         if self._files.exists(path):

@@ -1,7 +1,7 @@
-"""Reads one log: whole batches from an offset, and the first record at or after a timestamp. Every batch is
-verified.
+"""Reads one log: whole batches from an offset, and the first record at or after a timestamp.
 
-The log determines at each call what may be read. Damage that is found is reported to it (rule 15).
+Every batch is verified. The reader asks the log at each call what may be read, and reports any damage to it
+(rule 15). Only `log` calls this.
 """
 
 from __future__ import annotations
@@ -24,8 +24,10 @@ offset."""
 
 
 class Readable(NamedTuple):
-    """The readable range. Requests must satisfy log_start <= offset <= log_end; batches at or after
-    `served_end` are not returned. Other replicas may also read before the log start, from `first_offset` on.
+    """The range of a log that may be read.
+
+    A request needs log_start <= offset <= log_end. For other replicas, the range begins at `first_offset`,
+    which may lie before the log start. Batches at or after `served_end` are not returned.
     """
 
     first_offset: int

@@ -13,6 +13,9 @@ A log that was closed cleanly is not verified. Any other is verified from its ch
 - Valid batches may exist only in the page cache after a failed sync. They are rewritten in place, which
   marks the pages as dirty again, and synced (rule 40). This is not needed for what a valid frame records as
   durable.
+
+`Log` calls `recover` when it is opened. `missing` calls `corruptions`, which judges in the same way but
+changes nothing.
 """
 
 from __future__ import annotations
@@ -93,14 +96,15 @@ class Recovered(NamedTuple):
     producers: Producers
     report: Recovery
     are_epochs_due: bool
-    """Whether there was no room to store all epochs."""
+    """Whether the file of leader epochs has yet to be written, because the disk had no room."""
 
 
 def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recovered:
     """Open the log in an existing directory. Everything below the returned log end is durable.
 
     Raises UnsupportedFormat for a batch of a later version, and OSError if the disk fails; no batch at or
-    after the log start has been removed then.
+    after the log start has been removed then. Raises CorruptBatch if not even the part before the damage can
+    be opened.
     """
     replacing.complete(files, directory)
     replacing.remove_outputs(files, directory)
@@ -154,7 +158,8 @@ def _begin(files: Files, directory: Path, index_interval_bytes: int) -> Recovere
 
 def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
     """Verify all of a closed log as a start verifies its end, and yield what is wrong, at most once for each
-    segment. It changes nothing. Raises OSError, except for a segment: one that cannot be read is damaged.
+    segment. Nothing is changed. Raises OSError, except for a segment that cannot be read, which counts as
+    damaged.
     """
     stored = Checkpoint.read(files, directory)
     segments = _list_segments(files, directory, CHUNK_BYTES, stored)
@@ -196,6 +201,9 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
 def _recover_once(
     files: Files, directory: Path, index_interval_bytes: int, stored: Checkpoint | None
 ) -> Recovered:
+    """Recover the log by this checkpoint. Raises LogDamaged if a batch that the checkpoint vouches for is
+    invalid.
+    """
     segments = _list_segments(files, directory, index_interval_bytes, stored)
     checkpoint = stored or _default_checkpoint(segments)
     corruption = _missing_start(segments, checkpoint)
@@ -217,6 +225,9 @@ def _recover_segments(
     checkpoint: Checkpoint,
     corruption: Corruption | None,
 ) -> Recovered:
+    """Verify the segments as far as needed, store the result in the checkpoint, and load the leader epochs
+    and the producer state. `corruption` is set if the first segment is missing.
+    """
     segments = _drop_below(files, directory, segments, checkpoint.log_start)
     if corruption is not None:
         segments = segments[:1]
@@ -283,14 +294,17 @@ def _load_indexes(segment: Segment) -> None:
 
 
 def _may_follow_unsealed(base_offset: int, checkpoint: Checkpoint) -> bool:
+    """Whether the segment at this offset began after the checkpoint was written, so that nothing says that
+    its predecessor was sealed.
+    """
     return base_offset > checkpoint.last_base and base_offset >= checkpoint.durable_end
 
 
 def _unsealed(
     files: Files, directory: Path, index_interval_bytes: int, checkpoint: Checkpoint
 ) -> Iterator[tuple[Segment, bool]]:
-    """Yield the segments that may not have been sealed, verified, and whether each is whole. End after a torn
-    one, and before a corrupt one.
+    """Verify and yield the segments that may not have been sealed, each with whether it is whole. End after a
+    torn segment, and before a corrupt one.
     """
     sizes = segment_bases(files, directory)
     # The segment at the log start may have lost all its bytes. Other empty files do not count.
@@ -330,6 +344,7 @@ def _is_torn(
 
 
 def _records_as_durable(files: Files, path: Path, offset: int) -> bool:
+    """Whether a frame in this segment file says that the record at `offset` was durable."""
     with closing(files.open(path)) as file:
         return is_recorded_as_durable(file, 0, file.size(), offset)
 
@@ -551,6 +566,7 @@ def _verify_segment(segment: Segment, trusted: int, *, may_have_gaps: bool) -> _
 
 
 def _index_valid_batches(segment: Segment, file_size: int, *, may_have_gaps: bool) -> _ScanResult:
+    """Note the batches after those that the segment has noted, up to the first invalid one."""
     durable_seen = 0
     resumed_at = segment.size_bytes
     try:

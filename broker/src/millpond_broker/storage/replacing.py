@@ -3,6 +3,9 @@
 The new file is moved beside the old ones under the name `<first offset>-<next offset>.cleaned`. From then on
 it is the valid copy: the old segments in this range are removed, and it gets the name of the first one. A
 start completes what a crash has interrupted (`complete`), so that a log never has a segment twice, or a hole.
+
+`segments` calls this for the results of compaction, `segment_repair` for a repaired segment, and `recovery`
+at a start.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ def begin(files: Files, new: Path, log_directory: Path, next_offset: int) -> Non
 
 
 def begun(files: Files, log_directory: Path) -> list[Replacement]:
-    """Return the new segments that are not in place yet, with their first and next offset. Raises OSError."""
+    """Return the new segments that are not in place yet. Raises OSError."""
     matches = filter(None, map(_NAME.fullmatch, sorted(files.list(log_directory))))
     return [Replacement(log_directory / match[0], int(match[1]), int(match[2])) for match in matches]
 

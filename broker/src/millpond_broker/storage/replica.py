@@ -1,9 +1,12 @@
 """Parses and verifies the batches that a leader has pushed, before they are used (rule 15).
 
 A push contains whole batches as the leader stores them, each with the leader's frame. Both checksums of each
-batch are verified here. `core.follower` decides by the offsets and epochs whether the batches continue the
-log, and `Log.append_replica` writes them unchanged with new frames. The bytes of the batches are never
-copied.
+batch are verified here. `core.replication.follower` decides by the offsets and epochs whether the batches
+continue the log, and `Log.append_replica` writes them unchanged with new frames. The bytes of pushed batches
+are never copied.
+
+`replication.follower` calls this for pushes, and `segment_repair` for fetched batches. Backups use it too:
+`queues.backup` and `millpond.embedded.backup`.
 """
 
 from __future__ import annotations
@@ -80,8 +83,10 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
 
 
 def beginning_at(framed: bytes, offset: int) -> bytes:
-    """Return verified batches for a push without what the first has before `offset`. Compaction has joined it
-    from batches of which the follower has some.
+    """Return these framed batches for a push, with the first one cut so that it begins at `offset`.
+
+    The leader needs this if compaction has joined several batches into one, and the follower already has some
+    of them (rule 43).
     """
     header = parse_header(framed, FRAME_BYTES)
     if header.base_offset >= offset:

@@ -7,10 +7,12 @@ needs a tombstone and a compaction. So writes are refused in three stages:
     free space < reserve / 2    results and steps too; their workers wait, and begin no further jobs
     free space < reserve / 4    follow-ups too: signals, and jobs that running jobs enqueue
 
-Workers wait for earlier results to expire. But follow-ups alone can pass the half, and then there are none.
-So results always get an eighth of the reserve below the level at which they find the disk.
+Workers whose results are refused wait for earlier results to expire. But follow-ups alone can take the disk
+below the half, and then there is no result to expire. So if results find less than five eighths of the
+reserve free, their limit, the *floor*, is set an eighth below that free space. The last eighth always stays.
 
 Acknowledgements, tombstones, compaction, replication and the metadata are never refused here.
+`serving.new_work` asks for a broker's writes, and `millpond.embedded` for its own.
 """
 
 from __future__ import annotations
@@ -32,10 +34,14 @@ SEGMENT_BYTES_MIN: Final = 64 << 10
 REFRESHES_PER_RESERVE: Final = 64
 """The free space is read again whenever this fraction of the reserve has been written."""
 FLOOR_MS: Final = 2 * 86_400_000
-"""If results have waited for so long, earlier ones with the default `keep` have expired in vain."""
+"""After this long, the floor of results is set anew. Earlier results with the default `keep` have expired by
+then, so waiting longer would free nothing.
+"""
 
 
 class _Floor(NamedTuple):
+    """The free space below which results are refused, and when that was set."""
+
     size_bytes: int
     since_ms: int
 
@@ -62,11 +68,13 @@ class Reserve:
         """`size_bytes` is 0 for no reserve. `place` is for errors, as in "on broker 1"."""
         self.size_bytes = size_bytes
         self.free_bytes: int | None = None
+        """The free space at the last `refresh`, or None if it is not known."""
         self._files = files
         self._path = path
         self._place = place
         self._now_ms = now_ms
         self._admitted_bytes = 0
+        """The size of the writes that were counted since the last `refresh`."""
         self._floor: _Floor | None = None
 
     def refresh(self) -> None:
@@ -86,14 +94,18 @@ class Reserve:
 
     @property
     def is_reached(self) -> bool:
+        """Whether the free space is below the reserve, so that new work is refused."""
         return self._has_less_than(self.size_bytes)
 
     @property
     def is_nearly_used(self) -> bool:
+        """Whether less than a quarter of the reserve is left, so that follow-ups are refused too."""
         return self._has_less_than(self.size_bytes // 4)
 
     def has_room(self, size_bytes: int) -> bool:
-        """Count a write of this size, and return whether it may be anything. Otherwise, call `check`."""
+        """Count a write of this size, and return whether there is room for it, whatever its kind. If not,
+        `check` decides by the kind.
+        """
         self._admitted_bytes += size_bytes
         is_outdated = 0 < self.size_bytes < self._admitted_bytes * REFRESHES_PER_RESERVE
         if self.is_reached or is_outdated:

@@ -6,6 +6,9 @@ the batches after the damage at which an open log ends.
 A damaged log that has to be copied anew keeps its segments until the copy has grown past them, under the
 names `<first offset>-<next offset>-<cleaned to>-<settled below>-<truncations>.aside`. Their batches are
 served to other replicas too.
+
+`segment_repair` and `set_aside` walk through segments with this, `replication.segment_repairer` serves other
+replicas with it, and `log` sets segments aside.
 """
 
 from __future__ import annotations
@@ -43,11 +46,10 @@ _ASIDE: Final = re.compile(r"(\d+)-(\d+)-(\d+)-(\d+)-\d+\.aside")
 def walk(
     file: File, offset: int, next_offset: int | None, *, may_have_gaps: bool, position: int = 0
 ) -> Iterator[StoredBatch | Hole]:
-    """Yield the intact batches of a segment from `offset` at `position` on, and the holes between them. If
-    the end of the segment is not known, a hole at the end of the file has no offsets. Prepared space is no
-    hole.
+    """Yield the intact batches of a segment from `offset` at `position` on, and the holes between them.
 
-    Raises OSError, UnsupportedFormat.
+    `next_offset` is the end of the segment. If that is not known, a hole at the end of the file has an empty
+    range of offsets. Prepared space is no hole. Raises OSError, UnsupportedFormat.
     """
     size_bytes = file.size()
     epoch = 0
@@ -83,6 +85,7 @@ def walk(
 
 
 def _with_checksums(file: File, hole: Hole, position: int) -> Hole:
+    """Return the hole at `position` with the checksums that it would have as a single batch."""
     if not PREFIX_BYTES < hole.size_bytes <= SINGLE_BATCH_BYTES_MAX:
         return hole
     damaged = file.read_at(position, hole.size_bytes)
@@ -168,6 +171,9 @@ def position_before(file: File, offset: int, near: IndexEntry | None) -> int:
 def _read_intact_batches(
     files: Files, path: Path, offset: int, near: IndexEntry | None, *, skips_damage: bool = False
 ) -> bytes:
+    """Return consecutive intact batches of a file with their frames, from the one that contains `offset`. If
+    there is a hole at that offset, return none, or with `skips_damage` those after it.
+    """
     file = files.open(path)
     try:
         position = position_before(file, offset, near)
@@ -243,8 +249,12 @@ def aside_paths(files: Files, directory: Path, checkpoint: Checkpoint, log_end: 
 def drop_asides(
     files: Files, directory: Path, durable_end: int, *, is_in_sync: bool, rescue: Rescue | None = None
 ) -> bool:
-    """Delete the set-aside segments that the new copy has grown past. Return whether any are left. Raises
-    OSError. With `rescue`, the leader may lack their records, so a copy in sync may never pass them.
+    """Delete the set-aside segments that the new copy of the log has grown past. Return whether any are left.
+    Raises OSError.
+
+    The end of the last segment is uncertain, so that one stays until the copy `is_in_sync`. `rescue` is given
+    if the leader may lack some of their records. The copy may then never pass them, so all go once it is in
+    sync, each after its rescue.
     """
     asides = _list_asides(files, directory)
     if rescue is not None and is_in_sync:

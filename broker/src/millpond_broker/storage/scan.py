@@ -2,6 +2,8 @@
 
 Reads, recovery, index rebuilds and look-ups by time all use the same generator, so there is only one place
 where bytes from the disk become batches.
+
+The module also searches for valid batches after damage, for `recovery` and `salvage`.
 """
 
 from __future__ import annotations
@@ -80,6 +82,9 @@ class ScanStopped(Exception):
 
 
 Wants = Callable[[BatchHeader], bool]
+"""Says by its header whether the caller of `scan` wants a batch. It is asked only if the batch would take
+another read.
+"""
 
 
 def scan(

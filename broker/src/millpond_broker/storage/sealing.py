@@ -1,4 +1,11 @@
-"""The segments of a log that have a successor, and wait for the sync that seals them (rule 70)."""
+"""Seals the segments of a log that postpones its files (rule 70).
+
+Such a log begins a new segment at once. The full segment then waits here until a sync has covered it and the
+directory, which *seals* it. Indexes and snapshots of the producer state describe records, so they are written
+only once those records are durable.
+
+Only `log` calls this.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +21,7 @@ from millpond_broker.storage.segment import Segment
 from millpond_broker.storage.segments import Segments
 
 _PRODUCERS: Final = "producers"
+"""The name under which snapshots are postponed, so that a later one makes an earlier one needless."""
 
 
 class InterimSnapshot(NamedTuple):
@@ -24,7 +32,9 @@ class InterimSnapshot(NamedTuple):
 
 
 class Sealing:
-    """Indexes and producer state describe records, so they are written only once those are durable."""
+    """The segments of one log that wait to be sealed, and the snapshots of the producer state that wait for
+    their records.
+    """
 
     def __init__(self, files: Files, directory: Path, segments: Segments, postponed: Postponed) -> None:
         self._files = files
@@ -32,8 +42,8 @@ class Sealing:
         self._segments = segments
         self._postponed = postponed
         self.waiting: list[Segment] = []
-        """Oldest first. One that was trimmed or compacted stays, since the name of its successor needs the
-        sync.
+        """The full segments that are not sealed yet, oldest first. A segment stays here even if it was
+        trimmed or compacted, since the name of its successor still needs the sync.
         """
         self._producers: dict[int, Write] = {}
         """The writes of the snapshots that were taken at the ends of segments, by those offsets."""
@@ -41,11 +51,13 @@ class Sealing:
 
     @property
     def holds_producers(self) -> bool:
-        """Whether producer state waits for its records to be durable or committed."""
+        """Whether a snapshot waits for its records to be durable or committed."""
         return self.interim is not None or bool(self._producers)
 
     def roll(self, save_producers: Write) -> None:
-        """Go on in a new segment. After an OSError, nothing has changed."""
+        """Begin a new last segment, and let the full one wait. `save_producers` stores the snapshot at its
+        end. After an OSError, nothing has changed.
+        """
         full = self._segments.last
         full.open()  # for the sync that seals it
         full.end_time_index()
@@ -56,7 +68,9 @@ class Sealing:
         self._postponed.on_added()
 
     def sync(self) -> Write:
-        """Return a call for any thread that makes those that wait now durable, and all names."""
+        """Return a call for any thread that syncs the segments that are waiting now, and then the
+        directory.
+        """
         files = [segment.open_file for segment in self.waiting if segment.open_file is not None]
         return partial(self._sync, files)
 
@@ -66,21 +80,24 @@ class Sealing:
         self._files.sync_directory(self._directory)
 
     def note_durable(self, end: int) -> None:
-        """Store the producer state that is due. That must precede the deletion of the records behind it."""
+        """Postpone the writes of the snapshots up to the durable `end`. A snapshot must be stored before the
+        records that it describes are deleted.
+        """
         for offset in [offset for offset in self._producers if offset <= end]:
             self._postponed.add(self._producers.pop(offset), _PRODUCERS, is_optional=True)
 
     def note_committed(self, end: int) -> None:
-        """Store the `interim` state once it is durable and committed: it displaces an earlier snapshot, which
-        a truncation would need.
+        """Postpone the write of the `interim` snapshot, if its records are durable and committed. It must not
+        be stored sooner, since it displaces an earlier snapshot, which a truncation would need.
         """
         if self.interim is not None and self.interim.offset <= end:
             self._postponed.add(self.interim.write, _PRODUCERS, is_optional=True)
             self.interim = None
 
     def note_sealed(self, end: int) -> bool:
-        """Take the result of a `sync` up to this base offset. Return whether it is news. Raises OSError if
-        somebody has removed a segment.
+        """Note that a `sync` has sealed the segments up to offset `end`, and postpone the writes of their
+        indexes. Return whether any of them was still waiting. Raises OSError if somebody has removed the file
+        of one.
         """
         sealed = [segment for segment in self.waiting if segment.next_offset <= end]
         present = [segment for segment in sealed if self._segments.has(segment)]
@@ -93,7 +110,9 @@ class Sealing:
         return bool(sealed)
 
     def cut(self, end: int) -> None:
-        """Forget what a truncation at this offset removes, or makes the last segment again."""
+        """Forget the snapshots and segments that a truncation at `end` removes, and the segment that becomes
+        the last one again.
+        """
         self.waiting = [segment for segment in self.waiting if segment.next_offset < end]
         self._producers = {offset: write for offset, write in self._producers.items() if offset < end}
         self.interim = None

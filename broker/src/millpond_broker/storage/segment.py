@@ -2,6 +2,9 @@
 
 Only the last segment of a log takes appends. A segment is sealed by a sync before anything in the next one
 counts as durable, so an invalid batch in a sealed segment is corrupt, never torn.
+
+`segments` holds the segments of an open log. `recovery` finds them at a start, and `cleaning` and
+`segment_repair` write new ones.
 """
 
 from __future__ import annotations
@@ -83,12 +86,11 @@ def _first_timestamp_of(header: BatchHeader) -> int:
 
 
 class Segment:
-    """One segment file with its indexes. `size_bytes` is the size of the valid batches, and `max_timestamp`
-    their greatest timestamp, or None.
+    """One segment file with its indexes.
 
-    `next_offset` is exclusive; for a sealed segment, it is the base offset of the next one. The file and the
-    indexes are opened on first use and can be closed between uses (`release`), since a log can have many
-    segments.
+    `size_bytes` is the size of the valid batches. `next_offset` is exclusive; for a sealed segment, it is the
+    base offset of the next one. The file and the indexes are opened on first use and can be closed between
+    uses (`release`), since a log can have many segments.
     """
 
     def __init__(
@@ -105,12 +107,15 @@ class Segment:
         self.size_bytes = size_bytes
         self.next_offset = next_offset
         self.prepared_to = 0
+        """Where the filler after the batches ends. There is none unless this is above `size_bytes`."""
         self.path = segment_path(directory, base_offset)
         self._files = files
         self._index_interval_bytes = index_interval_bytes
         self.open_file: File | None = None
         self._has_rested = False
+        """Whether `rest` has closed the file. The next `open` then checks that it has the same size."""
         self._first_timestamp: int | None = None
+        """None until it is read. NO_TIME_MS if the batch that was read has no records."""
         self._reset_indexes()
 
     @classmethod
@@ -220,7 +225,9 @@ class Segment:
     def is_full(
         self, headers: Sequence[BatchHeader], next_offset: int, added_bytes: int, options: LogOptions
     ) -> bool:
-        """Whether the segment must be sealed before these batches. Raises LogDamaged, OSError."""
+        """Whether the segment must be sealed before these batches, because of its size, its span of offsets
+        or its span of timestamps. Raises LogDamaged, OSError.
+        """
         if not self.size_bytes:
             return False
         if (
@@ -368,7 +375,9 @@ class Segment:
         return start, end
 
     def indexed_offset_after(self, offset: int) -> int:
-        """Return the first offset with other `positions_around`; `offset` if the indexes are not loaded."""
+        """Return the offset of the first index entry after `offset`, or the end of the segment. If the
+        indexes are not loaded, return `offset` itself.
+        """
         next_entry = self._offsets.above(offset - self.base_offset)
         if next_entry is not None:
             relative, _ = next_entry
@@ -446,7 +455,9 @@ class Segment:
     # --- indexes and truncation ---------------------------------------------------------------------
 
     def load_indexes(self, *, stores: bool = True) -> None:
-        """Load indexes that cover the whole segment from their files, or rebuild them from the batches."""
+        """Load indexes that cover the whole segment from their files, or rebuild them from the batches. With
+        `stores`, rebuilt indexes are written to their files. Raises BadBatch, OSError.
+        """
         if not (self._indexed or self._load_whole_indexes()):
             self._rebuild_indexes()
             if stores:
@@ -458,15 +469,17 @@ class Segment:
         return self._indexed
 
     def twin(self) -> Segment:
-        """Return the same sealed segment with nothing open, for another thread."""
+        """Return a second object for this sealed segment, with nothing open, in which another thread can load
+        the indexes.
+        """
         twin = self.planned(self._files, self.path.parent, self.base_offset, self._index_interval_bytes)
         twin.size_bytes = self.size_bytes
         twin.next_offset = self.next_offset
         return twin
 
     def adopt_indexes(self, twin: Segment) -> bool:
-        """Take the indexes that a twin has loaded, unless this segment has its own by now. Return whether
-        they were rebuilt, so that the twin has yet to store them. Any thread may do that.
+        """Take the indexes that a `twin` has loaded, unless this segment has its own by now. Return whether
+        the twin has rebuilt them, and so has yet to store them, which any thread may do.
         """
         if self._indexed or twin.size_bytes != self.size_bytes:
             return False
@@ -478,6 +491,7 @@ class Segment:
         return not self._offsets.is_stored
 
     def _load_whole_indexes(self) -> bool:
+        """Load the index files if both cover the whole segment, and return whether they do."""
         latest = self._max_timestamp
         try:
             self._read_index_files()
@@ -523,8 +537,8 @@ class Segment:
         self._indexed = True
 
     def resume(self, checkpoint: int) -> None:
-        """Reset the state to the last index entry before `checkpoint`. The caller notes all later batches
-        again. Used for recovery after a crash.
+        """Reset the state to the last index entry at or before the offset `checkpoint`. The caller notes all
+        later batches again. Used for recovery after a crash.
         """
         self.restart()
         self._read_index_files()
@@ -544,9 +558,10 @@ class Segment:
 
     def cut(self, end: int) -> None:
         """Remove the batches from offset `end` on, which must be the beginning of a batch or the end of the
-        last one. Durable when it returns (rule 41). The index files are removed first, since their entries
-        after `end` would mislead a later start. Nothing after `end` is read, where a failed disk may return
-        anything.
+        last one. Durable when it returns (rule 41).
+
+        The index files are removed first, since their entries after `end` would mislead a later start.
+        Nothing after `end` is read, since a failed disk may return anything there.
         """
         position = self._position_of(end)
         self.remove_indexes()
@@ -622,7 +637,7 @@ class Segment:
 
 
 def headers_from(segments: list[Segment], offset: int) -> Iterator[BatchHeader]:
-    """Yield the headers of the batches from the one that contains `offset` on."""
+    """Yield the headers of the batches from the one that contains `offset` on. Raises LogDamaged, OSError."""
     for segment in segments:
         if segment.next_offset <= offset:
             continue

@@ -1,8 +1,11 @@
-"""Rebuilds a damaged segment from its own intact batches, with other replicas' batches in the holes (rule
-48).
+"""Rebuilds a damaged segment from its own intact batches, with other replicas' batches in the holes
+(rule 48).
 
 The damaged file is only read. The new one is written beside it, and takes its place when it is complete and
 durable, in the steps of `replacing`. So a crash, or a hole that nobody can fill, loses no data.
+
+`core.storage.segment_repair` decides which batches fit. `replication.segment_repairer` fetches them and
+drives the repair, and `replication.log_tasks` puts the result in place.
 """
 
 from __future__ import annotations
@@ -44,8 +47,10 @@ class Unrepairable(Exception):
 
 
 class SegmentRepair:
-    """Repairs the segment that has a log's first damage. Call `begin`; `fill` for as long as `wanted` returns
-    an offset; `close` in any case; and `put_in_place` once the log is closed.
+    """Repairs the segment that has a log's first damage.
+
+    Call `begin`; then `fill` or `give_up` for as long as `wanted` returns an offset; `close` in any case; and
+    `put_in_place` once the log is closed.
 
     All methods but the constructor block, may run in any thread, and raise OSError. A damaged log accepts no
     changes, so its files stay as they are meanwhile.
@@ -71,13 +76,16 @@ class SegmentRepair:
             segments = [info for info in segments if info.base_offset <= offset] or segments
         self._base_offset = segments[-1].base_offset
         self._next_offset: int | None = segments[-1].next_offset
+        """Where the segment ends. None if it is the last one and was cut short."""
         self._segment = Segment.planned(
             files, self._output, self._base_offset, log.options.index_interval_bytes
         )
         self._writer = SegmentWriter(self._segment)
         self._old: File | None = None
         self._old_content: Iterator[StoredBatch | Hole] = iter(())
+        """The intact batches and the holes of the damaged file that are still to come."""
         self._hole: Hole | None = None
+        """The latest hole, until an intact batch follows it."""
         self._offset = self._base_offset
         """The offset up to which the new segment is complete."""
         self._written_to = self._base_offset
@@ -91,7 +99,7 @@ class SegmentRepair:
         self.given_up = OffsetSet()
 
     def begin(self) -> None:
-        """Open both files. Raises Unrepairable."""
+        """Open the damaged file, and create the new one. Raises Unrepairable."""
         files = self._files
         directory = self._directory
         self._postponed.catch_up()
@@ -188,9 +196,11 @@ class SegmentRepair:
                 self._add_filling(filling)
 
     def _check_filled(self) -> None:
-        """Check that the batches that filled a hole are no larger than the hole, unless the log is compacted.
-        If they are, the batch at which the hole seemed to end is not part of this log, but lies within the
-        value of one of its records.
+        """Raise Unrepairable if the batches that have filled a hole are larger than the hole, unless the log
+        is compacted.
+
+        In that case, the batch at which the hole seemed to end is not part of this log. It lies within the
+        value of one of the log's records.
         """
         hole = self._hole
         self._hole = None

@@ -3,6 +3,8 @@
 `log` decides when to seal, truncate and delete; this module keeps the list consistent with the directory. It
 also manages the descriptors: only a few sealed segments stay open, and no file is closed while another thread
 syncs it.
+
+Only `log` and its parts (`reading`, `sealing`, `page_cache`, `cleaning_planner`) call `Segments`.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, Stor
 from millpond_broker.storage.segment import Segment, follows, segment_bases
 
 PINNED_MAX: Final = 64
-"""While so many segments wait for the disk, each with a descriptor, the last one grows past its size."""
+"""While this many segments wait for the disk, each with a descriptor, the last one grows past its size
+(rule 70).
+"""
 
 
 class Appended(NamedTuple):
@@ -51,15 +55,10 @@ class SegmentInfo(NamedTuple):
 
 
 class Segments:
-    """One or more segments in order, each of which begins where the previous one ends, so that a missing one
-    is detected. Only the last takes appends. Gaps that compaction left are inside segments, before any of
-    their batches.
+    """One or more segments in order, of which only the last takes appends.
 
-    `_recently_read` has the sealed segments whose file and indexes are open, the latest last; at most
-    `open_max`. `_lent` is the number of syncs in other threads that may use a descriptor. `_retired` has
-    descriptors to close once there are none. `_pinned` has the segments that must stay open because their
-    files are behind, each with the number of the postponed write that ends this. `replacing` has those of
-    them whose path may still lead to the segment that they replace.
+    Each segment begins where the previous one ends, so a missing one is detected. Gaps that compaction left
+    are inside segments, before any of their batches.
     """
 
     def __init__(
@@ -74,17 +73,25 @@ class Segments:
         may_have_gaps: bool,
     ) -> None:
         self.may_have_gaps = may_have_gaps
+        """Whether compaction may have left gaps between batches. Otherwise a gap means damage."""
         self._files = files
         self._directory = directory
         self._set_list(list(segments))
         self._index_interval_bytes = index_interval_bytes
         self.open_max: Final = open_max
         self._recently_read: list[Segment] = []
+        """The sealed segments whose file and indexes are open, the latest last; at most `open_max`."""
         self._lent = 0
+        """The number of syncs in other threads that may be using a descriptor."""
         self._retired: list[File] = []
+        """The files that are no longer needed, and are closed once no sync is running."""
         self._postponed = postponed
         self._pinned: dict[Segment, float] = {}
+        """The segments that must stay open because their files are not up to date, each with the number of
+        the postponed write that ends this. The number is infinite until the segment is sealed.
+        """
         self.replacing: set[Segment] = set()
+        """The pinned results of compaction whose path may still lead to the old segment."""
 
     def _set_list(self, segments: list[Segment]) -> None:
         self._list = segments
@@ -119,7 +126,7 @@ class Segments:
         return None
 
     def _from(self, offset: int) -> Iterator[Segment]:
-        """Yield the present segments, beginning with the one `at` an offset."""
+        """Iterate over the segments, beginning with the one that `at` returns for this offset."""
         first = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
         return map(self._list.__getitem__, range(max(0, first), len(self._list)))
 
@@ -200,13 +207,15 @@ class Segments:
             self._note_read(segment)
 
     def has_indexes(self, segment: Segment) -> bool:
-        """Whether a segment has its indexes. If so, it is about to be read, and is the last to lose them."""
+        """Whether the indexes of a segment are loaded. If so, this counts as a read, so that they stay loaded
+        for the read that follows.
+        """
         if segment.has_indexes:
             self._note_read(segment)
         return segment.has_indexes
 
     def adopt_indexes(self, segment: Segment, twin: Segment) -> None:
-        """Give a segment the indexes that its twin has loaded."""
+        """Give a segment the indexes that another thread has loaded into its `Segment.twin`."""
         # Rebuilt indexes are only a cache. They are not stored if other writes are due, which may be waiting
         # for room.
         if segment.adopt_indexes(twin) and not self._postponed.is_due:
@@ -287,8 +296,9 @@ class Segments:
     def plausible_ms(
         self, segment: Segment, time_of: Callable[[Segment], int | None], now_ms: int
     ) -> int | None:
-        """Return a time of a segment. If a clock that was far ahead has given it, the next plausible time of
-        a later segment stands for it, since that one is younger (rule 35). Raises as `time_of`.
+        """Return `time_of(segment)`, unless that time comes from a clock that was far ahead. The first
+        plausible time of a later segment then stands for it, since that segment is younger (rule 35). Raises
+        as `time_of`.
         """
         own_ms = time_of(segment)
         if not is_far_ahead(own_ms, now_ms):
@@ -335,8 +345,10 @@ class Segments:
     # --- changes --------------------------------------------------------------------------------------
 
     def add(self, *, is_sealed: bool = True) -> None:
-        """Add a new last segment. If the caller has synced the previous one, so that it `is_sealed`, that is
-        durable. If this raises OSError, nothing has changed.
+        """Begin a new last segment. If this raises OSError, nothing has changed.
+
+        `is_sealed` means that the caller has synced the previous segment. The new name is then made durable
+        at once. Otherwise the previous segment stays open for the sync that seals it.
         """
         full = self.last
         new = self._plan_segment(self.last.next_offset)
@@ -376,7 +388,9 @@ class Segments:
         self.last.make()
 
     def move_to(self, offset: int, record: Callable[[], None]) -> None:
-        """Let a log without batches begin at `offset`, which `record` stores. The writes are postponed."""
+        """Let a log without batches begin at `offset`. `record` stores that offset in the checkpoint. All
+        writes are postponed.
+        """
         old = self._list
         made = self._plan_segment(offset)  # for the postponed write, which must not share the owner's object
         self._forget(self.last)
@@ -388,6 +402,9 @@ class Segments:
         self._postponed.add(partial(self._remove, old))
 
     def _drop_segments_after(self, kept: list[Segment], end: int, asides: Mapping[int, Path]) -> None:
+        """Delete all segments but the `kept` ones durably, or move them to their `asides`. If none is kept,
+        the list gets an empty segment at `end`, which is not created on disk.
+        """
         # List the files, because a failed truncation or roll may have left segments that are not in the list.
         by_base = {segment.base_offset: segment for segment in self._list}
         doomed = [
@@ -430,7 +447,9 @@ class Segments:
         self._postponed.insist(partial(self._remove, dead))
 
     def _remove(self, dead: list[Segment]) -> None:
-        """What cannot be deleted is left to the next start, and does not keep the log out of service."""
+        """Delete these segments durably. The list is emptied even after an error, so the repeated write
+        succeeds: what cannot be deleted is left to the next start, and does not keep the log out of service.
+        """
         try:
             for segment in dead:
                 with suppress(FileNotFoundError):
@@ -485,6 +504,7 @@ class Segments:
         return Segment.planned(self._files, self._directory, base_offset, self._index_interval_bytes)
 
     def _forget(self, segment: Segment) -> None:
+        """Stop tracking a segment as open, and retire its file."""
         if segment in self._recently_read:
             self._recently_read.remove(segment)
         self._pinned.pop(segment, None)
@@ -495,16 +515,16 @@ class Segments:
 
     @property
     def is_far_behind(self) -> bool:
-        """Whether so many segments wait for the disk that no further one should begin."""
+        """Whether so many segments wait for the disk that no further segment should begin."""
         return len(self._pinned) >= PINNED_MAX
 
     def pin_until_written(self, segment: Segment) -> None:
-        """Keep a segment open until the writes are done that were postponed so far."""
+        """Keep a segment open until all writes that were postponed so far are done."""
         self._pinned[segment] = self._postponed.added
         self.unpin_written()
 
     def unpin_written(self) -> None:
-        """Let go of the segments whose files have caught up."""
+        """Unpin the segments whose postponed writes are done."""
         written = [segment for segment, number in self._pinned.items() if number <= self._postponed.done]
         for segment in written:
             del self._pinned[segment]
@@ -583,6 +603,7 @@ class Segments:
             idle.release()
 
     def _retire(self, segment: Segment) -> None:
+        """Take the open file from a segment, and close it as soon as no sync can be using it."""
         file = segment.detach()
         if file is None:
             return

@@ -3,6 +3,8 @@
 A copy is a file in `<data_dir>/set-aside`, with a line of JSON for each record, as `millpond produce --input
 json` reads it. It stays until an administrator removes it, even if the log is moved or deleted. An
 empty file there marks a journal that has lost records (rule 72).
+
+`replication.last_copies` makes the copies, and `journal` the mark.
 """
 
 from __future__ import annotations
@@ -25,14 +27,14 @@ from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.storage.segment import segment_bases, segment_path
 
 NAME_CHARACTERS_MAX: Final = 180
-"""Of the log's name, so that the file's stays below 255."""
+"""How much of the log's name is used in that of a copy, which must stay below 255 bytes."""
 _DIRECTORY = "set-aside"
 _SUFFIX = ".jsonl"
 DAMAGED_JOURNAL: Final = "journal.damaged"
 
 
 def copies_in(files: Files, data_dir: Path) -> tuple[Path, ...]:
-    """Return the copies in a data directory. Raises OSError."""
+    """Return the copies in a data directory, and the mark of a damaged journal. Raises OSError."""
     directory = data_dir / _DIRECTORY
     if not files.exists(directory):
         return ()
@@ -83,7 +85,8 @@ def set_aside(
     files: Files, data_dir: Path, log: Path, label: str, batches: Iterable[Batch], *, offset: int = 0
 ) -> Path | None:
     """Durably copy the records of these batches from `offset` on, to a file that is named after the `log`'s
-    directory and the `label`. Return it, or None if there are no records. Raises OSError.
+    directory and the `label`. Return the file, or None if there are no records. Raises OSError, also if the
+    copy would take over half of the free space.
     """
     lines = (_lines_of(batch, offset) for batch in batches if batch.header.next_offset > offset)
     first = next(filter(None, lines), None)
@@ -115,6 +118,9 @@ def _lines_of(batch: Batch, offset: int) -> bytes:
 
 
 def _objects(batch: Batch, offset: int) -> list[dict[str, object]]:
+    """Return a JSON object for each record from `offset` on, or one for the whole batch if it cannot be
+    decoded.
+    """
     try:
         records = decode_batch(batch).records("", 0)
     except (CorruptBatch, UnsupportedFormat):  # the producer sent it so
@@ -133,6 +139,7 @@ def _objects(batch: Batch, offset: int) -> list[dict[str, object]]:
 
 
 def _text(data: bytes | None) -> object:
+    """Return bytes for JSON: as text if they are UTF-8, and otherwise in Base64."""
     try:
         return None if data is None else data.decode()
     except UnicodeDecodeError as error:

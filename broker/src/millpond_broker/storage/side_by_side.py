@@ -1,4 +1,8 @@
-"""Threads for the files of one group commit. A rented disk takes long for a sync, but does many at once."""
+"""Threads that sync several files at the same time. A rented disk takes long for a sync, but does many at
+once.
+
+`group_commit` uses them for the files of one round, and `journal` to write back.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +17,21 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 THREADS: Final = 16
-"""Each holds at most one descriptor of its own."""
+"""The most calls at a time, including the caller's own. Each holds at most one descriptor of its own."""
 SLOW_SECONDS: Final = 0.0005
-"""Quicker calls are not worth waking a thread."""
+"""Calls that are quicker than this on average are not worth waking a thread."""
 DIRTY_BYTES_PER_FILE: Final = 256 << 10
-"""Writing so much takes about as long as one more file in a round of separate syncs."""
+"""To write this many dirty bytes takes about as long as one more file in a round of separate syncs."""
 DIRTY_KNOWN_SECONDS: Final = 0.002
-"""How long a count of dirty bytes is used. A neighbour adds a few megabytes in that time."""
+"""How long a count of the machine's dirty bytes is used. Another program adds a few megabytes in that
+time.
+"""
 
 
 class SideBySide:
-    """Makes blocking calls at the same time while they are slow. It has one caller at a time."""
+    """Makes blocking calls in several threads if the last round was slow, or if there are many calls. It has
+    one caller at a time.
+    """
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(THREADS - 1, "syncs")

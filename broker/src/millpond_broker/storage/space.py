@@ -1,7 +1,7 @@
 """A file layer that notices when the disk is full, and when descriptors run short.
 
 All files of a broker pass through it, so it notices both whether records, metadata or other files are
-written.
+written. `replication.health_monitor` and `serving.gauges` report what it has noticed.
 """
 
 from __future__ import annotations

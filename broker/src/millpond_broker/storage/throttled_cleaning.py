@@ -1,5 +1,6 @@
-"""Cleans a log with little effect on its broker: at a limited rate, and freeing old segments in this
-process.
+"""Runs a cleaning job in the cleaner's process (`log_cleaner`), with little effect on its broker.
+
+The job runs at a limited rate. This process also takes the wait for freeing the old segments' files.
 """
 
 from __future__ import annotations

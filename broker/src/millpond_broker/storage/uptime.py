@@ -1,6 +1,8 @@
 """Keeps a broker's uptime across restarts.
 
 <data directory>/uptime      document: the spans of time in which the broker has served
+
+`broker` uses this, and `millpond.embedded._open_days` for the time in which an embedded queue was open.
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ _NAME: Final = "uptime"
 
 
 def read_uptime(files: Files, directory: Path) -> list[Span]:
-    """Return the stored spans. If they cannot be read, the count begins again, which deletes nothing."""
+    """Return the stored spans. If they cannot be read, there are none. That is safe: less uptime only delays
+    deletions.
+    """
     try:
         content = read_document(files, directory / _NAME, _NAME)
     except (DocumentDamaged, OSError):

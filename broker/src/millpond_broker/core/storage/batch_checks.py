@@ -3,6 +3,8 @@
 Records are not decoded here, because a body that does not match its header harms only its consumers, which
 get an error. Batches that could harm the log are refused: timestamps that prevent retention (rule 35), wrong
 record counts that use up offsets, and attributes that only the broker sets.
+
+`replication.partition` calls this.
 """
 
 from __future__ import annotations
@@ -87,6 +89,9 @@ def check_record_size(batch: Batch, record_bytes_max: int) -> None:
 
 
 def _check_producer_fields(header: BatchHeader) -> None:
+    """Raise InvalidRecord unless producer id, epoch and sequence are all set or all absent. A transactional
+    batch must have them, and its id must not be that of an idempotency key.
+    """
     stated = (header.producer_id, header.producer_epoch, header.base_sequence)
     is_valid = header.producer_id >= 0 and header.producer_epoch >= 0 and header.base_sequence >= 0
     if header.attributes & Attributes.TRANSACTIONAL:

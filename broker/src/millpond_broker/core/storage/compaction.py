@@ -12,6 +12,8 @@ depends on whether all replicas have the batch, which is the case below `settled
 All transactions in the compacted range have ended. Aborted batches are therefore removed, and committed ones
 become ordinary batches. A marker stays until every replica has it: a replica that had the batches but never
 got the marker would consider the transaction open (rule 20).
+
+`storage.cleaning_planner` asks when a pass is due, and `storage.cleaning` runs it.
 """
 
 from __future__ import annotations
@@ -86,7 +88,9 @@ class Rules:
     stay, even if no records are left in them.
     """
     keys_from: int | None = None
-    """The same holds for the batches with an idempotency key from this offset on (rule 71)."""
+    """The batches with an idempotency key stay in the same way, from this offset on (rule 71). None if no key
+    is remembered.
+    """
     aborted: Sequence[tuple[int, int]] = ()
     """The offsets of aborted batches, as ranges."""
     unwanted: Sequence[tuple[int, int]] = ()
@@ -94,7 +98,9 @@ class Rules:
 
 
 class _Remainder(NamedTuple):
-    """What is left of a batch. `kept` are the indexes of its records, or None for all of them."""
+    """What is left of a batch. `kept` are the indexes of its records, or None for all of them. `delete_at` is
+    when its tombstones may be removed, or None.
+    """
 
     kept: Sequence[int] | None
     delete_at: int | None
@@ -268,6 +274,9 @@ class Compaction:
             yield self._note_written(_rewritten(header, _NOTHING, None))
 
     def _join(self, batch: Batch, records: DecodedBatch, delete_at: int | None) -> Iterator[Batch]:
+        """Add what is left of a batch to those that are being joined. If it does not fit, yield the earlier
+        ones first.
+        """
         if self._joining and not self._can_join(batch.header, len(records.values), delete_at):
             yield from self._flush()
         if not self._joining:

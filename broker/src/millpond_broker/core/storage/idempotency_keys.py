@@ -1,6 +1,13 @@
-"""The idempotency keys that a partition remembers, in arrays (rule 71).
+"""The idempotency keys that a partition remembers (rule 71).
 
+A key is known here by the producer id that was made from it. Keys are kept in *blocks* of sorted arrays.
 Nothing is hashed, so no table is ever rebuilt: a stored block is ready as soon as it is read.
+
+Keys are forgotten in the order of their offsets. The *window* is how far back every key is still remembered.
+It is a day, unless keys were *lost*: dropped early to make room, or never seen by this replica.
+
+`producer_state` adds and finds keys, `replication.idempotency` expires them, and `storage.producer_files`
+stores them.
 """
 
 from __future__ import annotations
@@ -19,18 +26,22 @@ WINDOW_MS: Final = 24 * 3600 * 1000
 KEYS_MIN: Final = 1000
 """No setting leaves a partition fewer keys, since a client's own retries depend on them as well."""
 KEYS_KEPT: Final = 20_000
-"""So many of the latest keys do not expire: an MQTT client may repeat a message after weeks."""
+"""This many of the latest keys do not expire: an MQTT client may repeat a message after weeks."""
 KEYS_MAX: Final = 10_000_000
 """The most that a topic can ask for. It also bounds a log that is opened before its topic is known."""
 BLOCK_KEYS_MIN: Final = 1 << 10
 BLOCK_KEYS_MAX: Final = 1 << 15
-"""A look-up searches every block, and a snapshot copies the last. Between these sizes, a block is full with a
-third of all keys, since memory is freed in whole blocks."""
+"""Blocks must be few, since a look-up searches each, and small, since a snapshot copies the last one. Between
+the two limits, a block is full with a third of all keys, since memory is freed in whole blocks.
+"""
 KEY_BYTES: Final = 36
 """What a key takes in the columns of a block."""
 MARK_MS: Final = 600_000
-"""How often the time is noted for new keys. They outlast the day by up to this much."""
+"""How often `expire` notes the time for new keys. Keys outlast their day by up to this much."""
 _EXPORT_HEAD: Final = struct.Struct("<qq")
+"""The offset below which the fetching replica still lacks keys, and the time of the latest key that the
+source has lost, or -1.
+"""
 
 
 class KeyedBatch(NamedTuple):
@@ -51,7 +62,11 @@ class _Mark(NamedTuple):
 
 
 class KeyBlock:
-    """Consecutive keyed batches. `ids` is sorted, and `places` says where each is in the other columns."""
+    """Consecutive keyed batches, in columns.
+
+    `ids` is sorted. The other columns are in the order of the log, and `places` has the index in them for
+    each of the `ids`.
+    """
 
     def __init__(self) -> None:
         self.ids = array("q")
@@ -60,13 +75,13 @@ class KeyBlock:
         self.times = array("q")
         self._fields = (array("h"), array("i"), array("i"), self.offsets, self.times)  # of `KeyedBatch`
         self.checksum: int | None = None
-        """Of `to_bytes`, once whoever stores the block has computed it."""
+        """The checksum of `to_bytes`, once whoever stores the block has computed it."""
 
     def __len__(self) -> int:
         return len(self.ids)
 
     def add(self, producer_id: int, batch: KeyedBatch) -> None:
-        """Add the next batch. Of those with one id, the latest comes first."""
+        """Add the next batch of the log. Among the batches with one id, the latest comes first in `ids`."""
         at = bisect_left(self.ids, producer_id)
         self.places.insert(at, len(self.ids))
         self.ids.insert(at, producer_id)
@@ -79,7 +94,9 @@ class KeyBlock:
         return KeyedBatch._make([column[place] for column in self._fields])
 
     def part(self, first: int, end: int) -> KeyBlock:
-        """Return a new block with the batches between two places. Later ones must not be added meanwhile."""
+        """Return a new block with the batches from place `first` up to `end`. No batch may be added
+        meanwhile.
+        """
         block = KeyBlock()
         for producer_id, place in zip(self.ids, self.places, strict=True):
             if first <= place < end:
@@ -118,16 +135,21 @@ class IdempotencyKeys:
 
     def __init__(self) -> None:
         self.blocks: list[KeyBlock] = []
-        """Oldest first. Each has a key that is remembered, and only the last one changes."""
+        """Oldest first. Each block has at least one key that is remembered, and only the last block
+        changes.
+        """
         self.count = 0
+        """How many keys are remembered."""
         self.clock_ms = 0
-        """The time, while batches are added as they are sent. 0 while older ones are copied or replayed."""
+        """The present time, while batches are added as they are sent. 0 while older ones are copied or
+        replayed.
+        """
         self.lacks_below = 0
-        """The batches below this offset were not seen. They may have had keys."""
+        """This replica has not seen the batches below this offset. They may have had keys."""
         self.is_owed = False
-        """Whether they are known to have had some."""
+        """Whether those batches are known to have had keys."""
         self.begins_ms: int | None = None
-        """While it lacks any: the time since which it has seen all batches."""
+        """While batches are lacking: the time since which this replica has seen all batches."""
         # The latest `clock_ms`. No further batch is dated earlier.
         self._floor_ms = 0
         # Without the clock, the time of a key is guessed from timestamps, which may lie in the future. This
@@ -164,12 +186,16 @@ class IdempotencyKeys:
         self.count += 1
 
     def time_for(self, timestamp: int) -> int:
-        """Return when the next batch was sent. Its timestamp counts only if the clock cannot tell."""
+        """Return the time to note for the next batch. The `timestamp` counts only while there is no
+        `clock_ms`.
+        """
         self._has_guessed |= not self.clock_ms
         return self.clock_ms or max(timestamp, self._floor_ms)
 
     def note_time(self, now_ms: int, *, is_current: bool) -> None:
-        """Correct times that lie in the future. `is_current`: batches now come as they are sent."""
+        """Take the present time, and correct times that lie in the future. `is_current` means that batches
+        now come as they are sent, so that the clock can date them.
+        """
         self.clock_ms = now_ms if is_current else 0
         self._floor_ms = self.clock_ms or self._floor_ms
         if self._has_guessed and self.blocks:
@@ -263,7 +289,9 @@ class IdempotencyKeys:
                 at += 1
 
     def latest(self, count: int) -> Iterator[tuple[int, KeyedBatch]]:
-        """Yield the last `count` batches with their ids. Of those with one id, the latest comes first."""
+        """Yield the last `count` batches with their ids. Among the batches with one id, the latest comes
+        first.
+        """
         remaining = min(count, self.count)
         for block in reversed(self.blocks):
             if remaining <= 0:
@@ -286,7 +314,7 @@ class IdempotencyKeys:
         return min(max(now_ms - max(lost_times_ms), 0), WINDOW_MS)
 
     def keep_latest(self, count: int) -> None:
-        """Forget the oldest keys beyond this number."""
+        """Forget the oldest keys beyond this number. They count as lost."""
         if self.count > count:
             self._forget(self.count - count - 1)  # all but the latest of them, whose time is needed
             latest_lost = self.blocks[0].batch(self._forgotten)
@@ -307,7 +335,9 @@ class IdempotencyKeys:
         return True
 
     def expire(self, now_ms: int) -> None:
-        """Forget the keys that were here at a call more than a day ago, down to KEYS_KEPT."""
+        """Forget the keys that were already here when this was called more than a day ago, down to KEYS_KEPT.
+        Call it regularly, since it also notes the time for new keys.
+        """
         marks = self._marks
         while marks and marks[-1].time_ms > now_ms:  # the clock was put back
             marks.pop()
@@ -323,10 +353,12 @@ class IdempotencyKeys:
         marks.append(_Mark(end, now_ms))
 
     def _forget_before(self, offset: int, keep: int = 0) -> None:
+        """Forget the keys below an offset, but leave at least `keep` keys."""
         below = sum(bisect_left(block.offsets, offset) for block in self.blocks)
         self._forget(max(min(below - self._forgotten, self.count - keep), 0))
 
     def _forget(self, count: int) -> None:
+        """Forget the oldest `count` keys, and drop the blocks that have no others."""
         if count and self.lacks_below:
             self.lack_nothing()  # the keys that are lacking are older, and would have gone first
         self.count -= count

@@ -6,6 +6,8 @@ are next to each other. Among ten million keys that happens once in 10^12 times.
 
 The first hash is Python's own, whose secret differs in each process: nobody can choose keys that collide, or
 crowd into one part of the table. So a map is valid only in the process that filled it.
+
+`storage.cleaning` fills a map for each pass, and `compaction` asks it.
 """
 
 from __future__ import annotations
@@ -36,7 +38,9 @@ class KeyMap:
         self._first_offset = first_offset
         self._hashes = array("q", [0]) * buckets  # 0 marks a free bucket
         self._distances = array("I", [0]) * buckets
+        """The offset for each bucket, as its distance from `first_offset`."""
         self._room = buckets * _LOAD_PERCENT // 100
+        """How many more keys fit."""
 
     def note(self, keys: Sequence[bytes], offsets: Sequence[int]) -> bool:
         """Remember these records as the latest of their keys. Return False, and remember none of them, if the

@@ -1,7 +1,8 @@
 """The leader epochs of one partition: where each began, and where a follower with an older one must truncate.
 
-This is the leader epoch cache of Kafka (KIP-101, KIP-279), for rules 1 and 3. `storage` keeps it beside the
-log.
+This is the leader epoch cache of Kafka (KIP-101, KIP-279), for rules 1 and 3. `storage.epoch_file` keeps it
+beside the log. `core.replication` compares logs by it, and readers and queues learn from it what a log has
+lost.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ whether the deleted records were those that it has read.
 
 
 class History(NamedTuple):
-    """A leader's log, as far as it takes to tell where an earlier log of the partition differs from it."""
+    """What it takes of a leader's log to tell where an earlier log of the partition differs from it."""
 
     epochs: tuple[tuple[int, int], ...]
     """The leader epochs, the current one included, each with its start offset."""

@@ -2,6 +2,9 @@
 
 All replicas rebuild it from a snapshot and the log, so every leader recognizes retries. A replica whose log
 begins after offset 0 fetches the earlier part from another replica.
+
+`storage.log` passes every batch to `Producers.observe`, and `storage.producer_files` stores the snapshots. A
+leader (`replication.partition`) calls `Producers.check` before it appends.
 """
 
 from __future__ import annotations
@@ -31,13 +34,16 @@ PRODUCERS_KEPT: Final = 1000
 because a batch that is being retried could then be written twice.
 """
 PRODUCERS_MAX: Final = 50_000
-"""The limit for producers whose state is kept: 20 MB of memory. A batch of 77 bytes is enough to add a
-producer. The state that is dropped for another one belongs to a producer that was silent while 50,000 others
-wrote."""
+"""The most producers whose state is kept, which takes 20 MB of memory. A limit is needed, since a batch of 77
+bytes is enough to add a producer. A producer is dropped for another one only after it was silent while 50,000
+others wrote.
+"""
 EXPORT_BATCHES_MAX: Final = 10_000
 """How many batches one export describes. The fetching replica takes them in on its event loop."""
 _EXPORT_TAG: Final = b"prod"
-"""Begins an export. An older broker does not know the request, and answers with idempotency keys."""
+"""The first bytes of an export of producers. An older broker does not know the request and answers with
+idempotency keys, which lack this tag.
+"""
 _EXPORT_HEAD: Final = struct.Struct("<4sq")
 """The tag, and the offset below which the fetching replica still lacks producers."""
 _EXPORT_ROW: Final = struct.Struct("<qiiiqq")
@@ -51,8 +57,8 @@ class SeenBatch(NamedTuple):
     """The sequence numbers and offset of an appended batch, by which a retry is recognized. Sequence numbers
     continue with 0 after 2**31 - 1.
 
-    `timestamp` is the latest timestamp of the log at that time. The batch's own may be much older, which
-    would make its producer expire at once.
+    `timestamp` is the latest timestamp that the log had with this batch. The batch's own timestamp may be
+    much older, which would make its producer expire at once.
     """
 
     first_sequence: int
@@ -79,8 +85,8 @@ class ActiveProducer(NamedTuple):
 
 
 class ProducerState:
-    """The epoch of one producer in one partition, and its last batches, oldest first. Once it is in
-    `Producers`, it is never changed: a snapshot may be reading it.
+    """The epoch of one producer in one partition, and its last batches, oldest first. Once a state is in
+    `Producers`, it is never changed: another thread may be reading it for a snapshot.
     """
 
     __slots__ = ("batches", "before_marker", "epoch")
@@ -99,8 +105,14 @@ class Producers:
         # In the order of their latest batches, the longest silent first; at most PRODUCERS_MAX.
         self._states: dict[int, ProducerState] = {}
         self.keys = IdempotencyKeys()
-        """Each has a producer id of its own. They are apart, so that they displace no other producer."""
+        """The idempotency keys. Each has a producer id of its own. They are kept apart, so that they displace
+        no other producer.
+        """
         self.keys.lacks_below = first_offset
+        """This replica has not seen the batches below this offset, so it would take their retries for new
+        batches. Idempotency keys have such an offset of their own, since they are fetched and forgotten by
+        other rules.
+        """
         self.lacks_below = first_offset
         """The batches below this offset were not seen, so their retries would be taken for new batches.
         Idempotency keys have their own offset, since they are fetched and forgotten by other rules.
@@ -118,8 +130,8 @@ class Producers:
         """What the log says about transactions."""
         self.gaps = OffsetSet()
         """The offsets that no batch covers, or that a batch marks as lost (rule 52). Unless the log is
-        compacted, their records are lost or never existed. It is replaced and never changed, since a snapshot
-        may be reading it.
+        compacted, their records are lost or never existed. The set is replaced and never changed, since a
+        snapshot may be reading it.
         """
 
     def __len__(self) -> int:
@@ -153,9 +165,12 @@ class Producers:
         return producers
 
     def check(self, header: BatchHeader, first_epoch: int | None = None) -> SeenBatch | None:
-        """Check whether a batch may be appended next (rules 17 and 18). Return None, or the earlier batch
-        that it repeats. `first_epoch`: the producer's sequence runs on through its transactions since this
-        epoch (rule 26).
+        """Check whether a batch may be appended next (rules 17 and 18). Return the earlier batch that it
+        repeats, or None if it is new.
+
+        `first_epoch` is given for a delegated producer, whose sequence runs on from one transaction to the
+        next. It is the epoch of the producer's first transaction, and negative if that was under the producer
+        id before this one (rule 26).
 
         Raises OutOfOrderSequence, ProducerFenced. The state does not change before `observe`, which is called
         after the append.
@@ -219,7 +234,9 @@ class Producers:
         return state.batches[-1].base_offset < self._gap_end
 
     def observe(self, header: BatchHeader) -> None:
-        """Record a batch that is in the log. Without a producer id, only empty batches matter."""
+        """Record a batch that is in the log: the gap before it, its transaction, and its producer's
+        sequence.
+        """
         if self._end is None:
             self.keys.lacks_below = header.base_offset
         elif header.base_offset > self._end:
@@ -314,7 +331,9 @@ class Producers:
                 self._displaced_ms = state.batches[-1].timestamp
 
     def take_displaced_ms(self) -> int:
-        """Return when the latest producer wrote that has made room for others since the last call, or 0."""
+        """Return when the producer last wrote that was most recently dropped to make room, or 0 if none was
+        dropped since the last call.
+        """
         at_ms = self._displaced_ms
         self._displaced_ms = 0
         return at_ms
@@ -415,8 +434,9 @@ class Producers:
         return frozen
 
     def snapshot(self, keys: int = 0) -> list[Any]:
-        """Return the producers and so many of the latest idempotency keys as plain lists:
-        [[producer id, epoch, [[first, last, offset, timestamp], …]], …].
+        """Return the producers, and the latest `keys` idempotency keys, as plain lists.
+
+        [[producer id, epoch, [[first sequence, last sequence, offset, timestamp], …]], …]
         """
         keyed: dict[int, list[KeyedBatch]] = {}
         for producer_id, keyed_batch in self.keys.latest(keys):

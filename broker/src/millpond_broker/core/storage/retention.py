@@ -1,5 +1,7 @@
 """Decides which segments retention deletes (rule 35): only whole ones below the high watermark, the oldest
 first.
+
+`storage.segments` calls this for `Log.retain`.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ def nothing_needed(_next_offset: int, _is_cut: bool) -> bool:
 
 
 def is_far_ahead(time_ms: int | None, now_ms: int) -> bool:
-    """Whether the time of a segment must not count as its age."""
+    """Whether the time of a segment is so far in the future that it says nothing about the segment's age."""
     return time_ms is not None and time_ms > now_ms + FAR_AHEAD_MS
 
 

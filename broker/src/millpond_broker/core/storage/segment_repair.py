@@ -7,6 +7,8 @@ batch's offsets.
 Compacted logs need a further check, because every replica compacts independently. The source's range fits
 between this log's remaining batches only if neither side has dropped a tombstone or an abort marker that the
 other side has yet to apply.
+
+`storage.segment_repair` calls this, and writes the new segment.
 """
 
 from __future__ import annotations
@@ -165,9 +167,12 @@ class DamagedLog:
         return max(hole.first_offset, self.marks.cleaned_to) < min(hole.next_offset, source.settled_below)
 
     def _can_compact_again(self, hole: Hole, source: CompactionMarks) -> bool:
-        """Whether the source is behind, and this log will have every tombstone and marker that the source has
-        yet to apply to the hole. The next pass then removes the older values and the aborted records that
-        come back. Those within the hole come with the fetched batches, and those before it do not concern it.
+        """Whether the source is behind with compaction, and this log will have every tombstone and marker
+        that the source has yet to apply to the hole.
+
+        The next pass then removes the older values and the aborted records that come back. Tombstones and
+        markers within the hole come with the fetched batches, and those before the hole cannot concern its
+        records.
         """
         own = self.marks
         if own.settled_below <= source.cleaned_to:
