@@ -9,7 +9,7 @@
 <directory>/appends-<n>     the journal (`journal`)
 <directory>/journal-ends    document: how far the journal's files were synced (`journal_ends`)
 
-A broker opens its directory in `app`, and an embedded queue in `millpond.embedded._store`.
+A broker opens its directory in `broker`, and an embedded queue in `millpond.embedded._store`.
 """
 
 from __future__ import annotations

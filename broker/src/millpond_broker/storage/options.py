@@ -1,6 +1,6 @@
 """The options with which a log is opened, and how they follow from the settings of its topic.
 
-`replication.replica_manager` and `millpond.embedded._store` make them with `log_options_of`.
+`replication` and `millpond.embedded._store` make them with `log_options_of`.
 """
 
 from __future__ import annotations
