@@ -1,8 +1,14 @@
-"""The progress of queues in the partitions that this broker leads, for retention and depth limits.
+"""Tracks the progress of queues in the partitions that this broker leads, for retention and depth limits.
 
-A running dispatcher knows the progress. Without one no worker is active, so the state that the coordinator
-has stored stays true; it is read again periodically. Retention keeps what a queue still needs (rule Q12), and
-a full queue refuses more messages (rule Q13).
+Retention keeps what a queue still needs (rule Q12), and a full queue refuses more messages (rule Q13). Both
+checks are synchronous, so they cannot wait for a coordinator. A running dispatcher knows the progress.
+Without a dispatcher no worker is active, so the state that the coordinator has stored stays true. That state
+is cached here, and read again in the background when a check finds it missing or old.
+
+A state that is not known yet keeps all its messages from retention, and counts as empty for a depth.
+
+This module also records on which day each queue was last used, and warns before retention gives up an
+unattended queue or old dead letters. `metrics.py` and `early_trims.py` read the states too.
 """
 
 from __future__ import annotations
@@ -55,7 +61,7 @@ SEEN_SECONDS: Final = 60.0
 UNATTENDED_DAYS: Final = 45
 """After this many days of uptime without a worker, a group no longer blocks retention."""
 WARNING_DAYS: Final = 10
-"""For how many days of uptime brokers warn of that. A monthly worker comes before they begin."""
+"""For how many days of uptime brokers warn before that. A monthly worker comes before the warnings begin."""
 
 Place = tuple[str, bytes, int]
 """Group, topic id and partition."""
@@ -70,13 +76,12 @@ class _CachedState(NamedTuple):
 
 
 class _DepthLimit(NamedTuple):
-    """The depth limit of one queue. `parts`: the queue's partitions on this broker, whether led here or
-    not.
-    """
+    """The depth limit of one queue."""
 
     group: str
     depth: int
     parts: tuple[Partition, ...]
+    """The queue's partitions on this broker, in all priorities, whether they are led here or not."""
     partitions: int
     """The number of partitions of the whole queue."""
     filter: str
@@ -93,9 +98,11 @@ class Backlogs:
         self._dispatchers = dispatchers
         self._clock = clock
         self._read: dict[Place, _CachedState] = {}
+        """The states that were read from coordinators, for queues without a dispatcher."""
         self._wanted: dict[Place, None] = {}
+        """The states that `run` is to read next."""
         self._cut_to: dict[Place, int] = {}
-        """The offset up to which messages that were deleted unsettled have been counted."""
+        """For each queue, the offset up to which messages that were deleted unsettled have been counted."""
         self._is_missing = asyncio.Event()
         """Set when a state is requested that has never been read."""
         self._limits: dict[bytes, list[_DepthLimit]] = {}
@@ -138,7 +145,8 @@ class Backlogs:
 
     async def _record_worker_activity(self) -> None:
         """Record in the metadata, once a day, that a group has workers, or had one since the last check.
-        This also registers groups that began before the metadata had queues.
+
+        This also registers the groups that began before the metadata had queues.
         """
         for group, topic_id in self._dispatchers.with_workers():
             await self._record_seen(group, topic_id, may_register=True)
@@ -148,6 +156,7 @@ class Backlogs:
                 counters.was_visited = False
 
     async def _record_seen(self, group: str, topic_id: bytes, *, may_register: bool) -> None:
+        """Record that a queue was used today, unless the metadata say so already."""
         image = self._metadata.image
         today = day_of(self._clock.now_ms())
         topic = queue_topic(image, topic_id, group)
@@ -163,8 +172,9 @@ class Backlogs:
         return self._clock.uptime.since_ms((settings.seen_day + 1) * DAY_MS) // DAY_MS
 
     def _warn_of_unattended(self) -> None:
-        """Report the queues that this broker is going to give up. Followers do so too, since they may lead
-        by then.
+        """Report the queues for which retention will soon stop waiting.
+
+        A broker also reports them for partitions that it only follows, since it may be the leader by then.
         """
         with_expiring_records = {
             partition.topic_id
@@ -200,7 +210,7 @@ class Backlogs:
         )
 
     async def _has_old_letters(self, partition: Partition) -> bool:
-        """Whether a partition that is led here has an unfinished letter in the last days of its time."""
+        """Whether a partition led here has an unfinished letter in the last WARNING_DAYS of its retention."""
         image = self._metadata.image
         if partition.leader is None or not is_dead_letter_topic(image, partition.topic_id):
             return False
@@ -222,8 +232,9 @@ class Backlogs:
         return [group for group, _ in self.groups_of(source_id)]
 
     def state(self, group: str, partition: Partition, *, age_s: float = READ_SECONDS) -> LeaseTable | None:
-        """Return a group's state in a partition, or None if it is not known yet. A state older than `age_s`
-        seconds is read again in the background.
+        """Return a group's state in a partition, or None if it is not known yet. Never waits.
+
+        A state that is missing, or older than `age_s` seconds, is read in the background for later calls.
         """
         place = (group, partition.topic_id, partition.name.partition)
         running = self._dispatchers.running(*place)
@@ -249,8 +260,8 @@ class Backlogs:
     def is_needed(self, partition: Partition, end: int, is_cut: bool) -> bool:
         """Return whether a queue has, or may have, an unsettled message before offset `end` (rule Q12).
 
-        `is_cut` says that the messages are deleted regardless, because the topic exceeds its size limit.
-        Unsettled messages that are about to be deleted are counted here.
+        `is_cut` says that the messages are deleted whatever the answer, because the topic exceeds its size
+        limit. If they are deleted, for either reason, the unsettled ones among them are counted and logged.
         """
         found = self._has_unseen_letters(partition, end)
         behind: list[tuple[str, LeaseTable]] = []
@@ -275,9 +286,10 @@ class Backlogs:
         return self._has_waited(partition, end, WARNING_DAYS * DAY_MS)
 
     def _has_unseen_letters(self, partition: Partition, end: int) -> bool:
-        """Whether dead letters before `end` have reached the default retention only by days without uptime.
+        """Whether the dead letters before `end` must stay, since they have not had their time in uptime.
 
-        Another retention is a user's deadline.
+        Only the default retention counts days of uptime. Any other retention is a deadline that a user has
+        set.
         """
         if not is_dead_letter_topic(self._metadata.image, partition.topic_id):
             return False
@@ -296,6 +308,7 @@ class Backlogs:
             return False
 
     def _count_deleted_unsettled(self, group: str, partition: Partition, state: LeaseTable, end: int) -> None:
+        """Count and log the unsettled messages that a deletion up to `end` takes, each only once."""
         place = (group, partition.topic_id, partition.name.partition)
         progress = state.changes.progress
         start = max(progress.head, self._cut_to.get(place, 0))
@@ -308,8 +321,10 @@ class Backlogs:
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
     def settled_end(self, partition: Partition) -> int | None:
-        """Return the offset before which all queues have settled everything. None if there is no queue, or
-        the state of one is not known yet. A dead letter counts once it is purged, or redriven and handled.
+        """Return the offset before which all queues have settled everything.
+
+        Returns None if there is no queue, or the state of one is not known yet. A dead letter counts as
+        settled once it is purged, or redriven and handled.
         """
         image = self._metadata.image
         ends = list[int]()
@@ -317,7 +332,8 @@ class Backlogs:
         if is_dead_letter_topic(image, partition.topic_id):
             known = (self.state(group, partition) for group in self._senders_to(partition))
             ends.append(_first_unfinished(partition, [state for state in known if state is not None]))
-            groups = list(image.topics[partition.topic_id].queues)  # which read the letters as any topic
+            # Other groups may have queues on the dead-letter topic itself, and read it like any topic.
+            groups = list(image.topics[partition.topic_id].queues)
         for group in groups:
             if (state := self.state(group, partition)) is None:
                 return None
@@ -335,12 +351,14 @@ class Backlogs:
     # --- depth ----------------------------------------------------------------------------------------
 
     def check_room(self, partition: Partition, batch: bytes, first_epoch: int | None) -> None:
-        """Raise QueueFull if a queue of the topic has no room for a batch. Each leader has a share of the
-        depth for its partitions. `first_epoch` is that of a delegated transaction (rule 26).
+        """Raise QueueFull if a queue of the topic has no room for a batch (rule Q13).
+
+        Each leader has the share of the depth that its partitions have of the queue. `first_epoch` is that of
+        a delegated transaction (rule 26).
         """
         for limit in self._limits_of(partition.topic_id):
             led = [part for part in limit.parts if part.leader is not None and part.log is not None]
-            share = -(-limit.depth * len(led) // limit.partitions)
+            share = -(-limit.depth * len(led) // limit.partitions)  # rounded up
             room = share - sum(self._count_unsettled(limit.group, part) for part in led)
             header = parse_header(batch)
             if (
@@ -362,6 +380,7 @@ class Backlogs:
         return self._limits.get(topic_id, ())
 
     def _find_limits(self, image: MetadataImage) -> dict[bytes, list[_DepthLimit]]:
+        """Return the depth limits by topic id. The priority topics of a queue share its limits."""
         found: dict[bytes, list[_DepthLimit]] = {}
         limited = {
             key for key, topic in image.topics.items() if any(each.depth for each in topic.queues.values())
@@ -385,6 +404,7 @@ class Backlogs:
         return found
 
     def _count_unsettled(self, group: str, partition: Partition) -> int:
+        """Count the records of a partition that take up room in a queue; 0 if its state is not known yet."""
         state = self.state(group, partition)
         if state is None:
             return 0
@@ -403,7 +423,10 @@ class Backlogs:
 
 
 def _first_unfinished(letters: Partition, states: list[LeaseTable]) -> int:
-    """Return the offset of the first dead letter that no queue has finished. Each knows only of its own."""
+    """Return the offset of the first dead letter that no queue has finished.
+
+    Each queue finishes only its own letters, so `states` has those of all queues that share the topic.
+    """
     finished = OffsetSet(part for state in states for part in state.changes.progress.finished)
     bounds = letters.stable_bounds()
     unfinished = finished.missing(bounds.log_start, bounds.high_watermark)
@@ -422,8 +445,9 @@ def _at_next_round() -> None:
 
 
 def _is_same_queue(read: QueueSettings, image: MetadataImage, place: Place) -> bool:
-    """Whether a state that was read with these settings still tells the backlog: the queue was not deleted
-    and made again, and has the same filter.
+    """Whether a state that was read with these settings still tells the backlog.
+
+    It does not if the queue was deleted and created again, or has another filter.
     """
     group, topic_id, _ = place
     current = settings_of(image, topic_id, group)
@@ -431,8 +455,10 @@ def _is_same_queue(read: QueueSettings, image: MetadataImage, place: Place) -> b
 
 
 def _do_matches_fit(batch: Batch, text: str, room: int) -> bool:
-    """Whether a queue has room for what its filter accepts. The part of a large batch that is not judged
-    counts only once the queue is over its depth, so that an empty queue does not refuse what is for others.
+    """Whether a queue has room for the records of a batch that its filter accepts.
+
+    Of a large batch, only the first records are judged. The others count only once the queue is over its
+    depth, so that an empty queue does not refuse a batch that is meant for other queues.
     """
     accepted, unjudged = count_accepted(batch, parse_filter(text))
     return accepted <= room if room >= 0 else not (accepted or unjudged)

@@ -1,7 +1,10 @@
-"""Reads what a backup needs of work queues, and restores records and queues from one.
+"""Reads what a backup needs of work queues, and restores records and queues from a backup.
 
-Records are appended at the offsets that they had, so that whatever was committed still fits. Only topics with
-the setting `restoring` take them, and those are closed to everybody else.
+Records are appended at the offsets that they had, so that committed offsets and the states of queues still
+fit. Only topics with the setting `restoring` take such records, and those topics are closed to everybody
+else.
+
+`rpc/backup.py` calls both classes.
 """
 
 from __future__ import annotations
@@ -37,16 +40,17 @@ BATCHES_MAX: Final = 1000
 WAIT_SECONDS_MAX: Final = 60.0
 """How long a request waits for the disk and the replicas, whatever its own deadline."""
 SYNC_POLL_SECONDS: Final = 0.002
-"""The time between two looks at a log that is being synced."""
+"""The time between two checks of a log that is being synced."""
 UNFINISHED_MAX: Final = 64
 """How many states may await their next part. Beyond that, the restore of the oldest begins again."""
 
 
 class Part(NamedTuple):
-    """Some lines of a queue's state, and the name of the rest. Only the first part has the other fields."""
+    """Some lines of a queue's state. Only the first part has the fields after `rest`."""
 
     lines: bytes
     rest: bytes
+    """The continuation line with which the next part is read (see `transfers.py`); empty after the last."""
     end: int = 0
     """The first offset that was never leased."""
     high_watermark: int = 0
@@ -55,8 +59,9 @@ class Part(NamedTuple):
 
 
 class Saving:
-    """Passes a queue's state from its coordinator to a backup, without unpacking its deferred messages. All
-    methods raise as `Queues.ask`.
+    """Passes a queue's state from its coordinator to a backup, without unpacking its deferred messages.
+
+    All methods raise as `Queues.ask`.
     """
 
     def __init__(
@@ -76,7 +81,7 @@ class Saving:
         return Part(lines, rest, max(progress.leased_to, progress.head), committed, leader.term.leader_epoch)
 
     async def more(self, key: Key, rest: bytes) -> Part:
-        """Return the next part. Raises InvalidRequest if it is lost, since asking again would not help."""
+        """Return the next part. If the transfer was dropped, raises InvalidRequest: a retry cannot help."""
         if rest.startswith(MORE):  # the coordinator would take anything else for a request
             with suppress(BrokerNotReady):
                 rest, lines = split_part(await self._read_part(ReadProgress(key), rest))
@@ -106,6 +111,7 @@ class _Unfinished:
     steps: RestoreSteps
     load: int
     step: int = 0
+    """The number of the latest step that was sent to the coordinator."""
     next_part: int = 0
 
 
@@ -119,7 +125,7 @@ class Restoring:
         dispatchers: Dispatchers,
         now_ms: Callable[[], int],
     ) -> None:
-        """`ask`: the coordinators of work queues."""
+        """`ask` sends a request to a queue's coordinator."""
         self._partitions = partitions
         self._ask = ask
         self._dispatchers = dispatchers
@@ -129,9 +135,10 @@ class Restoring:
     # --- records --------------------------------------------------------------------------------------
 
     async def append(self, topic_id: bytes, number: int, log_end: int, batches: bytes) -> Bounds:
-        """Append batches, unless the log ends elsewhere than at `log_end`. Return its bounds once every
-        replica in sync has everything. Raises InvalidRequest for a topic that is not being restored,
-        CorruptBatch, OperationTimeout, and as an append of a producer.
+        """Append batches, unless the log ends elsewhere than at `log_end`.
+
+        Returns the log's bounds once every in-sync replica has everything. Raises InvalidRequest for a topic
+        that is not being restored, CorruptBatch, OperationTimeout, and the errors of a producer's append.
         """
         partition = self._find_restoring_partition(topic_id, number)
         async with _deadline():
@@ -141,7 +148,7 @@ class Restoring:
             return await _wait_until_committed(partition)
 
     def _append(self, partition: Partition, data: bytes) -> bool:
-        """Return False if the log has to write something first."""
+        """Append the batches and return True; or return False if the log has to write something first."""
         log, leader = partition.leading()
         batches = parse_restored(data, leader.term.leader_epoch)
         if len(batches.headers) > BATCHES_MAX:
@@ -182,7 +189,7 @@ class Restoring:
 
     def _find_restoring_partition(self, topic_id: bytes, number: int) -> Partition:
         partition = self._partitions.find(topic_id, number)
-        partition.leading()
+        partition.leading()  # raises unless this broker leads the partition
         if not partition.options.is_restoring:
             raise InvalidRequest(reason=f"topic {partition.name.topic!r} is not being restored")
         return partition
@@ -194,8 +201,10 @@ class Restoring:
     # --- work queues ----------------------------------------------------------------------------------
 
     async def restore_progress(self, key: Key, data: bytes, part: int, *, has_more: bool) -> int | None:
-        """Store some lines of what `Saving` returned. Return the number of the part that is needed next, or
-        None once the progress is restored. Raises InvalidRequest, UnsupportedFormat, and the errors of `Ask`.
+        """Store one part of a queue's state: some of the lines that `Saving` returned.
+
+        Returns the number of the part that is needed next, which is 0 if the restore has to begin again; or
+        None once the progress is restored. Raises InvalidRequest, UnsupportedFormat, and the errors of `ask`.
         """
         partition = self._find_restoring_partition(bytes.fromhex(key[1]), key[2])
         lines = data.split(b"\n")
@@ -205,13 +214,13 @@ class Restoring:
                 saved, lines = decode_head(lines)
                 steps = RestoreSteps(saved, partition.bounds().log_end, self._now_ms())
             loaded = await self._load(key, partition)
-            if loaded.progress.leased_to:
+            if loaded.progress.leased_to:  # only the last step of a restore sets it
                 return None
             state = _Unfinished(steps, loaded.load)
             await self._store(key, state, steps.first())
         elif state is None or part not in (state.next_part, state.next_part - 1):
             return 0
-        if part == state.next_part:  # otherwise its answer was lost
+        if part == state.next_part:  # otherwise this part is stored, and was resent after a lost answer
             for line in lines:
                 with _checking():
                     changes = state.steps.of_piece(decode_piece(line))
@@ -243,6 +252,7 @@ class Restoring:
 
 @contextmanager
 def _checking() -> Iterator[None]:
+    """Report a malformed state as InvalidRequest."""
     try:
         yield
     except (ValueError, TypeError, LookupError) as error:
@@ -259,7 +269,7 @@ async def _deadline() -> AsyncIterator[None]:
 
 
 async def _wait_until_committed(partition: Partition) -> Bounds:
-    """Wait until every replica in sync has the whole log. The caller has the deadline."""
+    """Wait until every in-sync replica has the whole log, and return its bounds. It has no timeout."""
     _, leader = partition.leading()
     answer = WaitingCaller(asyncio.get_running_loop().create_future())
     if not leader.wait(partition.bounds().log_end, Acks.ALL, answer):
@@ -267,6 +277,7 @@ async def _wait_until_committed(partition: Partition) -> Bounds:
     # With flush=interval, committed records need not be synced yet. A trim would then leave them in the log.
     while partition.leading()[0].durable_end < leader.high_watermark:  # noqa: ASYNC110 - syncs tell nobody
         await asyncio.sleep(SYNC_POLL_SECONDS)
-    # Without records, only its start says where the log goes on. The next leader must not begin again at 0.
+    # In a log without records, only the log start says where it goes on. The followers must have that too,
+    # or the next leader would begin again at 0.
     await partition.wait_until_isr_trimmed(partition.bounds().log_start)
     return partition.bounds()

@@ -1,4 +1,8 @@
-"""Counts the messages of all queues in the partitions that this broker leads, for overviews."""
+"""Counts the messages of all queues in the partitions that this broker leads, for overviews and autoscalers.
+
+The result is this broker's share, and the client adds up the shares of all brokers. `rpc/activity.py` asks
+for the counts, and `serving/activity.py` for the totals.
+"""
 
 from __future__ import annotations
 
@@ -26,37 +30,43 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
 
 READ_SECONDS: Final = 1.0
-"""How long a coordinator may take to tell a queue's state. After that, this pass asks no other."""
+"""How long a coordinator may take to send a queue's state. After one timeout, a count asks no others."""
 
 _WAIT_BUCKETS: Final = bucket_names("wait_ms", WAITS_MS)
 
 
 @dataclass(slots=True)
 class QueueFigures:
-    """One broker's share of a queue. `dead` is negative if it leads only the dead letters."""
+    """One broker's share of a queue's figures."""
 
     ready: int = 0
     unjudged: int = 0
     leased: int = 0
     waiting: int = 0
     dead: int = 0
+    """The messages that have died, less the letters that were redriven or finished since. The first are
+    counted in the queue's topics and the second in its dead-letter topic, so one broker's share can be
+    negative.
+    """
     dead_max: int = 0
-    """A bound for `dead`, which still includes the letters that were deleted."""
+    """An upper bound for the sum of `dead`. It is needed because `dead` also counts deleted letters."""
     has_deleted_letters: bool = False
     workers: int = 0
     processes: set[str] = field(default_factory=set)
     oldest_ms: int = 0
     full: int = 0
+    """How many partitions lease nothing new, because too many messages are open (rule Q13)."""
     reasons: Counter[str] = field(default_factory=Counter)
     demand: DemandShare = field(default_factory=DemandShare)
 
 
 class _Described(NamedTuple):
-    """A queue in one partition. Without a dispatcher, it stays true while `stamp` stays the same."""
+    """A queue in one partition. Without a dispatcher, this stays true while `stamp` stays the same."""
 
     stamp: tuple[object, ...]
     description: Description
     oldest_at_ms: int | None
+    """The timestamp of the oldest unsettled message; None if there is none."""
     demand: DemandShare | None
     """None: it was not asked for."""
 
@@ -111,7 +121,10 @@ class QueueCensus:
     async def _describe(
         self, group: str, partition: Partition, main: TopicImage, *, may_ask: bool, with_demand: bool
     ) -> _Described | None:
-        """Describe a queue in a partition. None: nothing was ever written, and no worker is there."""
+        """Describe a queue in a partition; None if nothing was ever written there and no dispatcher runs.
+
+        Raises TimeoutError if the state has to be read from its coordinator, but `may_ask` is False.
+        """
         place = (group, *partition.key)
         bounds = partition.stable_bounds()
         table = self._dispatchers.running(*place)
@@ -121,7 +134,8 @@ class QueueCensus:
         if table is None:
             if not bounds.high_watermark:
                 return None
-            # The ids of the queues' mappings differ after a queue was deleted and made again.
+            # A queue that was deleted and created again may have equal settings, but `main.queues` is then
+            # another object. The stamp keeps that object alive, so that its id is not reused.
             stamp = partition.leader, bounds, counters and counters.runs, id(main.queues), main.queues
             if known is not None and known.stamp == stamp and not known.description.waiting:
                 lacks_demand = with_demand and known.demand is None
@@ -146,6 +160,7 @@ class QueueCensus:
         return described
 
     def _add(self, figures: QueueFigures, described: _Described, has_letters: bool) -> None:
+        """Add one partition to a queue's figures. `are_letters`: it has the queue's dead letters."""
         its = described.description
         figures.ready += its.ready
         figures.unjudged += its.unjudged
@@ -171,7 +186,8 @@ class QueueCensus:
             if (main := _main_topic(image, topic_id)) is None:
                 continue
             yield Series(main.name, group, "failed"), counted.redelivered + counted.dead.total()
-            if not is_dead_letter_topic(image, topic_id):  # a redrive settles all letters before it
+            # In a dead-letter topic, a redrive also settles all earlier letters, which nobody has handled.
+            if not is_dead_letter_topic(image, topic_id):
                 yield Series(main.name, group, "settled"), counted.settled
                 yield Series(main.name, group, "waits"), sum(counted.waits)
                 yield Series(main.name, group, "wait_ms"), counted.waited_ms

@@ -1,4 +1,9 @@
-"""Judges the records of a queue by its filter, a few in each turn of the event loop (rule Q21)."""
+"""Judges the records of a queue by its filter, a few in each turn of the event loop (rule Q21).
+
+The dispatcher calls `FilterReader.feed`, which passes the verdicts to the lease table in the order of
+offsets. Work is counted in comparisons, and each KiB that is read or decoded counts as one more. `backlog.py`
+uses `count_accepted` for a queue that has both a filter and a depth.
+"""
 
 from __future__ import annotations
 
@@ -28,19 +33,25 @@ _log: Final = logging.getLogger(__name__)
 WORK_MAX: Final = 2000
 """How many comparisons one call makes before the event loop gets its turn."""
 COUNTED_MAX: Final = 32_000
-"""The same for a batch that a full queue would otherwise refuse."""
+"""How many comparisons `count_accepted` makes for a batch that a full queue would otherwise refuse."""
 REST_SECONDS: Final = 0.001
-"""The pause after WORK_MAX. A request takes many turns of the loop, and would wait for a slice in each."""
+"""The pause after a slice of WORK_MAX. A client's request takes many turns of the event loop, and without the
+pause it would wait for a slice in each of them.
+"""
 AT_ONCE_MAX: Final = 100
-"""So few comparisons wait for no turn, since they cost no more than the append that brought them."""
+"""Up to this many comparisons are made at once, without waiting for a turn. They cost no more than the append
+that brought their records.
+"""
 _NO_HEADERS: Final = Headers()
 _Verdicts = tuple[int, list[bool], int]
-"""The first offset, whether each from there on is accepted, and the work that they took."""
+"""An offset, whether each offset from there on is accepted, and the work that these verdicts took."""
 
 
 class FilterTurns:
-    """Lets one of a broker's readers work in each turn of the loop, however many have a backlog. Every other
-    turn goes to the one with the least work, so that new messages do not wait for the backlogs of others.
+    """Lets one of a broker's readers work in each turn of the loop, however many have a backlog.
+
+    Turns alternate between the reader that has waited longest and the reader with the least work left. So the
+    new messages of one queue do not wait for the backlogs of others.
     """
 
     def __init__(self) -> None:
@@ -48,7 +59,10 @@ class FilterTurns:
         self._is_by_work = self._must_rest = False
 
     def ask(self, begin: Wake, work: int, *, has_worked: bool) -> None:
-        """Have `begin` called in a later turn. `work`: all that the reader has left."""
+        """Have `begin` called in a later turn.
+
+        `work`: all that the reader has left. `has_worked`: it has just done a whole slice, so a pause is due.
+        """
         if not self._waiting:
             asyncio.get_running_loop().call_soon(self._give)
         self._waiting[begin] = work
@@ -78,6 +92,7 @@ class FilterReader:
         self._turns = turns
         self._has_turn = False
         self._read: deque[StoredBatch] = deque()
+        """The batches that are read, and not judged yet."""
         self._judging: Iterator[_Verdicts] = iter(())
         """The rest of a batch."""
         self._at: tuple[Filter, int] | None = None
@@ -102,6 +117,7 @@ class FilterReader:
         self._wake()
 
     def _feed(self, table: LeaseTable) -> None:
+        """Repeat the first of three steps that applies: pass verdicts, read batches, or take the next."""
         partition = self._partition
         work = 0
         has_turn = self._has_turn
@@ -131,8 +147,10 @@ class FilterReader:
                 work = work + BATCH_WORK
 
     def _judge(self, stored: StoredBatch, by: Filter, at: int) -> Iterator[_Verdicts]:
-        """Yield verdicts from offset `at` to the batch's end. Offsets without a record are rejected. What is
-        lost or unreadable is accepted, so that it is reported like in any queue.
+        """Yield verdicts from offset `at` to the batch's end.
+
+        Offsets without a record are rejected. Lost and unreadable records are accepted, so that they are
+        reported as in a queue without a filter.
         """
         header = stored.batch.header
         rest = is_lost(header)
@@ -160,6 +178,7 @@ class FilterReader:
 
 
 def _in_pieces(start: int, end: int, *, is_accepted: bool) -> Iterator[_Verdicts]:
+    """Yield the same verdict for a range of offsets, at most WORK_MAX at a time."""
     for at in range(start, end, WORK_MAX):
         yield at, [is_accepted] * min(WORK_MAX, end - at), BATCH_WORK
 
@@ -178,8 +197,10 @@ def _judge_records(batch: Batch, by: Filter) -> Iterator[tuple[list[int], list[b
 
 
 def count_accepted(batch: Batch, by: Filter) -> tuple[int, int]:
-    """Return how many records of a batch a filter accepts, and how many it has not judged, since they are
-    too much work for a turn of the loop. Unreadable ones are accepted.
+    """Return how many records of a batch a filter accepts, and how many it has not judged.
+
+    Judging stops after COUNTED_MAX, which is enough work for one turn of the loop. Unreadable records count
+    as accepted.
     """
     count = 0
     left = batch.header.record_count

@@ -1,6 +1,10 @@
 """Refuses more partitions for a topic while a queue with an order has messages to settle (rule Q7).
 
-Only the leader of a partition knows its end, and whether a worker asks for an order, so each one is asked.
+New partitions would get later messages of the same keys, which could overtake the unsettled ones. Only the
+leader of a partition knows its end, and whether a worker asks for an order, so each leader is asked.
+
+The broker that gets the request to grow a topic calls `Growth.check`. `service.py` passes on the questions of
+other brokers.
 """
 
 from __future__ import annotations
@@ -24,12 +28,14 @@ from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.replica_manager import ReplicaManager
 
 FOR_LEADER: Final = ""
-"""The group of a `Coordinate` that is for a partition's leader instead of a coordinator. No group has it."""
+"""As the group of a `Coordinate`, this marks a question to a partition's leader. No group has this name."""
 AT_ONCE: Final = 16
 """How many partitions are asked about at a time."""
 
 
 class _Count(NamedTuple):
+    """Asks a partition's leader for a `_Counted` of one queue."""
+
     group: str
     topic_id: str
     partition: int
@@ -61,7 +67,11 @@ class Growth:
         self._broker_id = broker_id
 
     async def check(self, name: str, partitions: int) -> None:
-        """Raise InvalidRequest if later messages could overtake, and a retriable error if nobody can say."""
+        """Check that a topic may grow to this many partitions.
+
+        Raises InvalidRequest if later messages could overtake earlier ones, and a retriable error if a leader
+        cannot tell.
+        """
         image = self._metadata.image
         topic = image.topics.get(image.topic_ids.get(name, b""))
         if topic is None or image.feature_level < HOLDERS_LEVEL:
@@ -103,7 +113,7 @@ class Growth:
         try:
             table = await self._dispatchers.view(request.group, *place)
             if is_unknown := table.doubtful and table.holders.awaited and not table.is_in_order:
-                self._dispatchers.of(request.group, *place)  # so that the wait ends if no worker comes
+                self._dispatchers.of(request.group, *place)  # starts a dispatcher, which ends that wait
             found = describe(
                 table, 0, None, count_hidden=hidden_offset_counter(self._partitions.find(*place))
             )

@@ -1,4 +1,8 @@
-"""Reads the keys that a queue with an order or with turns needs before it leases (rules Q18 and Q19)."""
+"""Reads the keys that a queue with an order or with turns needs before it leases (rules Q18 and Q19).
+
+The lease table says from which offset it wants keys, and the dispatcher calls `KeyReader.feed` to supply
+them. A call does a bounded amount of work, and never waits for the disk.
+"""
 
 from __future__ import annotations
 
@@ -31,23 +35,25 @@ _log: Final = logging.getLogger(__name__)
 READ_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause after a read of the log failed, so that not every turn of the dispatcher repeats the failure."""
 READ_BYTES: Final = 128 << 10
+"""How much of the log is read at a time."""
 WORK_MAX: Final = 8000
 """How many records one call decodes or sorts before the event loop gets its turn."""
 BATCH_WORK: Final = 20
-"""How many records a batch counts as, besides its own and one for each KiB."""
+"""The fixed cost of a batch, counted in records. Its own records and its size in KiB add to that."""
 
 
 class KeyReader:
     """Passes the keys of a partition's records to one lease table."""
 
     def __init__(self, partition: Partition, wake: Wake, on_lost: Callable[[Range], None]) -> None:
-        """`wake` is called when `feed` can go on. `on_lost`: as in `SentBatches`."""
+        """`wake` is called when `feed` can go on. `on_lost` gets the offsets that the log has given up."""
         self._partition = partition
         self._wake = wake
         self._on_lost = on_lost
         self._source = ""
+        """What `_keys` were taken from, such as the records' keys or a header."""
         self._keys = RecordKeys(0, ())
-        """The batch that was decoded last."""
+        """The keys of the batch that was decoded last."""
         self._has_warned = False
         self.retry_at = -math.inf
         """When to read again after an error."""
@@ -62,6 +68,7 @@ class KeyReader:
             raise
 
     def _feed(self, table: LeaseTable, now: float, now_ms: int) -> None:
+        """Repeat the first of three steps that applies: pass decoded keys, read batches, or decode one."""
         partition = self._partition
         work = 0
         read: deque[StoredBatch] = deque()
@@ -83,6 +90,7 @@ class KeyReader:
                 work += 1 + len(self._keys.hashes) // 2 + (each.batch.header.size_bytes >> 10)
 
     def _decode(self, table: LeaseTable, stored: StoredBatch, offset: int) -> None:
+        """Decode the keys of a batch into `_keys`. Markers, aborted batches and gaps have NO_RECORD."""
         header = stored.batch.header
         self._source = table.placement.source
         if not has_records(stored.batch) or self._partition.aborted_among([stored]):
@@ -99,5 +107,6 @@ class KeyReader:
                 event(
                     _log, logging.WARNING, "keys_unreadable", log=str(self._partition.name), error=str(error)
                 )
+            # This broker cannot decompress the batch, so the queue goes on without keys (rule Q18).
             table.give_up_keys()
             self._keys = record_keys(stored.batch, ONE_KEY)

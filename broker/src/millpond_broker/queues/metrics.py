@@ -1,7 +1,10 @@
-"""Metrics of work queues, by topic and group, and some by priority and partition as well. They cover the
-partitions that this broker leads.
+"""Computes the metrics of work queues at each scrape: by topic and group, and some by partition as well.
 
-A sum over all brokers covers the whole queue. The metrics are computed when they are scraped.
+They cover the partitions that this broker leads, so a sum over all brokers covers the whole queue. A scrape
+never waits for a coordinator or the disk. It uses the states that `backlog.py` has at hand, and leaves out a
+partition whose state is not known yet.
+
+`service.py` passes the gauges on to the broker's metrics.
 """
 
 from __future__ import annotations
@@ -27,8 +30,11 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 AGE_SECONDS: Final = 60.0
 """How old the counts of queues without workers may be."""
 SUMMED: Final = ("ready", "leased", "waiting", "unjudged", "dead", "expired")
+"""The fields of a `Description` that are added up over a queue's partitions."""
 BOUNDS_MS: Final = {f"{ms / 1000:g}": ms for ms in (5, 25, 100, 500, 2000, 10_000, 60_000, 600_000)}
-"""The buckets of waiting times, by Prometheus' names. Each is a series for every queue, so they are few."""
+"""The upper bounds of the buckets for waiting times, by their label `le`. Each bucket is a series for every
+queue, so there are few.
+"""
 BOUNDS: Final = (*BOUNDS_MS, "+Inf")
 
 Name = tuple[str, str]
@@ -80,7 +86,7 @@ class QueueGauges:
     def _partition_gauges(
         self, image: MetadataImage, now_ms: int, found: dict[Name, Counter[str]]
     ) -> Iterator[Gauge]:
-        """Add the counts of each queue to `found`, and yield the metrics of each partition."""
+        """Add the counts of each queue to `by_queue`, and yield the metrics of each partition."""
         oldest = self._oldest
         self._oldest = {}
         for partition in self._partitions:
@@ -126,7 +132,10 @@ class QueueGauges:
 
 @dataclass(frozen=True)
 class _OldestRead:
-    """Is called when a message has come from the disk. Its file may be closed again by the next scrape."""
+    """A callback that reads the oldest message's time as soon as the message has come from the disk.
+
+    It does not leave that to the next scrape, by which the message's file may be closed again.
+    """
 
     gauges: QueueGauges
     group: str

@@ -1,4 +1,12 @@
-"""The work queues of a broker: their coordinators, their dispatchers, and the calls that clients make."""
+"""The work queues of a broker: builds their parts, and serves the unary calls of clients.
+
+A call is about one queue in one partition, which this broker must lead. A query reads the queue's lease
+table. A change goes into the table's next step through a `ReceiptCall`, and returns only once that step is
+stored (rule Q4). The caller sets the deadline.
+
+`features.py` builds `WorkQueues`. `rpc/queues.py` calls it for clients, and `jobs/service.py` for the
+messages of jobs.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +81,7 @@ RANGES_MAX: Final = 10_000
 PREPARE_SECONDS: Final = 2.0
 """How long a receive call waits for ready messages that cannot be leased yet. Clients give it 5 s."""
 PREPARE_POLL_SECONDS: Final = 0.005
-"""How often it looks meanwhile, since nothing tells it that they have turned out to be none."""
+"""How often the call checks meanwhile. It is not woken if those records turn out to be no messages for it."""
 ANNOUNCE_SECONDS: Final = 0.2
 """The least time between two checks of all workers for redrives, however often the metadata changes."""
 
@@ -101,8 +109,9 @@ class Wanted(NamedTuple):
 
 
 class WorkQueues:
-    """Builds the parts of work queues, and serves the calls of workers and administrators. `run` is its
-    task.
+    """Builds the parts of work queues, and serves the calls of workers and administrators.
+
+    `run` is its task.
     """
 
     def __init__(
@@ -198,16 +207,20 @@ class WorkQueues:
         )
 
     def leader_epoch(self, queue: Queue) -> int:
-        """Return the epoch that belongs beside the offsets which are listed or found from now on (rule 3)."""
+        """Return the current leader epoch, which a caller keeps beside the offsets that it is told.
+
+        With it, a later change can skip the offsets whose records the log has lost since (rule 3).
+        """
         _, leader = self._partitions.find(queue.topic_id, queue.number).leading()
         return leader.term.leader_epoch
 
     async def list_records(
         self, queue: Queue, state: State, start: int, limit: int, *, reason: str
     ) -> list[Listed]:
-        """Return the messages in this state from offset `start` on, whose latest failure reason contains
-        `reason`. Raises BrokerNotReady if the page would be short only because the filter is behind, or
-        while a new leader does not know what its predecessor has committed (rule 7).
+        """Return the messages in this state from offset `start` on, whose latest failure has `reason` in it.
+
+        Raises BrokerNotReady if the page would be short only because the filter is behind, or while a new
+        leader does not know what its predecessor has committed (rule 7).
         """
         self._check_feature_level()
         partition = self._partitions.find(queue.topic_id, queue.number)
@@ -217,7 +230,7 @@ class WorkQueues:
         is_behind = (unjudged := table.unjudged) is not None and unjudged < log_end
         found = list[Listed]()
         limit = min(limit, LISTED_MAX)
-        # These states need no entry for a message, so each offset of a gap would pass for one.
+        # Messages in these states are listed from ranges of offsets, so gaps in the log must be left out.
         gaps = table.gaps() if state in (State.READY, State.DEAD) else OffsetSet()
         parts = pairwise([start, *listing_ends(table, state, start)])
 
@@ -258,7 +271,7 @@ class WorkQueues:
         return await self._single.cancel_unheld(queue.group, partition, dict(zip(offsets, keys, strict=True)))
 
     def has_letters(self, topic_id: bytes) -> bool:
-        """Whether a topic has a topic of dead letters."""
+        """Whether a topic's dead-letter topic exists."""
         image = self._metadata.image
         return topic_id in image.topics and image.topics[topic_id].name + DEAD_LETTERS in image.topic_ids
 
@@ -277,7 +290,8 @@ class WorkQueues:
     ) -> Changed:
         """Settle messages, and reopen settled ones. The change is durable when this returns.
 
-        `leader_epoch`: in which the caller has seen the messages. Those that were lost since are skipped.
+        `spares_redriven`: do not settle dead letters that are being redriven. `leader_epoch`: the epoch in
+        which the caller has seen the messages. Messages that the log has lost since are skipped.
         """
         self._check_feature_level()
         if len(settle) + len(reopen) > RANGES_MAX:
@@ -287,7 +301,7 @@ class WorkQueues:
             await call.wait_for_table()  # loading claims the name for the group
             if reopen and is_dead_letter_topic(self._metadata.image, queue.topic_id):
                 await self._register_on_dead_letter_topic(queue.group, queue.topic_id)
-            table = await call.wait_for_table()
+            table = await call.wait_for_table()  # only now, since it may have been loaded again meanwhile
             settle = _without_lost(found.partition, settle, leader_epoch)
             reopen = _without_lost(found.partition, reopen, leader_epoch)
             settle = without_redriven(table, settle) if spares_redriven else settle
@@ -298,9 +312,7 @@ class WorkQueues:
             return answer
 
     async def _register_on_dead_letter_topic(self, group: str, topic_id: bytes) -> None:
-        """Register the group with a dead-letter topic, so that its workers take from that topic too (rule
-        Q10).
-        """
+        """Register the group with a dead-letter topic, so that its workers read that too (rule Q10)."""
         topic = self._metadata.image.topics.get(topic_id)
         if topic is not None and group not in topic.queues:
             await self._metadata.propose(SetQueue(topic_id, group))
@@ -338,7 +350,8 @@ class WorkQueues:
                         return [], True
                     offset, read_bytes = next_read(table, now)
                     if offset != preloaded and await found.partition.preloader.wait(offset, read_bytes):
-                        preloaded = offset  # another message may be next by now
+                        # Other tasks have run, so another message may be next by now.
+                        preloaded = offset
                         continue
                     preloaded = None
                     if leased := await self._hand_out(found, table, call, room, wanted):
@@ -364,6 +377,7 @@ class WorkQueues:
     async def _hand_out(
         self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
     ) -> list[Leased]:
+        """Lease up to `room` messages with receipts, and return them once that is stored (rule Q2)."""
         now = self._clock.monotonic()
         now_ms = self._clock.now_ms()
         payload = LeasePayload(found.partition, self._dispatchers.unpacked, found.note_lost, now)
@@ -394,7 +408,8 @@ class WorkQueues:
                     room -= (messages := lease.records.end - lease.records.start)
                     found.charge_rate_limit(messages)
                     found.counters.count_delivery(lease, now_ms - payload.add(lease.records))
-                    # Each has its own batches: to older clients, an unreadable one makes all beside it fail.
+                    # Each lease has its own batches. An older client fails all messages that come with an
+                    # unreadable batch.
                     leased[at] = Leased(0, lease, payload.pack())
             if leased:
                 await call.answers(answers)
@@ -465,7 +480,7 @@ class WorkQueues:
             for session in list(self._sessions):
                 session.announce_redrives()
             await asyncio.sleep(ANNOUNCE_SECONDS)
-            await self._metadata.wait(partial(is_not, seen))
+            await self._metadata.wait(partial(is_not, seen))  # until the image is another one
 
     def _is_redriven(self, group: str, topic_id: bytes) -> bool:
         """Whether dead letters of a topic were redriven for the group."""

@@ -1,4 +1,9 @@
-"""Calls about one message of a queue in a partition that this broker leads (rules Q14 and Q15)."""
+"""Finds and cancels single messages of a queue, in a partition that this broker leads (rules Q14 and Q15).
+
+Callers take the answers as final. So a message is reported as settled, dead or cancelled only once that is
+stored. `core/queues/key_search.py` and `core/queues/cancelling.py` decide, and `service.py` calls this
+module.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +34,15 @@ from millpond_broker.replication.partition import Partition
 from millpond_broker.system import Clock
 
 SEARCHES_MAX: Final = 4
-"""For how many groups a partition keeps an index. The one that was not asked about for longest is dropped."""
+"""For how many groups a partition keeps an index of keys. The least recently used index is dropped."""
 POLL_SECONDS: Final = 0.01
 """The time between two checks of whether the holder of a cancelled message has let go of it."""
 TOGETHER: Final = 16
 """How many messages are cancelled before other tasks get a turn."""
 STEP_MESSAGES: Final = 16 * TOGETHER
-"""How many are stored together. Each looks through those that are not stored yet."""
+"""How many cancellations are stored together. More would be slow, since each cancellation searches those that
+are not stored yet.
+"""
 
 
 class Found(NamedTuple):
@@ -46,7 +53,10 @@ class Found(NamedTuple):
 
 
 class Cancelled(NamedTuple):
-    """What has become of a message that was to be cancelled. READY: it is still doubtful (rule Q3)."""
+    """What has become of a message that was to be cancelled.
+
+    The state is READY if the message is still doubtful: a worker of the last leader may hold it (rule Q3).
+    """
 
     state: State
     is_cancelled: bool
@@ -60,10 +70,12 @@ class SingleMessages:
         self._dispatchers = dispatchers
         self._clock = clock
         self._searches: WeakKeyDictionary[object, dict[str, KeySearch]] = WeakKeyDictionary()
-        """By leadership and group. Under another leader, the log may be truncated."""
+        """The indexes by leadership and group. An index ends with its leadership, since the next leader may
+        truncate the log.
+        """
 
     async def find(self, group: str, partition: Partition, key: bytes) -> Found | None:
-        """Return the newest message with a key. A state that ends the message is durable."""
+        """Return the newest message with a key, and its state. A state SETTLED or DEAD is durable."""
         log, leader = partition.leading()
         if log.options.compaction is not None:
             raise InvalidRequest(reason=f"topic {partition.name.topic!r} is compacted, and has no queues")
@@ -73,10 +85,10 @@ class SingleMessages:
         bounds, _ = partition.offsets(None)
         searches = self._searches.setdefault(leader, {})
         search = searches.pop(group, None) or KeySearch(group)
-        searches[group] = search
+        searches[group] = search  # at the end, as the most recently used
         if len(searches) > SEARCHES_MAX:
             del searches[next(iter(searches))]
-        preloaded = asyncio.Event()
+        preloaded = asyncio.Event()  # clear while the search waits for the disk
 
         def is_cached(offset: int, bytes_max: int) -> bool:
             if not partition.is_cached(offset, bytes_max, preloaded.set):
@@ -112,7 +124,8 @@ class SingleMessages:
     ) -> Cancelled:
         """Cancel a message, and wait up to `wait_s` until nobody holds it. The answer is durable.
 
-        `leader_epoch`: in which the caller has found the message (rule 3).
+        `leader_epoch`: the epoch in which the caller has found the message. If the log has lost the message
+        since, another one may have its offset, and nothing is cancelled (rule 3).
         """
         dispatcher = self._dispatchers.of(group, partition.topic_id, partition.name.partition)
         async with ReceiptCall(dispatcher) as call:
@@ -141,7 +154,10 @@ class SingleMessages:
     async def cancel_unheld(
         self, group: str, partition: Partition, keys: Mapping[int, bytes]
     ) -> dict[int, bool]:
-        """Cancel the messages that nobody holds, durably. Return for each of those whether it never ran."""
+        """Cancel the messages that nobody holds, durably. Return for each of those whether it never ran.
+
+        `keys` has the expected key of each offset. A record with another key is left alone.
+        """
         dispatcher = self._dispatchers.of(group, partition.topic_id, partition.name.partition)
         async with ReceiptCall(dispatcher) as call:
             table, bounds = await call.wait_for_table(), partition.stable_bounds()
@@ -150,7 +166,7 @@ class SingleMessages:
             settled: dict[int, bool] = {}
             for end in range(TOGETHER, len(offsets) + TOGETHER, TOGETHER):
                 if dispatcher.table is not table:
-                    break  # the wait raises why
+                    break  # the state was dropped, and the wait below raises the reason
                 settled |= cancel_unheld(table, offsets[end - TOGETHER : end], self._clock.now_ms())
                 dispatcher.interrupt()
                 await (asyncio.sleep(0) if end % STEP_MESSAGES else _wait_until_stored(call, table))
@@ -158,6 +174,7 @@ class SingleMessages:
             return settled
 
     def _state_of(self, table: LeaseTable, offset: int) -> State:
+        """Return the state of a message that was to be cancelled, as `Cancelled` reports it."""
         if offset in table.doubtful:
             return State.READY
         return State.LEASED if is_held(table, offset) else self._locate(table, offset).state
@@ -167,14 +184,17 @@ class SingleMessages:
 
 
 def _will_be_rejected(table: LeaseTable, message: Message) -> bool:
-    """Whether the queue's filter has not reached a message, and does not accept it."""
+    """Whether the queue's filter has not judged a message yet, and is going to reject it."""
     if table.filter_verdicts is None or message.offset < table.filter_verdicts.end:
         return False
     return not table.filter_verdicts.filter.accepts([message.key], [message.headers])[0]
 
 
 async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) -> list[int]:
-    """Return the offsets below `end` whose records have these keys. The caller may have seen another log."""
+    """Return the offsets below `end` whose records have these keys. Reads each batch once.
+
+    The caller may have got the offsets from a log that has lost records since, and has others in their place.
+    """
     left = sorted((offset for offset in keys if offset < end), reverse=True)
     found = []
     while left:
@@ -203,6 +223,7 @@ async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) 
 
 
 def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
+    """Read batches from an offset on. Those of aborted transactions come back empty."""
     stored = partition.read(offset, bytes_max)
     if partition.aborted_among(stored):
         return [parse_batch(data) for data in partition.without_aborted(stored)]
@@ -210,6 +231,6 @@ def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
 
 
 async def _wait_until_stored(call: ReceiptCall, table: LeaseTable) -> None:
-    """Wait until all changes so far are stored."""
+    """Wait until all changes so far are stored, by adding an empty answer to the next step."""
     table.changes.pending.answers.append(Changed(call.caller, 0, 0))
     (await call.answers()).clear()

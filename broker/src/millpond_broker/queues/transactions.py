@@ -1,4 +1,9 @@
-"""Messages of work queues that are settled as part of a transaction, in partitions that this broker leads."""
+"""Settles messages of work queues as part of a transaction, in partitions that this broker leads.
+
+A message that has *joined* a transaction stays out until that ends. A commit settles the message, and an
+abort releases it (`core/queues/joining.py`). `service.py` passes on the joins of clients, and the ends that
+transaction coordinators report.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +30,9 @@ END_SECONDS_MAX = 5.0
 
 
 class TransactionalMessages:
-    """Ties queue messages to transactions. `run` is its task, which asks for the outcome of transactions
-    whose end has not been reported.
+    """Ties queue messages to transactions.
+
+    `run` is its task, which asks for the outcome of transactions whose end has not been reported.
     """
 
     def __init__(self, dispatchers: Dispatchers, clock: Clock, ask: Ask) -> None:

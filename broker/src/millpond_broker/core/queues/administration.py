@@ -1,4 +1,16 @@
-"""Administrative queries and changes of a queue in one partition (rule Q10)."""
+"""Administrative queries and changes of a queue in one partition (rule Q10).
+
+The queries count a queue's records (`describe`), list them (`list_records`), and give the state of one
+(`locate`). They translate the many states of a lease table into the five of `State`, and include changes that
+are not stored yet. The changes (`change`, `begin`) go into the table's next step, like outcomes.
+
+A dead-letter topic is read the other way round, which the table calls *closed*. Every letter counts as
+settled for the group, and shows as DEAD. A redrive *reopens* the letter. Once it is handled or purged it is
+*finished*, and cannot be reopened.
+
+The callers are `service.py`, `single_messages.py`, `figures.py`, `metrics.py` and `growth.py` in `queues/`,
+and the SDK's embedded queue.
+"""
 
 from __future__ import annotations
 
@@ -73,9 +85,11 @@ class Description(NamedTuple):
     has_begun: bool = False
     """Whether the group has ever had a worker in this partition."""
     dead_here: int = 0
-    """The letters that wait to be produced; in a dead-letter topic, those of any group that are still there
-    and that this group has not finished."""
+    """How many letters wait to be produced. In a dead-letter topic: how many letters of any group are still
+    in the log, and not finished by this group.
+    """
     is_trimmed: bool = False
+    """Whether the log starts after offset 0, so that some of its records have been deleted."""
     unjudged: int = 0
     """How many of the `ready` and `waiting` records the queue's filter may still reject (rule Q21)."""
 
@@ -99,10 +113,11 @@ class Located(NamedTuple):
     has_begun: bool = False
     is_cancelled: bool = False
     is_parked: bool = False
-    """Whether it waits for a slot (rule Q16)."""
+    """Whether the record waits for a slot (rule Q16)."""
 
 
 def _no_hidden_offsets(_start: int, _end: int) -> int:
+    """Count no offset of a range as hidden. This is the default for `count_hidden`."""
     return 0
 
 
@@ -113,8 +128,9 @@ def describe(
     *,
     count_hidden: Callable[[int, int], int] = _no_hidden_offsets,
 ) -> Description:
-    """Describe the group's progress with the records before `end`. `count_hidden` returns how many offsets of
-    a range are transaction markers or aborted records.
+    """Describe the group's progress with the records before `end`.
+
+    `count_hidden` returns how many offsets of a range are transaction markers or aborted records.
     """
     progress = table.changes.progress
     count_hidden = table.hidden_counter(count_hidden)
@@ -179,7 +195,10 @@ def list_records(
     reason: str = "",
     end: int = OFFSET_MAX,
 ) -> list[Listed]:
-    """List records in this state from `start` up to `end`, whose latest failure has `reason` in it."""
+    """List the records in this state from `start` up to `end`, in the order of offsets.
+
+    With a `reason`, only records are listed whose latest failure's reason contains that text.
+    """
     states = [state]
     can_be_deferred = state in (State.READY, State.WAITING)
     if can_be_deferred and _is_all_blocked(table, now_ms):
@@ -202,6 +221,10 @@ def lists_backlog(table: LeaseTable, state: State, now_ms: int) -> bool:
 
 
 def _list_deferred(table: LeaseTable, state: State, now_ms: int, records: Range) -> Iterator[Listed]:
+    """Yield the deferred records of a range that are WAITING, or those that are READY.
+
+    A deferred record waits if it is not due yet, or if its key is blocked.
+    """
     is_blocked = cache(_judge_of(table).is_blocked)
     for offset, due_ms, key, note in table.changes.progress.deferred.rows(*records):
         if (due_ms > now_ms or is_blocked(key, now_ms)) == (state is State.WAITING):
@@ -220,6 +243,7 @@ def locate(table: LeaseTable, offset: int, now_ms: int) -> Located:
 
 
 def _locate_open(table: LeaseTable, offset: int, now_ms: int) -> Located:
+    """Return the state of a record that is not settled."""
     entry = table.changes.latest_redelivery(offset) or Redelivery(0)
     listed = Listed(offset, entry.failures, entry.reason)
     if entry.is_dead:
@@ -254,8 +278,9 @@ def _ended_state(table: LeaseTable, offset: int) -> State | None:
 def change(
     table: LeaseTable, caller: object, settle: Iterable[Range], reopen: Iterable[Range], now: float
 ) -> None:
-    """Settle records regardless of who holds them, and reopen settled ones. `Changed` reports when this is
-    stored. Records to which the change does not apply are skipped.
+    """Settle records regardless of who holds them, and reopen settled ones.
+
+    Records to which the change does not apply are skipped. `caller` gets a `Changed` once this is stored.
     """
     settled = _settle(table, OffsetSet(settle))
     reopened = _reopen(table, OffsetSet(reopen))
@@ -264,7 +289,11 @@ def change(
 
 
 def without_redriven(table: LeaseTable, records: Sequence[Range]) -> Sequence[Range]:
-    """Leave out the dead letters that are redriven, which may have happened since they were chosen."""
+    """Leave out the dead letters that are being redriven.
+
+    A purge lists letters first and settles them afterwards, and a redrive may have come in between
+    (rule Q10).
+    """
     if not table.is_closed:
         return records
     ended = OffsetSet(records)
@@ -278,21 +307,23 @@ def without_redriven(table: LeaseTable, records: Sequence[Range]) -> Sequence[Ra
 
 
 def begin(table: LeaseTable, caller: object, offset: int) -> None:
-    """Make a new group begin at this offset, whenever its first worker connects (rule Q11). `Changed` reports
-    when this is stored.
+    """Make a new group begin at this offset, whenever its first worker connects (rule Q11).
+
+    Nothing changes for a group that has begun. `caller` gets a `Changed` once this is stored.
     """
     settled = _settle(table, OffsetSet([(0, offset)])) if table.is_new else 0
     table.changes.pending.answers.append(Changed(caller, settled, 0))
 
 
 def _settle(table: LeaseTable, records: OffsetSet) -> int:
+    """Settle the unsettled ones of these records, and return how many those were. Changes `records`."""
     changes = table.changes
     progress = table.changes.progress
     records.discard(table.high_watermark, OFFSET_MAX)
     if table.is_closed:
         return _finish_dead_letters(table, records)
     records.discard(0, progress.head)
-    for offset in table.letters.offsets():  # they may have been produced, without an answer
+    for offset in table.letters.offsets():  # their letters may be produced already, so they are left alone
         records.discard(offset, offset + 1)
     found = OffsetSet(part for each in records for part in progress.cover_unsettled(*each))
     count_rejected = table.hidden_counter(_no_hidden_offsets)
@@ -308,7 +339,7 @@ def _finish_dead_letters(table: LeaseTable, records: OffsetSet) -> int:
     changes = table.changes
     records.discard(0, table.log_start)
     found = _unfinished(table, records)
-    for part in found:  # within one step, reopening would come last
+    for part in found:  # a step reopens after it settles, which would undo this
         changes.pending.reopened.discard(*part)
     if found:
         _settle_up_to(table, max(part.end for part in found))
@@ -327,6 +358,7 @@ def _unfinished(table: LeaseTable, records: OffsetSet) -> OffsetSet:
 
 
 def _reopen(table: LeaseTable, records: OffsetSet) -> int:
+    """Reopen the settled ones of these records, and return how many those were. Changes `records`."""
     changes = table.changes
     progress = table.changes.progress
     records.discard(0, table.log_start)
@@ -362,8 +394,10 @@ def _settle_up_to(table: LeaseTable, end: int) -> None:
 
 
 def _judge_of(table: LeaseTable) -> Placement:
-    """Return what tells which deferred records wait. Only with workers do records wait behind others, so that
-    a purge of a stopped queue's waiting records takes only those that have failed.
+    """Return the placement that says which deferred records are blocked.
+
+    Without workers, no record counts as blocked by others of its key. So a purge of a stopped queue's waiting
+    records takes only those that have failed.
     """
     return table.placement if table.workers else Placement(table.places)
 
@@ -381,8 +415,9 @@ def _unsettled_end(table: LeaseTable, end: int | None = None) -> int:
 
 
 def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], list[int]]:
-    """Return the workers of leased records by offset, and the offsets that await a retry. In ordered delivery
-    a worker may hold a record that cannot start yet, which counts as waiting.
+    """Return the worker of each leased record by offset, and the sorted offsets that await a retry.
+
+    In ordered delivery a worker may hold a record that cannot start yet. That record counts as waiting.
     """
     held = _holders_by_offset(table)
     waiting = _offsets_awaiting_retry(table, now_ms)
@@ -407,8 +442,9 @@ def offsets_with_needed_keys(table: LeaseTable, now_ms: int) -> set[int]:
 
 
 def _offsets_blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
-    """Return the leased offsets that cannot start, because an earlier record awaits a retry (rule Q7). A
-    cold key blocks nothing.
+    """Return the leased offsets that cannot start, because an earlier record awaits a retry (rule Q7).
+
+    A record whose key would have to be read from the disk (`COLD_KEY`) blocks nothing.
     """
     if not waiting or not held:
         return []
@@ -435,8 +471,10 @@ def _offsets_blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting:
 
 
 def _holders_by_offset(table: LeaseTable) -> dict[int, str]:
-    """Return the worker that holds each record, by offset. The name is empty for a receipt. After a leader
-    change, a record counts once its worker has reclaimed it: most doubtful records were never leased.
+    """Return the worker that holds each record, by offset. The name is empty for a receipt.
+
+    After a change of leader, a record counts as held only once its worker has reclaimed it, because most
+    doubtful records were never leased.
     """
     held = dict.fromkeys(table.receipts.offsets(), "")
     for name, worker in table.workers.items():
@@ -446,7 +484,7 @@ def _holders_by_offset(table: LeaseTable) -> dict[int, str]:
 
 
 def _offsets_awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
-    """Records that wait for their next attempt."""
+    """Return the sorted offsets of the open records whose next attempt is not due yet."""
     known = {
         offset: entry
         for offset, entry in table.changes.progress.redeliveries.items()
@@ -471,6 +509,7 @@ def _offsets_not_ready(table: LeaseTable, *parts: Iterable[int]) -> OffsetSet:
 
 
 def _count_reasons(progress: Progress) -> dict[str, int]:
+    """Count dead and failed records by reason. Reasons beyond the REASONS_MAX commonest count together."""
     found = Counter(progress.dead)
     redeliveries = progress.redeliveries.values()
     for page in progress.deferred.pages.values():
@@ -487,6 +526,10 @@ def _count_reasons(progress: Progress) -> dict[str, int]:
 def _list_in_state(
     table: LeaseTable, state: State, now_ms: int, start: int, *, has_failed: bool
 ) -> Iterator[Listed]:
+    """Yield the records in this state from `start` on, in the order of offsets, without deferred ones.
+
+    With `has_failed`, the caller wants only records that have failed, and others may be left out.
+    """
     progress = table.changes.progress
     held, waiting = _held_and_waiting(table, now_ms)
     letters = table.letters.offsets()
@@ -531,12 +574,14 @@ def _accepted_parts(table: LeaseTable, start: int, end: int) -> Iterator[Range]:
 
 
 def _closed_letters(table: LeaseTable, first: int) -> Iterator[int]:
-    """Yield the dead letters that are neither reopened nor finished. A page costs only its own length,
-    however many scattered letters were redriven.
+    """Yield the dead letters that are neither reopened nor finished, from offset `first` on.
+
+    This is lazy, so one page of a listing costs only its own length, however many letters were redriven.
     """
     progress = table.changes.progress
     open_end = _unsettled_end(table)
     for start, end in progress.finished.missing(first, table.high_watermark):
+        # Three zones: before the head, among the reopened letters, and beyond all that were reopened.
         yield from range(start, min(end, progress.head))
         for part in progress.settled_in(max(start, progress.head), min(end, open_end)):
             yield from range(*part)

@@ -1,4 +1,8 @@
-"""Counts what one partition adds to the demand of its queue (rule Q23). `queues/figures.py` calls it."""
+"""Counts what one partition adds to the demand of its queue (rule Q23).
+
+The demand is the number of messages that workers have, plus those that could start now. `wire/demand.py` adds
+up the shares of all partitions. `queues/figures.py` and `queues/metrics.py` call this module.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +45,10 @@ def count_limited(table: LeaseTable, now_ms: int) -> int:
 
 
 def _count_ordered_keys(table: LeaseTable) -> int | None:
-    """Return how many records the order lets run side by side at most. None: it is not known to limit them.
+    """Return how many records the order lets run side by side at most; None if no order is known.
 
-    Keys are read only while there are workers. Until then one record counts, whose worker will find out more.
+    Keys are read only while there are workers. Until then the answer is 1: that starts one worker, and the
+    keys are read once it has come.
     """
     if table.settings.order == "strict":
         return 1
@@ -55,7 +60,7 @@ def _count_ordered_keys(table: LeaseTable) -> int | None:
 
 
 def _rate_of(table: LeaseTable) -> float:
-    """Return the highest rate of any worker, or 0 if one has none. A worker's rate overrides the queue's."""
+    """Return the highest rate of any worker, or 0 if one has no rate. A worker's overrides the queue's."""
     of_queue = table.settings.rate or 0.0
     rates = [worker.terms.rate or of_queue for worker in table.workers.values()] or [of_queue]
     return max(rates) if all(rates) else 0.0

@@ -2,6 +2,8 @@
 
 The index is one array of key hashes by offset. Searching a million of them takes a few milliseconds, and
 needs no hash table that would have to be kept up to date while nobody asks.
+
+`queues/single_messages.py` and the SDK's `embedded/single_messages.py` run the searches.
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ class Log(NamedTuple):
     start: int
     end: int
     read: Callable[[int, int], Sequence[Batch]]
-    """Given an offset and a size limit, returns batches from the one with that offset on; aborted ones are
-    empty.
+    """Given an offset and a size limit, returns the batches from the one with that offset on. Aborted batches
+    are empty.
     """
     is_cached: Callable[[int, int], bool] = lambda _offset, _bytes_max: True
-    """Asked before each `read`. If not, the search yields once before it reads."""
+    """Asked before each `read`. If the answer is False, the search yields first, so the caller can wait."""
 
 
 class KeySearch:
@@ -52,6 +54,7 @@ class KeySearch:
         self._start = 0
         """The offset of the first hash."""
         self._hashes = bytearray()
+        """HASH_BYTES for each offset from `_start` on."""
 
     @property
     def _end(self) -> int:
@@ -59,7 +62,9 @@ class KeySearch:
 
     def search(self, key: bytes, log: Log, table: LeaseTable) -> Iterator[Message | None]:
         """Yield None after each step of work, and last the newest message with this key, if there is one.
-        Searches may take turns. Raises InvalidRequest if there are too many messages to know.
+
+        The caller lets other work run between the steps, including other searches of this index. Raises
+        InvalidRequest if nothing was found, but unsettled messages lie before the INDEXED_MAX newest.
         """
         wanted = max(log.start, table.changes.progress.head - SETTLED_MAX if table.has_letters else 0)
         self._drop_before(max(wanted, log.end - INDEXED_MAX))
@@ -71,6 +76,7 @@ class KeySearch:
             for batch in batches:
                 self._add(batch)
             yield None
+        # Then read the records with the key's hash, the newest first, until one really has the key.
         before = self._end
         while (offset := self._last_before(key, before)) is not None:
             if not log.is_cached(offset, 1):
@@ -93,6 +99,7 @@ class KeySearch:
             self._start = offset
 
     def _add(self, batch: Batch) -> None:
+        """Extend the index to the end of a batch. Offsets without a key, or without a record, get 0."""
         header = batch.header
         end = self._end
         hashes = array("I", bytes(HASH_BYTES * max(0, header.next_offset - end)))
@@ -110,7 +117,7 @@ class KeySearch:
         while end > 0 and (at := self._hashes.rfind(wanted, 0, end)) >= 0:
             if at % HASH_BYTES == 0:
                 return self._start + at // HASH_BYTES
-            end = at + HASH_BYTES - 1  # these were parts of two hashes
+            end = at + HASH_BYTES - 1  # the match straddles two hashes, so search on before it
         return None
 
 
