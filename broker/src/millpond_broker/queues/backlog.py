@@ -121,7 +121,8 @@ class Backlogs:
             for place in wanted:
                 with suppress(MillpondError, TimeoutError):  # the next use requests the state again
                     await self._refresh_state(place)
-            if (now := self._clock.monotonic()) - seen_at >= SEEN_SECONDS:
+            now = self._clock.monotonic()
+            if now - seen_at >= SEEN_SECONDS:
                 seen_at = now
                 self._forget_deleted_topics()
                 with suppress(MillpondError, TimeoutError):  # the next check tries again
@@ -132,10 +133,12 @@ class Backlogs:
     def _forget_deleted_topics(self) -> None:
         """Drop the cached states and the counters of deleted topics."""
         topics = self._metadata.image.topics
-        tables: tuple[dict[Any, Any], ...] = (self._read, self._cut_to, self._dispatchers.counters)
-        for known in tables:
-            for key in [key for key in known if key[1] not in topics]:
-                del known[key]
+        tables: tuple[dict[Place, Any], ...] = (self._read, self._cut_to, self._dispatchers.counters)
+        for by_place in tables:
+            for place in list(by_place):
+                _, topic_id, _ = place
+                if topic_id not in topics:
+                    del by_place[place]
 
     async def _refresh_state(self, place: Place) -> None:
         _, topic_id, number = place
@@ -163,8 +166,9 @@ class Backlogs:
         if topic is None or image.feature_level < QUEUE_SETTINGS_LEVEL:
             return
         settings = topic.queues.get(group)
-        is_news = may_register if settings is None else settings.seen_day != today
-        if is_news:
+        if settings is None and not may_register:
+            return
+        if settings is None or settings.seen_day != today:
             await self._metadata.propose(SetQueue(topic.topic_id, group, (("seen", str(today)),)))
 
     def unattended_days(self, settings: QueueSettings) -> int:
@@ -177,19 +181,16 @@ class Backlogs:
         A broker also reports them for partitions that it only follows, since it may be the leader by then.
         """
         with_expiring_records = {
-            partition.topic_id
-            for partition in self._partitions
-            if (log := partition.log) is not None
-            and log.options.retention_ms is not None
-            and log.log_start < log.log_end
+            partition.topic_id for partition in self._partitions if _has_expiring_records(partition)
         }
-        names = {
-            f"group {group} on {topic.name}"
-            for topic_id in with_expiring_records
-            for group, settings in self.groups_of(topic_id)
-            if self.unattended_days(settings) >= UNATTENDED_DAYS - WARNING_DAYS
-            and (topic := queue_topic(self._metadata.image, topic_id, group)) is not None
-        }
+        names: set[str] = set()
+        for topic_id in with_expiring_records:
+            for group, settings in self.groups_of(topic_id):
+                if self.unattended_days(settings) < UNATTENDED_DAYS - WARNING_DAYS:
+                    continue
+                topic = queue_topic(self._metadata.image, topic_id, group)
+                if topic is not None:
+                    names.add(f"group {group} on {topic.name}")
         if not names:
             self._partitions.health_monitor.clear(HealthProblemKind.QUEUE_UNATTENDED)
             return
@@ -204,17 +205,17 @@ class Backlogs:
             with suppress(MillpondError, TimeoutError):  # the next check tries again
                 if await self._has_old_letters(partition):
                     names.add(partition.name.topic)
-        reason = f"in {first_names(names)}; they are kept for {RETENTION_MS // DAY_MS} days"
-        self._partitions.health_monitor.announce(
-            HealthProblemKind.DEAD_LETTERS_EXPIRE, reason if names else ""
-        )
+        reason = ""  # which ends an earlier warning
+        if names:
+            reason = f"in {first_names(names)}; they are kept for {RETENTION_MS // DAY_MS} days"
+        self._partitions.health_monitor.announce(HealthProblemKind.DEAD_LETTERS_EXPIRE, reason)
 
     async def _has_old_letters(self, partition: Partition) -> bool:
         """Whether a partition led here has an unfinished letter in the last WARNING_DAYS of its retention."""
         image = self._metadata.image
         if partition.leader is None or not is_dead_letter_topic(image, partition.topic_id):
             return False
-        if partition.leading()[0].options.retention_ms != RETENTION_MS:
+        if not _has_default_retention(partition):
             return False
         age_ms = RETENTION_MS - WARNING_DAYS * DAY_MS
         old_ms = self._clock.uptime.time_before(age_ms)
@@ -222,7 +223,9 @@ class Backlogs:
         if not old_ms or not await _is_older(partition, bounds.log_start, old_ms):
             return False
         async with asyncio.timeout(READ_SECONDS):
-            states = [await self._dispatchers.view(it, *partition.key) for it in self._senders_to(partition)]
+            states = [
+                await self._dispatchers.view(group, *partition.key) for group in self._senders_to(partition)
+            ]
         first = _first_unfinished(partition, states)
         return first < bounds.high_watermark and await _is_older(partition, first, old_ms)
 
@@ -241,19 +244,19 @@ class Backlogs:
         if running is not None:
             self._read.pop(place, None)
             return running
-        found = self._read.get(place)
-        if found is not None and found.leader is not partition.leader:
-            found = None
-        if found is not None and not _is_same_queue(found.table.settings, self._metadata.image, place):
-            found = None
-        if found is None or self._clock.monotonic() - found.read_at >= age_s:
+        cached = self._read.get(place)
+        if cached is not None and cached.leader is not partition.leader:
+            cached = None
+        if cached is not None and not _is_same_queue(cached.table.settings, self._metadata.image, place):
+            cached = None
+        if cached is None or self._clock.monotonic() - cached.read_at >= age_s:
             self._wanted[place] = None
-        if found is None:
+        if cached is None:
             self._is_missing.set()
             return None
         bounds = partition.stable_bounds()
-        found.table.advance(bounds.log_start, bounds.high_watermark)
-        return found.table
+        cached.table.advance(bounds.log_start, bounds.high_watermark)
+        return cached.table
 
     # --- retention ------------------------------------------------------------------------------------
 
@@ -263,18 +266,19 @@ class Backlogs:
         `is_cut` says that the messages are deleted whatever the answer, because the topic exceeds its size
         limit. If they are deleted, for either reason, the unsettled ones among them are counted and logged.
         """
-        found = self._has_unseen_letters(partition, end)
+        is_needed = self._has_unseen_letters(partition, end)
         behind: list[tuple[str, LeaseTable]] = []
         for group, settings in self.groups_of(partition.topic_id):
             state = self.state(group, partition)
-            if state is None or state.first_accepted(state.changes.progress.head) < end:
-                found = found or state is None or not self._is_given_up(group, settings, partition, end)
-                if state is not None:
-                    behind.append((group, state))
-        if is_cut or not found:
+            if state is None:
+                is_needed = True
+            elif state.first_accepted(state.changes.progress.head) < end:
+                is_needed = is_needed or not self._is_given_up(group, settings, partition, end)
+                behind.append((group, state))
+        if is_cut or not is_needed:
             for group, state in behind:
                 self._count_deleted_unsettled(group, partition, state, end)
-        return found
+        return is_needed
 
     def _is_given_up(self, group: str, settings: QueueSettings, partition: Partition, end: int) -> bool:
         """Whether a queue is abandoned, and its messages before `end` have been warned of for long enough."""
@@ -293,7 +297,7 @@ class Backlogs:
         """
         if not is_dead_letter_topic(self._metadata.image, partition.topic_id):
             return False
-        if partition.leading()[0].options.retention_ms != RETENTION_MS:
+        if not _has_default_retention(partition):
             return False
         return not self._has_waited(partition, end, RETENTION_MS)
 
@@ -303,7 +307,8 @@ class Backlogs:
         if not sent_ms or not partition.preloader.is_cached_for_times((sent_ms,), _at_next_round):
             return False
         try:
-            return partition.leading()[0].find_time(sent_ms, end) is None
+            log, _ = partition.leading()
+            return log.find_time(sent_ms, end) is None
         except MillpondError:  # an unreadable batch must not stop `retention_bytes`
             return False
 
@@ -314,9 +319,9 @@ class Backlogs:
         start = max(progress.head, self._cut_to.get(place, 0))
         self._cut_to[place] = max(start, end)
         hidden = state.hidden_counter(hidden_offset_counter(partition))
-        if lost := progress.count_unsettled(start, end) - sum(
-            starmap(hidden, progress.passed.missing(start, end))
-        ):
+        unsettled = progress.count_unsettled(start, end)
+        lost = unsettled - sum(starmap(hidden, progress.passed.missing(start, end)))
+        if lost:
             self._dispatchers.counters.setdefault(place, QueueCounters()).cut += lost
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
@@ -335,7 +340,8 @@ class Backlogs:
             # Other groups may have queues on the dead-letter topic itself, and read it like any topic.
             groups = list(image.topics[partition.topic_id].queues)
         for group in groups:
-            if (state := self.state(group, partition)) is None:
+            state = self.state(group, partition)
+            if state is None:
                 return None
             ends.append(state.changes.progress.head)
         return min(ends, default=None)
@@ -346,7 +352,8 @@ class Backlogs:
         if is_dead_letter_topic(image, topic_id):
             return
         main = queue_topic(image, topic_id, "")
-        yield from () if main is None else main.queues.items()
+        if main is not None:
+            yield from main.queues.items()
 
     # --- depth ----------------------------------------------------------------------------------------
 
@@ -361,13 +368,15 @@ class Backlogs:
             share = -(-limit.depth * len(led) // limit.partitions)  # rounded up
             room = share - sum(self._count_unsettled(limit.group, part) for part in led)
             header = parse_header(batch)
-            if (
-                header.record_count > room
-                and partition.leading()[0].producers.check(header, first_epoch) is None
-                and not (limit.filter and _do_matches_fit(Batch(header, batch), limit.filter, room))
-            ):
-                topic = partition.name.topic
-                raise QueueFull(topic=topic, group=limit.group, depth=limit.depth, room=max(0, room))
+            if header.record_count <= room:
+                continue
+            log, _ = partition.leading()
+            if log.producers.check(header, first_epoch) is not None:
+                continue  # a retry of a batch that is in the log already
+            if limit.filter and _do_matches_fit(Batch(header, batch), limit.filter, room):
+                continue
+            topic = partition.name.topic
+            raise QueueFull(topic=topic, group=limit.group, depth=limit.depth, room=max(0, room))
 
     def has_depth(self, topic_id: bytes) -> bool:
         """Whether a queue of the topic limits its backlog."""
@@ -376,23 +385,28 @@ class Backlogs:
     def _limits_of(self, topic_id: bytes) -> Sequence[_DepthLimit]:
         image = self._metadata.image
         if self._limits_in is not image.topics:
-            self._limits_in, self._limits = image.topics, self._find_limits(image)
+            self._limits = self._find_limits(image)
+            self._limits_in = image.topics
         return self._limits.get(topic_id, ())
 
     def _find_limits(self, image: MetadataImage) -> dict[bytes, list[_DepthLimit]]:
         """Return the depth limits by topic id. The priority topics of a queue share its limits."""
-        found: dict[bytes, list[_DepthLimit]] = {}
+        limits_by_topic: dict[bytes, list[_DepthLimit]] = {}
         limited = {
-            key for key, topic in image.topics.items() if any(each.depth for each in topic.queues.values())
+            topic_id
+            for topic_id, topic in image.topics.items()
+            if any(settings.depth for settings in topic.queues.values())
         }
         if not limited:
-            return found
-        tiers: dict[bytes, list[bytes]] = {}
+            return limits_by_topic
+        topic_ids_by_main: dict[bytes, list[bytes]] = {}
         for topic_id in image.topics:
-            main = None if is_dead_letter_topic(image, topic_id) else queue_topic(image, topic_id, "")
+            if is_dead_letter_topic(image, topic_id):
+                continue
+            main = queue_topic(image, topic_id, "")
             if main is not None and main.topic_id in limited:
-                tiers.setdefault(main.topic_id, []).append(topic_id)
-        for main_id, topic_ids in tiers.items():
+                topic_ids_by_main.setdefault(main.topic_id, []).append(topic_id)
+        for main_id, topic_ids in topic_ids_by_main.items():
             parts = tuple(part for part in self._partitions if part.topic_id in topic_ids)
             partitions = sum(len(image.topics[topic_id].partitions) for topic_id in topic_ids)
             limits = [
@@ -400,8 +414,8 @@ class Backlogs:
                 for group, settings in image.topics[main_id].queues.items()
                 if settings.depth is not None
             ]
-            found |= dict.fromkeys(topic_ids, limits)
-        return found
+            limits_by_topic |= dict.fromkeys(topic_ids, limits)
+        return limits_by_topic
 
     def _count_unsettled(self, group: str, partition: Partition) -> int:
         """Count the records of a partition that take up room in a queue; 0 if its state is not known yet."""
@@ -412,14 +426,29 @@ class Backlogs:
         bounds = partition.bounds()
         settled = progress.passed.count - progress.deferred.count
         end = bounds.log_end
-        # What is not judged yet must not stop the sends of others.
-        if (verdicts := state.filter_verdicts) is not None:
+        verdicts = state.filter_verdicts
+        if verdicts is not None:
+            # Records that the filter has not judged yet do not count, since they may be for other queues.
             end = verdicts.end
             settled += sum(starmap(verdicts.count, progress.passed.missing(verdicts.start, end)))
         start = max(progress.head, bounds.log_start)
         for gap in state.gaps().within(start, end):
             settled += sum(part.end - part.start for part in progress.passed.missing(*gap))
         return max(0, end - start - settled)
+
+
+def _has_expiring_records(partition: Partition) -> bool:
+    """Whether a partition has records, and a retention time that will delete them."""
+    log = partition.log
+    if log is None or log.options.retention_ms is None:
+        return False
+    return log.log_start < log.log_end
+
+
+def _has_default_retention(letters: Partition) -> bool:
+    """Whether a dead-letter partition, which this broker must lead, has the default retention."""
+    log, _ = letters.leading()
+    return log.options.retention_ms == RETENTION_MS
 
 
 def _first_unfinished(letters: Partition, states: list[LeaseTable]) -> int:
@@ -461,4 +490,6 @@ def _do_matches_fit(batch: Batch, text: str, room: int) -> bool:
     depth, so that an empty queue does not refuse a batch that is meant for other queues.
     """
     accepted, unjudged = count_accepted(batch, parse_filter(text))
-    return accepted <= room if room >= 0 else not (accepted or unjudged)
+    if room >= 0:
+        return accepted <= room
+    return not (accepted or unjudged)

@@ -76,7 +76,8 @@ class Saving:
         partition = self._partitions.find(bytes.fromhex(topic_id), number)
         _, leader = partition.leading()
         rest, lines = split_part(await self._read_part(ReadProgress(key, history=partition.history()), b""))
-        progress = decode_head(lines.split(b"\n"))[0].progress
+        state, _ = decode_head(lines.split(b"\n"))
+        progress = state.progress
         committed = max(leader.high_watermark, leader.epoch_start)
         return Part(lines, rest, max(progress.leased_to, progress.head), committed, leader.term.leader_epoch)
 
@@ -86,22 +87,23 @@ class Saving:
             with suppress(BrokerNotReady):
                 rest, lines = split_part(await self._read_part(ReadProgress(key), rest))
                 return Part(lines, rest)
-        raise InvalidRequest(reason=f"reading the state of queue {key[0]!r} was interrupted; begin again")
+        group, _, _ = key
+        raise InvalidRequest(reason=f"reading the state of queue {group!r} was interrupted; begin again")
 
     async def whole(self, key: Key, bytes_max: int) -> Part:
         """Return all parts as one. Raises InvalidRequest if they are larger than `bytes_max`."""
         first = await self.first(key)
-        found = bytearray(first.lines)
+        data = bytearray(first.lines)
         rest = first.rest
-        while rest and len(found) <= bytes_max:
+        while rest and len(data) <= bytes_max:
             await asyncio.sleep(0)
             rest, lines = split_part(await self._read_part(ReadProgress(key), rest))
-            found += b"\n" + lines if lines else b""
-        if len(found) > bytes_max:
-            raise InvalidRequest(
-                reason=f"queue {key[0]!r} is too large for this client: use a newer millpond"
-            )
-        return first._replace(lines=bytes(found), rest=b"")
+            if lines:
+                data += b"\n" + lines
+        if len(data) > bytes_max:
+            group, _, _ = key
+            raise InvalidRequest(reason=f"queue {group!r} is too large for this client: use a newer millpond")
+        return first._replace(lines=bytes(data), rest=b"")
 
 
 @dataclass(slots=True)
@@ -142,7 +144,9 @@ class Restoring:
         """
         partition = self._find_restoring_partition(topic_id, number)
         async with _deadline():
-            while batches and partition.bounds().log_end == log_end and not self._append(partition, batches):
+            while batches and partition.bounds().log_end == log_end:
+                if self._append(partition, batches):
+                    break
                 await self._partitions.background_writer.written(partition)
                 partition = self._find_restoring_partition(topic_id, number)
             return await _wait_until_committed(partition)
@@ -206,7 +210,8 @@ class Restoring:
         Returns the number of the part that is needed next, which is 0 if the restore has to begin again; or
         None once the progress is restored. Raises InvalidRequest, UnsupportedFormat, and the errors of `ask`.
         """
-        partition = self._find_restoring_partition(bytes.fromhex(key[1]), key[2])
+        _, topic_id, number = key
+        partition = self._find_restoring_partition(bytes.fromhex(topic_id), number)
         lines = data.split(b"\n")
         state = self._unfinished.pop(key, None)  # after any failure, the restore begins again
         if part == 0:
@@ -231,7 +236,8 @@ class Restoring:
                     last = state.steps.last()
                 await self._store(key, state, [last])
                 return None
-        state.next_part, self._unfinished[key] = part + 1, state
+        state.next_part = part + 1
+        self._unfinished[key] = state
         if len(self._unfinished) > UNFINISHED_MAX:
             del self._unfinished[next(iter(self._unfinished))]
         return state.next_part

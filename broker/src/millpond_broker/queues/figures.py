@@ -31,6 +31,8 @@ from millpond_broker.system import Clock
 
 READ_SECONDS: Final = 1.0
 """How long a coordinator may take to send a queue's state. After one timeout, a count asks no others."""
+TURN_PLACES: Final = 100
+"""A count yields to the event loop once for about this many partitions of queues."""
 
 _WAIT_BUCKETS: Final = bucket_names("wait_ms", WAITS_MS)
 
@@ -84,7 +86,7 @@ class QueueCensus:
         self, image: MetadataImage, is_wanted: Callable[[str, str], bool], *, with_demand: bool = False
     ) -> tuple[dict[Name, QueueFigures], bool]:
         """Return the figures of the wanted queues by topic and group, and whether all could be read."""
-        found: dict[Name, QueueFigures] = {}
+        by_queue: dict[Name, QueueFigures] = {}
         places = set()
         is_complete = True
         may_ask = True
@@ -100,23 +102,25 @@ class QueueCensus:
                         group, partition, main, may_ask=may_ask, with_demand=with_demand
                     )
                 except (MillpondError, TimeoutError) as error:
-                    is_complete, may_ask = False, may_ask and not isinstance(error, TimeoutError)
+                    is_complete = False
+                    if isinstance(error, TimeoutError):
+                        may_ask = False
                     continue
-                figures = found.setdefault((main.name, group), QueueFigures())
+                figures = by_queue.setdefault((main.name, group), QueueFigures())
                 if described is None:
                     figures.demand = figures.demand.plus(DemandShare(partitions=1))
                 else:
-                    has_letters = is_dead_letter_topic(image, partition.topic_id)
+                    is_letters_topic = is_dead_letter_topic(image, partition.topic_id)
                     is_own_topic = main.topic_id == partition.topic_id
-                    self._add(figures, described, has_letters and not is_own_topic)
-                    if has_letters and is_own_topic and not described.description.has_begun:
+                    self._add(figures, described, is_letters_topic and not is_own_topic)
+                    if is_letters_topic and is_own_topic and not described.description.has_begun:
                         # The letters become ready for this queue when its first worker comes.
                         unread = DemandShare(free=described.description.dead_here)
                         figures.demand = figures.demand.plus(unread)
-                if len(places) % 100 == 0:
+                if len(places) % TURN_PLACES == 0:
                     await asyncio.sleep(0)
         self._known = {place: known for place, known in self._known.items() if place in places}
-        return found, is_complete
+        return by_queue, is_complete
 
     async def _describe(
         self, group: str, partition: Partition, main: TopicImage, *, may_ask: bool, with_demand: bool
@@ -137,9 +141,10 @@ class QueueCensus:
             # A queue that was deleted and created again may have equal settings, but `main.queues` is then
             # another object. The stamp keeps that object alive, so that its id is not reused.
             stamp = partition.leader, bounds, counters and counters.runs, id(main.queues), main.queues
-            if known is not None and known.stamp == stamp and not known.description.waiting:
+            if known is not None and known.stamp == stamp:
+                changes_with_time = known.description.waiting  # such messages become ready
                 lacks_demand = with_demand and known.demand is None
-                if not lacks_demand:
+                if not changes_with_time and not lacks_demand:
                     return known
             if not may_ask:
                 raise TimeoutError
@@ -150,31 +155,37 @@ class QueueCensus:
         demand = share_of(table, description, now_ms) if with_demand else None
         if known is not None and known.description.oldest_offset == description.oldest_offset:
             oldest_at_ms = known.oldest_at_ms
+        elif description.oldest_offset is None:
+            oldest_at_ms = None
         else:
-            offset = description.oldest_offset
-            if offset is not None:
-                async with asyncio.timeout(READ_SECONDS if may_ask else 0):
-                    await preload_for_lag(partition, offset)
-            oldest_at_ms = None if offset is None else record_time_ms(partition, offset, now_ms)
-        self._known[place] = described = _Described(stamp, description, oldest_at_ms, demand)
+            timeout_s = READ_SECONDS if may_ask else 0
+            async with asyncio.timeout(timeout_s):
+                await preload_for_lag(partition, description.oldest_offset)
+            oldest_at_ms = record_time_ms(partition, description.oldest_offset, now_ms)
+        described = _Described(stamp, description, oldest_at_ms, demand)
+        self._known[place] = described
         return described
 
-    def _add(self, figures: QueueFigures, described: _Described, has_letters: bool) -> None:
+    def _add(self, figures: QueueFigures, described: _Described, are_letters: bool) -> None:
         """Add one partition to a queue's figures. `are_letters`: it has the queue's dead letters."""
-        its = described.description
-        figures.ready += its.ready
-        figures.unjudged += its.unjudged
-        figures.leased += its.leased
-        figures.waiting += its.waiting
-        # Dead letters that were redriven are counted as what they are now.
-        redriven = its.ready + its.leased + its.waiting if has_letters else 0
-        figures.dead += -(its.finished + redriven) if has_letters else its.dead
-        figures.dead_max += its.dead_here - redriven
-        figures.has_deleted_letters |= has_letters and its.is_trimmed
-        figures.workers = max(figures.workers, len(its.workers))
-        figures.processes.update(each.terms.process for each in its.workers if each.terms.process)
-        figures.full += its.is_full
-        figures.reasons.update(its.reasons)
+        counts = described.description
+        figures.ready += counts.ready
+        figures.unjudged += counts.unjudged
+        figures.leased += counts.leased
+        figures.waiting += counts.waiting
+        if are_letters:
+            # A letter that was redriven counts as ready, leased or waiting, and so no longer as dead.
+            redriven = counts.ready + counts.leased + counts.waiting
+            figures.dead -= counts.finished + redriven
+            figures.dead_max += counts.dead_here - redriven
+            figures.has_deleted_letters |= counts.is_trimmed
+        else:
+            figures.dead += counts.dead
+            figures.dead_max += counts.dead_here
+        figures.workers = max(figures.workers, len(counts.workers))
+        figures.processes.update(worker.terms.process for worker in counts.workers if worker.terms.process)
+        figures.full += counts.is_full
+        figures.reasons.update(counts.reasons)
         if described.demand is not None:
             figures.demand = figures.demand.plus(described.demand)
         if described.oldest_at_ms is not None:
@@ -183,7 +194,8 @@ class QueueCensus:
     def totals(self, image: MetadataImage) -> Iterator[tuple[Series, float]]:
         """Yield what each partition adds to the totals of its queue, since this broker started."""
         for (group, topic_id, _), counted in self._dispatchers.counters.items():
-            if (main := _main_topic(image, topic_id)) is None:
+            main = _main_topic(image, topic_id)
+            if main is None:
                 continue
             yield Series(main.name, group, "failed"), counted.redelivered + counted.dead.total()
             # In a dead-letter topic, a redrive also settles all earlier letters, which nobody has handled.

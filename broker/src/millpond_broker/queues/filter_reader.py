@@ -55,8 +55,10 @@ class FilterTurns:
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[Wake, int] = {}  # each reader at most once
-        self._is_by_work = self._must_rest = False
+        self._waiting: dict[Wake, int] = {}
+        """The work that each waiting reader has left, by its callback, in the order of arrival."""
+        self._is_by_work = False
+        self._must_rest = False
 
     def ask(self, begin: Wake, work: int, *, has_worked: bool) -> None:
         """Have `begin` called in a later turn.
@@ -75,7 +77,9 @@ class FilterTurns:
             return
         waiting = self._waiting
         self._is_by_work = not self._is_by_work
-        begin = min(waiting, key=waiting.__getitem__) if self._is_by_work else next(iter(waiting))
+        begin = next(iter(waiting))
+        if self._is_by_work:
+            begin = min(waiting, key=waiting.__getitem__)
         del waiting[begin]
         if waiting:
             asyncio.get_running_loop().call_soon(self._give)
@@ -94,9 +98,11 @@ class FilterReader:
         self._read: deque[StoredBatch] = deque()
         """The batches that are read, and not judged yet."""
         self._judging: Iterator[_Verdicts] = iter(())
-        """The rest of a batch."""
-        self._at: tuple[Filter, int] | None = None
-        """By which filter, and from which offset, those two go on."""
+        """The verdicts on the rest of the current batch."""
+        self._filter: Filter | None = None
+        """The filter by which `_judging` judges."""
+        self._next_offset = 0
+        """The offset at which `_judging` and `_read` go on."""
         self._has_warned = False
         self.retry_at = -math.inf
         """When to read again after an error."""
@@ -122,18 +128,27 @@ class FilterReader:
         work = 0
         has_turn = self._has_turn
         self._has_turn = False
-        while (verdicts := table.filter_verdicts) and (offset := table.unjudged) is not None:
-            left = (table.high_watermark - offset) * verdicts.filter.cost
-            if work >= WORK_MAX or (left > AT_ONCE_MAX and not has_turn):
-                self._turns.ask(self._begin_turn, left, has_worked=work >= WORK_MAX)
+        while verdicts := table.filter_verdicts:
+            offset = table.unjudged
+            if offset is None:
                 return
-            if self._at is None or self._at[0] is not verdicts.filter or self._at[1] > offset:
-                self._at, self._judging, self._read = (verdicts.filter, offset), iter(()), deque()
-            if (found := next(self._judging, None)) is not None:
-                start, accepted, cost = found
+            work_left = (table.high_watermark - offset) * verdicts.filter.cost
+            needs_turn = work_left > AT_ONCE_MAX and not has_turn
+            if work >= WORK_MAX or needs_turn:
+                self._turns.ask(self._begin_turn, work_left, has_worked=work >= WORK_MAX)
+                return
+            if self._filter is not verdicts.filter or self._next_offset > offset:
+                # The filter has changed, or the table wants earlier records: start over.
+                self._filter = verdicts.filter
+                self._next_offset = offset
+                self._judging = iter(())
+                self._read = deque()
+            judged = next(self._judging, None)
+            if judged is not None:
+                start, accepted, cost = judged
                 table.take_verdicts(start, accepted)
-                self._at = (verdicts.filter, start + len(accepted))
-                work = work + cost
+                self._next_offset = start + len(accepted)
+                work += cost
             elif not self._read:
                 if not partition.is_cached(offset, READ_BYTES, self._wake):
                     return
@@ -141,27 +156,33 @@ class FilterReader:
                 self._read = deque(with_gaps_marked(partition, offset, stored))
                 if not self._read:
                     return
-                work += BATCH_WORK + (sum(each.batch.header.size_bytes for each in stored) >> 10)
-            elif (each := self._read.popleft()).batch.header.next_offset > offset:
-                self._judging = self._judge(each, verdicts.filter, offset)
-                work = work + BATCH_WORK
+                read_bytes = sum(stored_batch.batch.header.size_bytes for stored_batch in stored)
+                work += BATCH_WORK + (read_bytes >> 10)
+            else:
+                next_batch = self._read.popleft()
+                if next_batch.batch.header.next_offset > offset:
+                    self._judging = self._judge(next_batch, verdicts.filter, offset)
+                    work += BATCH_WORK
 
-    def _judge(self, stored: StoredBatch, by: Filter, at: int) -> Iterator[_Verdicts]:
+    def _judge(self, stored: StoredBatch, queue_filter: Filter, at: int) -> Iterator[_Verdicts]:
         """Yield verdicts from offset `at` to the batch's end.
 
         Offsets without a record are rejected. Lost and unreadable records are accepted, so that they are
         reported as in a queue without a filter.
         """
         header = stored.batch.header
-        rest = is_lost(header)
+        is_rest_accepted = is_lost(header)
         if has_records(stored.batch) and not self._partition.aborted_among([stored]):
             try:
-                for offsets, accepted, cost in _judge_records(stored.batch, by):
+                for offsets, accepted, cost in _judge_records(stored.batch, queue_filter):
                     if offsets[-1] < at:
                         yield at, [], cost
                         continue
-                    if offsets[0] != at or len(offsets) != offsets[-1] + 1 - at:
-                        matching = {offset for offset, it in zip(offsets, accepted, strict=True) if it}
+                    is_contiguous = offsets[0] == at and len(offsets) == offsets[-1] + 1 - at
+                    if not is_contiguous:  # the offsets begin elsewhere, or have gaps
+                        matching = {
+                            offset for offset, matches in zip(offsets, accepted, strict=True) if matches
+                        }
                         yield from _in_pieces(at, offsets[0], is_accepted=False)
                         at = max(at, offsets[0])
                         yield at, [offset in matching for offset in range(at, offsets[-1] + 1)], cost
@@ -169,12 +190,12 @@ class FilterReader:
                         yield at, accepted, cost
                     at = offsets[-1] + 1
             except (CorruptBatch, UnsupportedFormat) as error:
-                rest = True
+                is_rest_accepted = True
                 if not self._has_warned:
                     self._has_warned = True
                     name = str(self._partition.name)
                     event(_log, logging.WARNING, "keys_unreadable", log=name, error=str(error))
-        yield from _in_pieces(at, header.next_offset, is_accepted=rest)
+        yield from _in_pieces(at, header.next_offset, is_accepted=is_rest_accepted)
 
 
 def _in_pieces(start: int, end: int, *, is_accepted: bool) -> Iterator[_Verdicts]:
@@ -183,33 +204,37 @@ def _in_pieces(start: int, end: int, *, is_accepted: bool) -> Iterator[_Verdicts
         yield at, [is_accepted] * min(WORK_MAX, end - at), BATCH_WORK
 
 
-def _judge_records(batch: Batch, by: Filter) -> Iterator[tuple[list[int], list[bool], int]]:
+def _judge_records(batch: Batch, queue_filter: Filter) -> Iterator[tuple[list[int], list[bool], int]]:
     """Yield the offsets of some records at a time, whether each is accepted, and the work for them."""
-    count_max = max(1, WORK_MAX // by.cost)
+    count_max = max(1, WORK_MAX // queue_filter.cost)
     for part in decode_batch_parts(batch):
         for at in range(0, len(part.offsets), count_max):
-            some = slice(at, at + count_max)
-            offsets = list(part.offsets[some])
-            keys = [None] * len(offsets) if part.keys is None else part.keys[some]
-            headers = [_NO_HEADERS] * len(offsets) if part.headers is None else part.headers[some]
-            decoded = 0 if at else sum(len(value) for value in part.values if value) >> 10
-            yield offsets, by.accepts(keys, headers), len(offsets) * by.cost + decoded
+            span = slice(at, at + count_max)
+            offsets = list(part.offsets[span])
+            keys = [None] * len(offsets) if part.keys is None else part.keys[span]
+            headers = [_NO_HEADERS] * len(offsets) if part.headers is None else part.headers[span]
+            decoded_kib = 0
+            if not at:  # the cost of decoding a part counts with its first records
+                decoded_kib = sum(len(value) for value in part.values if value) >> 10
+            yield offsets, queue_filter.accepts(keys, headers), len(offsets) * queue_filter.cost + decoded_kib
 
 
-def count_accepted(batch: Batch, by: Filter) -> tuple[int, int]:
+def count_accepted(batch: Batch, queue_filter: Filter) -> tuple[int, int]:
     """Return how many records of a batch a filter accepts, and how many it has not judged.
 
     Judging stops after COUNTED_MAX, which is enough work for one turn of the loop. Unreadable records count
     as accepted.
     """
     count = 0
-    left = batch.header.record_count
+    unjudged = batch.header.record_count
     work = 0
     try:
-        for _, accepted, cost in _judge_records(batch, by):
-            count, left, work = count + sum(accepted), left - len(accepted), work + cost
+        for _, accepted, cost in _judge_records(batch, queue_filter):
+            count += sum(accepted)
+            unjudged -= len(accepted)
+            work += cost
             if work >= COUNTED_MAX:
                 break
     except (CorruptBatch, UnsupportedFormat):
-        return count + left, 0
-    return count, left
+        return count + unjudged, 0
+    return count, unjudged

@@ -10,6 +10,7 @@ other brokers.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
@@ -76,26 +77,37 @@ class Growth:
         topic = image.topics.get(image.topic_ids.get(name, b""))
         if topic is None or image.feature_level < HOLDERS_LEVEL:
             return
-        places = [
-            (tier, number)
-            for tier in (topic, *companions_of(image, topic))
-            if len(tier.partitions) < partitions and (tier is topic or not tier.name.endswith(DEAD_LETTERS))
-            for number in range(len(tier.partitions))
+        # The topic's priority topics grow with it, but dead-letter topics keep their partitions (rule Q8).
+        priority_topics = [
+            other for other in companions_of(image, topic) if not other.name.endswith(DEAD_LETTERS)
         ]
-        for group in (topic if name.endswith(DEAD_LETTERS) else owner_of(image, topic)).queues:
-            found: list[_Counted] = []
-            for at in range(0, len(places), AT_ONCE):
-                asking = (self._ask(group, *place) for place in places[at : at + AT_ONCE])
-                for each in await asyncio.gather(*asking, return_exceptions=True):
-                    if isinstance(each, BaseException):
-                        raise each
-                    found.append(each)
-            if any(each.is_in_order for each in found) and (count := sum(each.unsettled for each in found)):
+        places = [
+            (growing, number)
+            for growing in (topic, *priority_topics)
+            if len(growing.partitions) < partitions
+            for number in range(len(growing.partitions))
+        ]
+        with_queues = topic if name.endswith(DEAD_LETTERS) else owner_of(image, topic)
+        for group in with_queues.queues:
+            answers = await self._ask_all(group, places)
+            count = sum(answer.unsettled for answer in answers)
+            if count and any(answer.is_in_order for answer in answers):
                 raise InvalidRequest(
                     reason=f"the queue {group!r} keeps an order and has not settled {count} messages of"
                     f" {name!r}, which later ones in new partitions would overtake; add partitions when"
                     " it is empty, or give up the order first"
                 )
+
+    async def _ask_all(self, group: str, places: Sequence[tuple[TopicImage, int]]) -> list[_Counted]:
+        """Ask the leaders of these partitions, AT_ONCE at a time. Raises the first error."""
+        answers: list[_Counted] = []
+        for at in range(0, len(places), AT_ONCE):
+            asking = (self._ask(group, *place) for place in places[at : at + AT_ONCE])
+            for answer in await asyncio.gather(*asking, return_exceptions=True):
+                if isinstance(answer, BaseException):
+                    raise answer
+                answers.append(answer)
+        return answers
 
     async def _ask(self, group: str, topic: TopicImage, number: int) -> _Counted:
         request = _Count(group, topic.topic_id.hex(), number)
@@ -112,16 +124,19 @@ class Growth:
         place = bytes.fromhex(request.topic_id), request.partition
         try:
             table = await self._dispatchers.view(request.group, *place)
-            if is_unknown := table.doubtful and table.holders.awaited and not table.is_in_order:
+            # After a change of leader, a worker that has not come back yet may ask for an order (rule Q3).
+            awaits_workers = table.doubtful and table.holders.awaited
+            is_order_unknown = awaits_workers and not table.is_in_order
+            if is_order_unknown:
                 self._dispatchers.of(request.group, *place)  # starts a dispatcher, which ends that wait
-            found = describe(
+            counts = describe(
                 table, 0, None, count_hidden=hidden_offset_counter(self._partitions.find(*place))
             )
         except (MillpondError, TimeoutError) as error:  # the metadata of either broker may be behind
             raise BrokerNotReady(reason=f"a queue of the topic cannot be counted now: {error}") from None
-        if is_unknown:
+        if is_order_unknown:
             raise BrokerNotReady(reason="a queue's new leader waits for its workers, which may keep an order")
-        return _Counted(found.ready + found.leased + found.waiting, table.is_in_order)
+        return _Counted(counts.ready + counts.leased + counts.waiting, table.is_in_order)
 
     async def answer(self, question: Coordinate) -> Reply:
         """Count a queue in a partition that this broker leads."""

@@ -71,23 +71,28 @@ class KeyReader:
         """Repeat the first of three steps that applies: pass decoded keys, read batches, or decode one."""
         partition = self._partition
         work = 0
-        read: deque[StoredBatch] = deque()
+        undecoded: deque[StoredBatch] = deque()
         while (offset := table.wanted_key) is not None and offset < partition.stable_end:
             if work >= WORK_MAX:
                 self._wake()
                 return
-            if self._source == table.placement.source and self._keys.start <= offset < self._keys.end:
+            has_same_source = self._source == table.placement.source
+            if has_same_source and self._keys.start <= offset < self._keys.end:
                 work += BATCH_WORK + table.take_keys(self._keys, now, now_ms)
-            elif not read or read[0].batch.header.base_offset > offset:
+            elif not undecoded or undecoded[0].batch.header.base_offset > offset:
                 if not partition.is_cached(offset, READ_BYTES, self._wake):
                     return
                 stored = partition.read(offset, READ_BYTES, partition.stable_end)
-                if not (read := deque(with_gaps_marked(partition, offset, stored))):
+                undecoded = deque(with_gaps_marked(partition, offset, stored))
+                if not undecoded:
                     return
                 work += BATCH_WORK
-            elif (each := read.popleft()).batch.header.next_offset > offset:
-                self._decode(table, each, offset)
-                work += 1 + len(self._keys.hashes) // 2 + (each.batch.header.size_bytes >> 10)
+            else:
+                next_batch = undecoded.popleft()
+                header = next_batch.batch.header
+                if header.next_offset > offset:
+                    self._decode(table, next_batch, offset)
+                    work += 1 + len(self._keys.hashes) // 2 + (header.size_bytes >> 10)
 
     def _decode(self, table: LeaseTable, stored: StoredBatch, offset: int) -> None:
         """Decode the keys of a batch into `_keys`. Markers, aborted batches and gaps have NO_RECORD."""

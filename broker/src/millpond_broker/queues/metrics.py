@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final, get_args
+from typing import Final, NamedTuple, get_args
 
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.metadata.image import MetadataImage
@@ -41,6 +41,14 @@ Name = tuple[str, str]
 """Topic and group."""
 
 
+class _Oldest(NamedTuple):
+    """The first unsettled message of a queue in one partition."""
+
+    offset: int
+    sent_ms: int
+    """The message's timestamp, in ms since 1970."""
+
+
 class QueueGauges:
     """Computes the metrics of work queues at each scrape."""
 
@@ -48,14 +56,15 @@ class QueueGauges:
         self._backlogs = backlogs
         self._partitions = partitions
         self._dispatchers = dispatchers
-        self._oldest: dict[tuple[str, Partition], tuple[int, int]] = {}
-        """The offset of the first unsettled message, and since when it has waited, in ms since 1970."""
+        self._oldest: dict[tuple[str, Partition], _Oldest] = {}
+        """By group and partition. It is kept between scrapes, so that a message's time is read only once."""
 
     def gauges(self, image: MetadataImage, now_ms: int) -> Iterator[Gauge]:
         """Yield the metrics of all queues that have a partition here."""
         counters: dict[Name, Counter[str]] = {}
         for (group, topic_id, _), counted in self._dispatchers.counters.items():
-            if (main := queue_topic(image, topic_id, group)) is not None:
+            main = queue_topic(image, topic_id, group)
+            if main is not None:
                 counts = counters.setdefault((main.name, group), Counter())
                 counts["settled"] += counted.settled
                 counts["redelivered"] += counted.redelivered
@@ -65,9 +74,9 @@ class QueueGauges:
                 counts.update(counted.dead)
                 counts.update({bound: counted.waits_within(ms) for bound, ms in BOUNDS_MS.items()})
                 counts["+Inf"] += sum(counted.waits)
-        found: dict[Name, Counter[str]] = {}
-        yield from self._partition_gauges(image, now_ms, found)
-        for (topic, group), counts in found.items():
+        by_queue: dict[Name, Counter[str]] = {}
+        yield from self._partition_gauges(image, now_ms, by_queue)
+        for (topic, group), counts in by_queue.items():
             labels = {"topic": topic, "group": group}
             for name in ("ready", "limited", "leased", "waiting", "unjudged", "full", "workers"):
                 yield f"queue_{name}", labels, counts[name]
@@ -84,10 +93,10 @@ class QueueGauges:
                 yield "queue_delivered_within_total", labels | {"le": bound}, counts[bound]
 
     def _partition_gauges(
-        self, image: MetadataImage, now_ms: int, found: dict[Name, Counter[str]]
+        self, image: MetadataImage, now_ms: int, by_queue: dict[Name, Counter[str]]
     ) -> Iterator[Gauge]:
         """Add the counts of each queue to `by_queue`, and yield the metrics of each partition."""
-        oldest = self._oldest
+        earlier_oldest = self._oldest
         self._oldest = {}
         for partition in self._partitions:
             if partition.leader is None or partition.log is None:
@@ -97,7 +106,7 @@ class QueueGauges:
                 main = queue_topic(image, partition.topic_id, group)
                 if state is None or main is None:
                     continue
-                counts = found.setdefault((main.name, group), Counter())
+                counts = by_queue.setdefault((main.name, group), Counter())
                 described = describe(state, now_ms, count_hidden=hidden_offset_counter(partition))
                 for name in SUMMED:
                     counts[name] += getattr(described, name)
@@ -108,26 +117,29 @@ class QueueGauges:
                 counters = self._dispatchers.counters.get(
                     (group, partition.topic_id, partition.name.partition)
                 )
-                yield "queue_partition_settled_total", labels, 0 if counters is None else counters.settled
+                settled = 0 if counters is None else counters.settled
+                yield "queue_partition_settled_total", labels, settled
                 counts["full"] += described.is_full
                 counts["depth"] = settings.depth or 0
                 counts["workers"] = max(counts["workers"], len(described.workers))
                 counts["unattended_days"] = self._backlogs.unattended_days(settings)
-                if (offset := described.oldest_offset) is not None:
-                    since = oldest.get((group, partition))
-                    # While the record comes from the disk, the time of the last scrape stands.
-                    is_outdated = since is None or since[0] != offset
-                    read_later = _OldestRead(self, group, partition, offset, now_ms)
-                    if is_outdated and is_cached_for_lag(partition, offset, read_later):
-                        since = offset, record_time_ms(partition, offset, now_ms)
-                    if since is not None:
-                        self._oldest[group, partition] = since
-                        counts["oldest_ms"] = max(counts["oldest_ms"], now_ms - since[1])
+                offset = described.oldest_offset
+                if offset is None:
+                    continue
+                oldest = earlier_oldest.get((group, partition))
+                is_outdated = oldest is None or oldest.offset != offset
+                # While the record is being read from the disk, the time of the last scrape stands.
+                read_later = _OldestRead(self, group, partition, offset, now_ms)
+                if is_outdated and is_cached_for_lag(partition, offset, read_later):
+                    oldest = _Oldest(offset, record_time_ms(partition, offset, now_ms))
+                if oldest is not None:
+                    self._oldest[group, partition] = oldest
+                    counts["oldest_ms"] = max(counts["oldest_ms"], now_ms - oldest.sent_ms)
 
     def note_oldest(self, group: str, partition: Partition, offset: int, now_ms: int) -> None:
         """Keep the time of a queue's first unsettled message for the next scrape, if it can be read now."""
         if partition.leader is not None and is_cached_for_lag(partition, offset, _at_next_scrape):
-            self._oldest[group, partition] = offset, record_time_ms(partition, offset, now_ms)
+            self._oldest[group, partition] = _Oldest(offset, record_time_ms(partition, offset, now_ms))
 
 
 @dataclass(frozen=True)

@@ -227,8 +227,9 @@ class WorkQueues:
         _, leader = partition.leading()
         log_end = partition.stable_end
         table = await self._dispatchers.view(*queue, leader.epoch_start)
-        is_behind = (unjudged := table.unjudged) is not None and unjudged < log_end
-        found = list[Listed]()
+        unjudged = table.unjudged
+        is_filter_behind = unjudged is not None and unjudged < log_end
+        listed = list[Listed]()
         limit = min(limit, LISTED_MAX)
         # Messages in these states are listed from ranges of offsets, so gaps in the log must be left out.
         gaps = table.gaps() if state in (State.READY, State.DEAD) else OffsetSet()
@@ -236,16 +237,18 @@ class WorkQueues:
 
         def list_part(first: int, end: int) -> list[Listed]:
             now_ms = self._clock.now_ms()
-            return list_records(table, state, now_ms, first, limit - len(found), reason=reason, end=end)
+            return list_records(table, state, now_ms, first, limit - len(listed), reason=reason, end=end)
 
         for first, end in [between for part in parts for between in gaps.missing(*part)]:
-            found += await self._dispatchers.with_keys(*queue, partial(list_part, first, end))
-            if len(found) >= limit:
-                return found
+            listed += await self._dispatchers.with_keys(*queue, partial(list_part, first, end))
+            if len(listed) >= limit:
+                return listed
             await asyncio.sleep(0)
-        if is_behind and not reason and lists_backlog(table, state, self._clock.now_ms()):
+        # With a reason, only messages that have failed are listed, and the filter has judged all of those.
+        may_be_incomplete = is_filter_behind and not reason
+        if may_be_incomplete and lists_backlog(table, state, self._clock.now_ms()):
             raise BrokerNotReady(reason="the queue's filter is still reading its backlog")
-        return found
+        return listed
 
     async def find(self, queue: Queue, key: bytes) -> Found | None:
         """Return the newest message with this key, and its state; None if the partition has none."""
@@ -296,17 +299,18 @@ class WorkQueues:
         self._check_feature_level()
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
-        found = self._dispatchers.of(*queue)
-        async with ReceiptCall(found) as call:
+        dispatcher = self._dispatchers.of(*queue)
+        async with ReceiptCall(dispatcher) as call:
             await call.wait_for_table()  # loading claims the name for the group
             if reopen and is_dead_letter_topic(self._metadata.image, queue.topic_id):
                 await self._register_on_dead_letter_topic(queue.group, queue.topic_id)
             table = await call.wait_for_table()  # only now, since it may have been loaded again meanwhile
-            settle = _without_lost(found.partition, settle, leader_epoch)
-            reopen = _without_lost(found.partition, reopen, leader_epoch)
-            settle = without_redriven(table, settle) if spares_redriven else settle
+            settle = _without_lost(dispatcher.partition, settle, leader_epoch)
+            reopen = _without_lost(dispatcher.partition, reopen, leader_epoch)
+            if spares_redriven:
+                settle = without_redriven(table, settle)
             change(table, call.caller, settle, reopen, self._clock.monotonic())
-            found.interrupt()
+            dispatcher.interrupt()
             (answer,) = await call.answers()
             assert isinstance(answer, Changed), "it was a change"
             return answer
@@ -330,66 +334,80 @@ class WorkQueues:
         holds them back (rule Q22). Raises BrokerNotReady if that is still not known after PREPARE_SECONDS.
         """
         self._check_feature_level()
-        found = self._dispatchers.of(*queue)
-        found.counters.was_visited = True
-        async with ReceiptCall(found, max(1, wanted.messages_max)) as call:
+        dispatcher = self._dispatchers.of(*queue)
+        dispatcher.counters.was_visited = True
+        async with ReceiptCall(dispatcher, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s
-            (await call.wait_for_table()).look_ahead(self._clock.monotonic())
-            found.look()
-            end = found.partition.stable_end
+            table = await call.wait_for_table()
+            table.look_ahead(self._clock.monotonic())
+            dispatcher.look()
+            end = dispatcher.partition.stable_end
             prepared_by = max(until, self._clock.monotonic()) + PREPARE_SECONDS
             preloaded: int | None = None
             while True:
-                table, now = await call.wait_for_table(), self._clock.monotonic()
+                table = await call.wait_for_table()
+                now = self._clock.monotonic()
                 if table.is_in_order:
                     raise InvalidRequest(reason="messages of a queue with an order go to workers only")
                 is_admitted = table.admit(redriven_only=wanted.redriven_only)
                 call.credit = max(1, wanted.messages_max) if is_admitted else 0
-                if is_admitted and table.available(now) and (room := found.room(call, 0.0, now)):
+                room = 0
+                if is_admitted and table.available(now):
+                    room = dispatcher.room(call, 0.0, now)
+                if room:
                     if not wanted.messages_max:
                         return [], True
                     offset, read_bytes = next_read(table, now)
-                    if offset != preloaded and await found.partition.preloader.wait(offset, read_bytes):
+                    if offset != preloaded and await dispatcher.partition.preloader.wait(offset, read_bytes):
                         # Other tasks have run, so another message may be next by now.
                         preloaded = offset
                         continue
                     preloaded = None
-                    if leased := await self._hand_out(found, table, call, room, wanted):
+                    leased = await self._hand_out(dispatcher, table, call, room, wanted)
+                    if leased:
                         return leased, table.available(self._clock.monotonic()) > 0
                 if now >= until:
                     may_take = is_admitted and wanted.messages_max > 0
-                    if not (may_take and self._expects_messages(found, table, call, end)):
+                    if not (may_take and self._expects_messages(dispatcher, table, call, end)):
                         return [], False
                     if now >= prepared_by:
                         raise BrokerNotReady(reason="the queue's next messages are being prepared")
+                timeout_s = until - now if now < until else PREPARE_POLL_SECONDS
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(until - now if now < until else PREPARE_POLL_SECONDS):
+                    async with asyncio.timeout(timeout_s):
                         await call.wait_for_notification()
 
-    def _expects_messages(self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, end: int) -> bool:
+    def _expects_messages(
+        self, dispatcher: Dispatcher, table: LeaseTable, call: ReceiptCall, end: int
+    ) -> bool:
         """Whether a call that has got nothing may yet get a message that is ready, from before `end`."""
         now = self._clock.monotonic()
-        found.catch_up(table, now)
+        dispatcher.catch_up(table, now)
         if table.available(now):
-            return found.room(call, 0.0, now) > 0
+            return dispatcher.room(call, 0.0, now) > 0
         return table.is_preparing(end, self._clock.now_ms())
 
     async def _hand_out(
-        self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
+        self, dispatcher: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
     ) -> list[Leased]:
         """Lease up to `room` messages with receipts, and return them once that is stored (rule Q2)."""
         now = self._clock.monotonic()
         now_ms = self._clock.now_ms()
-        payload = LeasePayload(found.partition, self._dispatchers.unpacked, found.note_lost, now)
+        payload = LeasePayload(dispatcher.partition, self._dispatchers.unpacked, dispatcher.note_lost, now)
         lease_s = wanted.lease_s or table.lease_s
         leased = list[Leased]()
         answers = 0
         try:
             while room > 0 and not payload.is_full and table.available(now):
-                end = payload.reach(table, next_read(table, now)[0], found.look if leased else None)
+                offset, _ = next_read(table, now)
+                wake = dispatcher.look if leased else None
+                end = payload.reach(table, offset, wake)
                 if end is None:
                     break
-                count, end = (1, table.next_offset) if table.has_due(now) else (room, end)
+                count = room
+                if table.has_due(now):  # a redelivery goes alone, without new records
+                    count = 1
+                    end = table.next_offset
                 leases = receiving.receive(
                     table,
                     call.caller,
@@ -405,20 +423,21 @@ class WorkQueues:
                 answers += 1
                 leased += [Leased(0, lease, b"") for lease in leases]  # to be released if a read fails
                 for at, lease in enumerate(leases, len(leased) - len(leases)):
-                    room -= (messages := lease.records.end - lease.records.start)
-                    found.charge_rate_limit(messages)
-                    found.counters.count_delivery(lease, now_ms - payload.add(lease.records))
+                    messages = lease.records.end - lease.records.start
+                    room -= messages
+                    dispatcher.charge_rate_limit(messages)
+                    dispatcher.counters.count_delivery(lease, now_ms - payload.add(lease.records))
                     # Each lease has its own batches. An older client fails all messages that come with an
                     # unreadable batch.
                     leased[at] = Leased(0, lease, payload.pack())
             if leased:
                 await call.answers(answers)
         except BaseException:  # the caller gets nothing: release the leases for other workers
-            back = [
-                Settlement((call, 0), each.lease.ticket, each.lease.records, Verdict.RELEASE)
-                for each in leased
+            releases = [
+                Settlement((call, 0), unsent.lease.ticket, unsent.lease.records, Verdict.RELEASE)
+                for unsent in leased
             ]
-            receiving.settle(table, back, now_ms)
+            receiving.settle(table, releases, now_ms)
             raise
         return leased
 
@@ -426,9 +445,12 @@ class WorkQueues:
         """Apply the outcomes of received messages. They are durable when this returns."""
         self._check_feature_level()
         async with ReceiptCall(self._dispatchers.of(*queue)) as call:
-            named = [each._replace(caller=(call, each.caller)) for each in settlements]
-            receiving.settle(await call.wait_for_table(), named, self._clock.now_ms())
-            return [each for each in await call.answers(len(named)) if isinstance(each, Settled)]
+            with_callers = [
+                settlement._replace(caller=(call, settlement.caller)) for settlement in settlements
+            ]
+            receiving.settle(await call.wait_for_table(), with_callers, self._clock.now_ms())
+            answers = await call.answers(len(with_callers))
+            return [answer for answer in answers if isinstance(answer, Settled)]
 
     async def begin(self, queue: Queue, offset: int) -> None:
         """Make a group that is new to the partition begin at this offset. Durable when this returns."""
@@ -447,7 +469,8 @@ class WorkQueues:
         self._check_feature_level()
         async with ReceiptCall(self._dispatchers.of(*queue)) as call:
             table = await call.wait_for_table()
-            now, now_ms = self._clock.monotonic(), self._clock.now_ms()
+            now = self._clock.monotonic()
+            now_ms = self._clock.now_ms()
             receiving.extend(table, call.caller, held, lease_s or table.lease_s, now=now, now_ms=now_ms)
             (answer,) = await call.answers()
             assert isinstance(answer, Settled), "it names what was lost"
@@ -486,13 +509,16 @@ class WorkQueues:
         """Whether dead letters of a topic were redriven for the group."""
         image = self._metadata.image
         topic = image.topics.get(topic_id)
-        if topic is None or (letters := image.topic_ids.get(topic.name + DEAD_LETTERS)) is None:
+        if topic is None:
             return False
-        return group in image.topics[letters].queues
+        letters_id = image.topic_ids.get(topic.name + DEAD_LETTERS)
+        return letters_id is not None and group in image.topics[letters_id].queues
 
     def answer(self, question: Coordinate) -> Awaitable[Reply]:
         """Serve another broker's request to a queue coordinator, or a queue's leader, on this broker."""
-        return (self.growth if question.group == FOR_LEADER else self._coordinators).answer(question)
+        if question.group == FOR_LEADER:
+            return self.growth.answer(question)
+        return self._coordinators.answer(question)
 
 
 def _without_lost(partition: Partition, ranges: Sequence[Range], leader_epoch: int | None) -> list[Range]:

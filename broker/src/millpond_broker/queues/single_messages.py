@@ -129,7 +129,8 @@ class SingleMessages:
         """
         dispatcher = self._dispatchers.of(group, partition.topic_id, partition.name.partition)
         async with ReceiptCall(dispatcher) as call:
-            table, bounds = await call.wait_for_table(), partition.stable_bounds()
+            table = await call.wait_for_table()
+            bounds = partition.stable_bounds()
             is_lost = partition.resumed_at(offset + 1, leader_epoch) <= offset
             if is_lost:
                 return Cancelled(State.SETTLED, is_cancelled=False, never_ran=False)
@@ -160,7 +161,8 @@ class SingleMessages:
         """
         dispatcher = self._dispatchers.of(group, partition.topic_id, partition.name.partition)
         async with ReceiptCall(dispatcher) as call:
-            table, bounds = await call.wait_for_table(), partition.stable_bounds()
+            table = await call.wait_for_table()
+            bounds = partition.stable_bounds()
             table.advance(bounds.log_start, bounds.high_watermark)
             offsets = await _with_keys(partition, keys, bounds.high_watermark)
             settled: dict[int, bool] = {}
@@ -169,7 +171,10 @@ class SingleMessages:
                     break  # the state was dropped, and the wait below raises the reason
                 settled |= cancel_unheld(table, offsets[end - TOGETHER : end], self._clock.now_ms())
                 dispatcher.interrupt()
-                await (asyncio.sleep(0) if end % STEP_MESSAGES else _wait_until_stored(call, table))
+                if end % STEP_MESSAGES:
+                    await asyncio.sleep(0)
+                else:
+                    await _wait_until_stored(call, table)
             await _wait_until_stored(call, table)
             return settled
 
@@ -177,7 +182,9 @@ class SingleMessages:
         """Return the state of a message that was to be cancelled, as `Cancelled` reports it."""
         if offset in table.doubtful:
             return State.READY
-        return State.LEASED if is_held(table, offset) else self._locate(table, offset).state
+        if is_held(table, offset):
+            return State.LEASED
+        return self._locate(table, offset).state
 
     def _locate(self, table: LeaseTable, offset: int) -> Located:
         return locate(table, offset, self._clock.now_ms())
@@ -195,11 +202,11 @@ async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) 
 
     The caller may have got the offsets from a log that has lost records since, and has others in their place.
     """
-    left = sorted((offset for offset in keys if offset < end), reverse=True)
-    found = []
-    while left:
+    unchecked = sorted((offset for offset in keys if offset < end), reverse=True)
+    matching = []
+    while unchecked:
         await asyncio.sleep(0)
-        offsets = [left.pop()]
+        offsets = [unchecked.pop()]
         preloaded = asyncio.Event()
         try:
             if not partition.is_cached(offsets[0], 1, preloaded.set):
@@ -208,18 +215,18 @@ async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) 
         except OffsetOutOfRange:
             continue
         for batch in batches:
-            while left and left[-1] < batch.header.next_offset:
-                offsets.append(left.pop())
+            while unchecked and unchecked[-1] < batch.header.next_offset:
+                offsets.append(unchecked.pop())
             try:
                 records = Slices(batch)
-                stored = records.keys()
+                stored_keys = records.keys()
             except (CorruptBatch, UnsupportedFormat):  # the caller tries these singly, and gets the error
                 continue
             for offset in offsets:
                 at = records.position_of(offset)
-                if at is not None and stored[at] == keys[offset]:
-                    found.append(offset)
-    return found
+                if at is not None and stored_keys[at] == keys[offset]:
+                    matching.append(offset)
+    return matching
 
 
 def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
@@ -227,10 +234,11 @@ def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
     stored = partition.read(offset, bytes_max)
     if partition.aborted_among(stored):
         return [parse_batch(data) for data in partition.without_aborted(stored)]
-    return [each.batch for each in stored]
+    return [stored_batch.batch for stored_batch in stored]
 
 
 async def _wait_until_stored(call: ReceiptCall, table: LeaseTable) -> None:
     """Wait until all changes so far are stored, by adding an empty answer to the next step."""
     table.changes.pending.answers.append(Changed(call.caller, 0, 0))
-    (await call.answers()).clear()
+    answers = await call.answers()
+    answers.clear()  # so that the call's next wait counts from 0

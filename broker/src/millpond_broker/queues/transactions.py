@@ -38,13 +38,13 @@ class TransactionalMessages:
     def __init__(self, dispatchers: Dispatchers, clock: Clock, ask: Ask) -> None:
         self._dispatchers = dispatchers
         self._clock = clock
-        self._undecided = TransactionInquiry(clock, ask)
+        self._inquiry = TransactionInquiry(clock, ask)
 
     async def join(
-        self, found: Dispatcher, transaction: Transaction, held: Sequence[tuple[int, Range]]
+        self, dispatcher: Dispatcher, transaction: Transaction, held: Sequence[tuple[int, Range]]
     ) -> Sequence[Range]:
         """Make messages part of a transaction. Return the ranges that the caller no longer held."""
-        async with ReceiptCall(found) as call:
+        async with ReceiptCall(dispatcher) as call:
             joining.join(await call.wait_for_table(), call.caller, transaction, held)
             (answer,) = await call.answers(1, AT_ONCE_MS)
             assert isinstance(answer, Settled), "it names what was lost"
@@ -68,15 +68,21 @@ class TransactionalMessages:
         """Release the messages of aborted transactions, until cancelled."""
         while True:
             await next_tick(POLL_SECONDS)
-            found = [
-                Inquiry(transaction, 0, each.key[1], each.key[2], each.key[0])
-                for each in self._dispatchers
-                if each.table is not None and each.table.receipts.joined
-                for transaction in joining.joined(each.table)
-            ]
-            for aborted in await self._undecided.find_aborted(found):
+            for aborted in await self._inquiry.find_aborted(self._open_transactions()):
                 topic_id = bytes.fromhex(aborted.topic_id)
                 marker = Marker(topic_id, aborted.partition, aborted.transaction, False, aborted.group)
                 with suppress(MillpondError, TimeoutError):  # the transaction is asked about again
                     async with asyncio.timeout(END_SECONDS_MAX):
                         await self.end(marker)
+
+    def _open_transactions(self) -> list[Inquiry]:
+        """Return an inquiry for each transaction that holds messages, in each queue and partition."""
+        inquiries: list[Inquiry] = []
+        for dispatcher in self._dispatchers:
+            if dispatcher.table is not None and dispatcher.table.receipts.joined:
+                group, topic_id, partition = dispatcher.key
+                inquiries += [
+                    Inquiry(transaction, 0, topic_id, partition, group)
+                    for transaction in joining.joined(dispatcher.table)
+                ]
+        return inquiries

@@ -137,31 +137,42 @@ def describe(
     held, waiting = _held_and_waiting(table, now_ms)
     letters = table.letters.offsets()
     counted = Range(progress.head, _unsettled_end(table, end))
-    is_open = OffsetSet(progress.passed.missing(*counted))
+    open_offsets = OffsetSet(progress.passed.missing(*counted))
     dead = sum(progress.dead.values()) + len(letters)
     for step in table.changes.unstored_steps():
         dead += sum(step.dead.values())
         for part in step.settled:
-            is_open.discard(*part)
+            open_offsets.discard(*part)
     busy = _offsets_not_ready(table, held, waiting, letters)
     leased = sum(offset in counted for offset in held)
-    free = [part for open_ in is_open for part in busy.missing(*open_)]
+    free = [part for open_part in open_offsets for part in busy.missing(*open_part)]
     deferred = progress.deferred.count_in(*counted)
     blocked = _judge_of(table).count_blocked(counted.end, now_ms)
-    firsts = (table.first_accepted(at) for at, end in is_open if end - at > count_hidden(at, end))
+    # The oldest open record is in the first open range that is not all hidden.
+    firsts = (
+        table.first_accepted(start)
+        for start, stop in open_offsets
+        if stop - start > count_hidden(start, stop)
+    )
     first_open = next(firsts, OFFSET_MAX)
     oldest = min(first_open, progress.deferred.first)
     ready = sum(part.end - part.start - count_hidden(*part) for part in free) + deferred - blocked
     if _is_all_blocked(table, now_ms):
-        ready, blocked = 0, blocked + ready
-    unfinished = progress.finished.missing(table.log_start, table.high_watermark)
+        blocked += ready
+        ready = 0
+    if table.has_letters:
+        dead_here = len(letters)
+    else:  # this is a dead-letter topic
+        unfinished = progress.finished.missing(table.log_start, table.high_watermark)
+        dead_here = sum(part.end - part.start for part in unfinished)
+    oldest_offset = oldest if oldest in counted else None
     return Description(
         ready=ready,
         leased=leased,
         waiting=sum(offset in counted for offset in waiting) + blocked,
         dead=dead,
         expired=progress.expired,
-        oldest_offset=oldest if oldest in counted else None,
+        oldest_offset=oldest_offset,
         workers=[
             ConnectedWorker(name, sum(held.left.count for held in worker.held.values()), worker.terms)
             for name, worker in table.workers.items()
@@ -170,7 +181,7 @@ def describe(
         finished=progress.finished.count,
         is_full=table.is_full,
         has_begun=not table.is_new,
-        dead_here=len(letters) if table.has_letters else sum(part.end - part.start for part in unfinished),
+        dead_here=dead_here,
         is_trimmed=table.log_start > 0,
         unjudged=_count_unjudged(table, free, count_hidden),
     )
@@ -181,7 +192,7 @@ def _count_unjudged(table: LeaseTable, free: Iterable[Range], count_hidden: Call
     if table.filter_verdicts is None:
         return 0
     undecided = table.filter_verdicts.undecided()
-    parts = (part for each in free for part in undecided.within(*each))
+    parts = (part for free_part in free for part in undecided.within(*free_part))
     return sum(part.end - part.start - count_hidden(*part) for part in parts)
 
 
@@ -202,22 +213,30 @@ def list_records(
     states = [state]
     can_be_deferred = state in (State.READY, State.WAITING)
     if can_be_deferred and _is_all_blocked(table, now_ms):
+        # Nothing can be leased, so the records that would be ready count as waiting.
         states = [] if state is State.READY else [State.READY, State.WAITING]
-    parts = [_list_in_state(table, each, now_ms, start, has_failed=bool(reason)) for each in states]
-    parts += [_list_deferred(table, each, now_ms, Range(start, end)) for each in states if can_be_deferred]
-    found = takewhile(lambda each: each.offset < end, heapq.merge(*parts))
-    return list(islice((each for each in found if reason in each.reason), min(limit, LISTED_MAX)))
+    listings = [_list_in_state(table, source, now_ms, start, has_failed=bool(reason)) for source in states]
+    if can_be_deferred:
+        listings += [_list_deferred(table, source, now_ms, Range(start, end)) for source in states]
+    before_end = takewhile(lambda listed: listed.offset < end, heapq.merge(*listings))
+    matching = (listed for listed in before_end if reason in listed.reason)
+    return list(islice(matching, min(limit, LISTED_MAX)))
 
 
 def listing_ends(table: LeaseTable, state: State, start: int) -> list[int]:
     """Return offsets that divide a listing into parts, none of which takes long even if nothing matches."""
-    pages = table.changes.progress.deferred.pages if state in (State.READY, State.WAITING) else ()
-    return [*sorted(first for first in pages if first > start)[LISTED_PAGES::LISTED_PAGES], OFFSET_MAX]
+    if state not in (State.READY, State.WAITING):  # no deferred record is in another state
+        return [OFFSET_MAX]
+    pages = table.changes.progress.deferred.pages
+    page_starts = sorted(first for first in pages if first > start)
+    return [*page_starts[LISTED_PAGES::LISTED_PAGES], OFFSET_MAX]
 
 
 def lists_backlog(table: LeaseTable, state: State, now_ms: int) -> bool:
     """Whether the records in this state may include some that were never leased."""
-    return state is State.READY or (state is State.WAITING and _is_all_blocked(table, now_ms))
+    if state is State.WAITING:
+        return _is_all_blocked(table, now_ms)
+    return state is State.READY
 
 
 def _list_deferred(table: LeaseTable, state: State, now_ms: int, records: Range) -> Iterator[Listed]:
@@ -227,13 +246,17 @@ def _list_deferred(table: LeaseTable, state: State, now_ms: int, records: Range)
     """
     is_blocked = cache(_judge_of(table).is_blocked)
     for offset, due_ms, key, note in table.changes.progress.deferred.rows(*records):
-        if (due_ms > now_ms or is_blocked(key, now_ms)) == (state is State.WAITING):
-            yield Listed(offset, note.failures, note.reason, due_ms if due_ms > now_ms else 0)
+        is_due = due_ms <= now_ms
+        is_waiting = not is_due or is_blocked(key, now_ms)
+        if is_waiting == (state is State.WAITING):
+            shown_due_ms = 0 if is_due else due_ms
+            yield Listed(offset, note.failures, note.reason, shown_due_ms)
 
 
 def locate(table: LeaseTable, offset: int, now_ms: int) -> Located:
     """Return the state of one record, including changes that are not stored yet."""
-    if (ended := _ended_state(table, offset)) is not None:
+    ended = _ended_state(table, offset)
+    if ended is not None:
         return Located(ended, Listed(offset))
     deferred = table.changes.progress.deferred.rows(offset, offset + 1)
     return _locate_open(table, offset, now_ms)._replace(
@@ -266,13 +289,17 @@ def _ended_state(table: LeaseTable, offset: int) -> State | None:
     """Return SETTLED, or DEAD for a dead letter that can be redriven; None if the record is open."""
     changes = table.changes
     steps = list(table.changes.unstored_steps())
-    if offset in changes.progress.finished or any(offset in part for step in steps for part in step.finished):
+    if offset in changes.progress.finished:
+        return State.SETTLED
+    if any(offset in part for step in steps for part in step.finished):
         return State.SETTLED
     if any(offset in step.reopened for step in steps):
         return None
     if changes.settled_in(Range(offset, offset + 1)) or offset in (table.filter_verdicts or ()):
         return State.DEAD if table.is_closed else State.SETTLED
-    return State.DEAD if table.is_closed and offset >= table.next_offset else None
+    if table.is_closed and offset >= table.next_offset:  # a letter that no redrive has reached yet
+        return State.DEAD
+    return None
 
 
 def change(
@@ -296,14 +323,15 @@ def without_redriven(table: LeaseTable, records: Sequence[Range]) -> Sequence[Ra
     """
     if not table.is_closed:
         return records
-    ended = OffsetSet(records)
+    not_redriven = OffsetSet(records)
     settled = OffsetSet(table.changes.settled_in(Range(0, table.next_offset)))
-    ended.discard(0, table.next_offset)
-    for part in (each for asked in records for each in settled.within(*asked)):
-        ended.add(*part)
+    not_redriven.discard(0, table.next_offset)
+    for asked in records:
+        for part in settled.within(*asked):
+            not_redriven.add(*part)
     for part in (each for step in table.changes.unstored_steps() for each in step.reopened):
-        ended.discard(*part)
-    return list(ended)
+        not_redriven.discard(*part)
+    return list(not_redriven)
 
 
 def begin(table: LeaseTable, caller: object, offset: int) -> None:
@@ -311,7 +339,9 @@ def begin(table: LeaseTable, caller: object, offset: int) -> None:
 
     Nothing changes for a group that has begun. `caller` gets a `Changed` once this is stored.
     """
-    settled = _settle(table, OffsetSet([(0, offset)])) if table.is_new else 0
+    settled = 0
+    if table.is_new:
+        settled = _settle(table, OffsetSet([(0, offset)]))
     table.changes.pending.answers.append(Changed(caller, settled, 0))
 
 
@@ -325,12 +355,12 @@ def _settle(table: LeaseTable, records: OffsetSet) -> int:
     records.discard(0, progress.head)
     for offset in table.letters.offsets():  # their letters may be produced already, so they are left alone
         records.discard(offset, offset + 1)
-    found = OffsetSet(part for each in records for part in progress.cover_unsettled(*each))
+    unsettled = OffsetSet(part for asked in records for part in progress.cover_unsettled(*asked))
     count_rejected = table.hidden_counter(_no_hidden_offsets)
-    count = sum(progress.count_unsettled(*part) - count_rejected(*part) for part in found)
-    for part in found:
+    count = sum(progress.count_unsettled(*part) - count_rejected(*part) for part in unsettled)
+    for part in unsettled:
         changes.settle(part)
-    table.drop(found)
+    table.drop(unsettled)
     return count
 
 
@@ -338,23 +368,25 @@ def _finish_dead_letters(table: LeaseTable, records: OffsetSet) -> int:
     """Mark dead letters as finished, whether or not they were reopened. Return how many."""
     changes = table.changes
     records.discard(0, table.log_start)
-    found = _unfinished(table, records)
-    for part in found:  # a step reopens after it settles, which would undo this
+    unfinished = _unfinished(table, records)
+    for part in unfinished:  # a step reopens after it settles, which would undo this
         changes.pending.reopened.discard(*part)
-    if found:
-        _settle_up_to(table, max(part.end for part in found))
-        changes.pending.settled += found
-        changes.pending.finished += found
-        table.drop(found)
-    return found.count
+    if unfinished:
+        _settle_up_to(table, max(part.end for part in unfinished))
+        changes.pending.settled += unfinished
+        changes.pending.finished += unfinished
+        table.drop(unfinished)
+    return unfinished.count
 
 
 def _unfinished(table: LeaseTable, records: OffsetSet) -> OffsetSet:
     """Leave out the dead letters that are finished, even if that is not stored yet."""
-    found = OffsetSet(part for each in records for part in table.changes.progress.finished.missing(*each))
+    unfinished = OffsetSet(
+        part for each in records for part in table.changes.progress.finished.missing(*each)
+    )
     for part in (each for step in table.changes.unstored_steps() for each in step.finished):
-        found.discard(*part)
-    return found
+        unfinished.discard(*part)
+    return unfinished
 
 
 def _reopen(table: LeaseTable, records: OffsetSet) -> int:
@@ -363,19 +395,23 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
     progress = table.changes.progress
     records.discard(0, table.log_start)
     # A record that was never leased is not reopened; it is leased when its turn comes.
-    records.discard(table.high_watermark if table.is_closed else table.next_offset, OFFSET_MAX)
+    # In a dead-letter topic, any committed letter can be reopened.
+    end = table.high_watermark if table.is_closed else table.next_offset
+    records.discard(end, OFFSET_MAX)
     if not records:
         return 0
     if table.is_closed:
         _settle_up_to(table, max(part.end for part in records))
-    found = OffsetSet(part for each in _unfinished(table, records) for part in progress.settled_in(*each))
-    already = [step.reopened for step in changes.unstored_steps()]
-    for part in [part for each in found for there in already for part in there.within(*each)]:
-        found.discard(*part)
-    for part in found:
+    unfinished = _unfinished(table, records)
+    reopened = OffsetSet(part for asked in unfinished for part in progress.settled_in(*asked))
+    being_reopened = [step.reopened for step in changes.unstored_steps()]
+    repeated = [part for settled in reopened for others in being_reopened for part in others.within(*settled)]
+    for part in repeated:
+        reopened.discard(*part)
+    for part in reopened:
         changes.pending.reopened.add(*part)
         changes.never_ran.clear()
-    return found.count
+    return reopened.count
 
 
 def _settle_up_to(table: LeaseTable, end: int) -> None:
@@ -405,7 +441,9 @@ def _judge_of(table: LeaseTable) -> Placement:
 def _is_all_blocked(table: LeaseTable, now_ms: int) -> bool:
     """Whether the order is strict, and the first record awaits a retry."""
     first = table.changes.latest_redelivery(table.changes.progress.head)
-    return _judge_of(table).source == ONE_KEY and first is not None and first.due_ms > now_ms
+    is_strict = _judge_of(table).source == ONE_KEY
+    first_awaits_retry = first is not None and first.due_ms > now_ms
+    return is_strict and first_awaits_retry
 
 
 def _unsettled_end(table: LeaseTable, end: int | None = None) -> int:
@@ -423,8 +461,10 @@ def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], l
     waiting = _offsets_awaiting_retry(table, now_ms)
     if table.is_in_order:
         for offset in list(held):
-            known = table.changes.latest_redelivery(offset)
-            if known is not None and known.due_ms > now_ms and not known.is_out:
+            entry = table.changes.latest_redelivery(offset)
+            if entry is None or entry.is_out:
+                continue
+            if entry.due_ms > now_ms:
                 del held[offset]
                 waiting.append(offset)
         for offset in _offsets_blocked_by_key(table, held, waiting):
@@ -436,7 +476,10 @@ def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], l
 
 def offsets_with_needed_keys(table: LeaseTable, now_ms: int) -> set[int]:
     """Return the records whose keys a description or the death of a worker would look up now."""
-    if not table.is_in_order or not (held := _holders_by_offset(table)):
+    if not table.is_in_order:
+        return set()
+    held = _holders_by_offset(table)
+    if not held:
         return set()
     return {*held, *_offsets_awaiting_retry(table, now_ms)}
 
@@ -448,26 +491,30 @@ def _offsets_blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting:
     """
     if not waiting or not held:
         return []
-    first: dict[object, int] = {}
+    first_waiting_by_key: dict[object, int] = {}
     for offset in sorted(waiting):
-        first.setdefault(table.key_of(offset), offset)
-    first.pop(COLD_KEY, None)
-    found = []
-    first_of_all = min(waiting)
+        first_waiting_by_key.setdefault(table.key_of(offset), offset)
+    first_waiting_by_key.pop(COLD_KEY, None)
+    blocked = []
+    first_waiting = min(waiting)
     for offset in sorted(held):
-        if offset < first_of_all or (worker := table.workers.get(held[offset])) is None:
+        if offset < first_waiting:
+            continue
+        worker = table.workers.get(held[offset])
+        if worker is None:  # it is out with a receipt
             continue
         terms = worker.terms
         order = terms.order_with(table.settings.order)
         if order == "key":
             key = table.key_of(offset)
             # An older worker does not say whether records without a key wait for each other.
-            is_free = key is None and (terms.is_keyless_free or not terms.follows_order)
-            if not is_free and first.get(key, offset) < offset:
-                found.append(offset)
+            are_keyless_free = terms.is_keyless_free or not terms.follows_order
+            is_free = key is None and are_keyless_free
+            if not is_free and first_waiting_by_key.get(key, offset) < offset:
+                blocked.append(offset)
         elif order == "strict":
-            found.append(offset)
-    return found
+            blocked.append(offset)
+    return blocked
 
 
 def _holders_by_offset(table: LeaseTable) -> dict[int, str]:
@@ -485,40 +532,41 @@ def _holders_by_offset(table: LeaseTable) -> dict[int, str]:
 
 def _offsets_awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
     """Return the sorted offsets of the open records whose next attempt is not due yet."""
-    known = {
+    entries = {
         offset: entry
         for offset, entry in table.changes.progress.redeliveries.items()
         if offset in table.waiting or offset in table.doubtful
     }
     for step in table.changes.unstored_steps():
-        known |= step.redeliveries
+        entries |= step.redeliveries
     return sorted(
         offset
-        for offset, entry in known.items()
-        if entry.due_ms > now_ms and not entry.is_out and not entry.is_dead
+        for offset, entry in entries.items()
+        if entry.due_ms > now_ms and not (entry.is_out or entry.is_dead)
     )
 
 
 def _offsets_not_ready(table: LeaseTable, *parts: Iterable[int]) -> OffsetSet:
     """Return the offsets in `parts`, plus those that are settled by a step that is not stored yet."""
-    found = OffsetSet((offset, offset + 1) for part in parts for offset in sorted(part))
+    not_ready = OffsetSet((offset, offset + 1) for part in parts for offset in sorted(part))
     for step in table.changes.unstored_steps():
         for records in step.settled:
-            found.add(*records)
-    return found
+            not_ready.add(*records)
+    return not_ready
 
 
 def _count_reasons(progress: Progress) -> dict[str, int]:
     """Count dead and failed records by reason. Reasons beyond the REASONS_MAX commonest count together."""
-    found = Counter(progress.dead)
+    counts = Counter(progress.dead)
     redeliveries = progress.redeliveries.values()
     for page in progress.deferred.pages.values():
-        found.update(page.reasons)
-    found.update(
+        counts.update(page.reasons)
+    counts.update(
         entry.reason[:REASON_CHARACTERS_MAX] for entry in redeliveries if entry.failures and not entry.is_out
     )
-    reasons = dict(found.most_common(REASONS_MAX))
-    if others := found.total() - sum(reasons.values()):
+    reasons = dict(counts.most_common(REASONS_MAX))
+    others = counts.total() - sum(reasons.values())
+    if others:
         reasons[OTHER_REASONS] = reasons.get(OTHER_REASONS, 0) + others
     return reasons
 
@@ -553,13 +601,8 @@ def _list_in_state(
     for offset in offsets:
         if offset >= start:
             entry = table.changes.latest_redelivery(offset) or Redelivery(0)
-            yield Listed(
-                offset,
-                entry.failures,
-                entry.reason,
-                entry.due_ms if entry.due_ms > now_ms else 0,
-                held.get(offset, ""),
-            )
+            shown_due_ms = entry.due_ms if entry.due_ms > now_ms else 0
+            yield Listed(offset, entry.failures, entry.reason, shown_due_ms, held.get(offset, ""))
 
 
 def _accepted_parts(table: LeaseTable, start: int, end: int) -> Iterator[Range]:

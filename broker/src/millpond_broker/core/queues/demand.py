@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections.abc import Sequence
 
 from millpond.wire.demand import KEY_SPACE, KEYS_MAX, DemandShare, LimitedKey
 from millpond_broker.core.queues.administration import Description
@@ -21,11 +22,20 @@ def share_of(table: LeaseTable, description: Description, now_ms: int) -> Demand
     limited = count_limited(table, now_ms)
     running = description.leased
     free = max(0, description.ready - limited)
-    if (side_by_side := _count_ordered_keys(table)) is not None:
+    side_by_side = _count_ordered_keys(table)
+    if side_by_side is not None:
         running = min(running, side_by_side)
         free = min(free, side_by_side - running)
     keys, listed_below = _limited_keys(table, now_ms)
-    return DemandShare(1, running, free, limited, _rate_of(table), keys, listed_below)
+    return DemandShare(
+        partitions=1,
+        running=running,
+        free=free,
+        limited=limited,
+        rate=_rate_of(table),
+        keys=keys,
+        listed_below=listed_below,
+    )
 
 
 def count_limited(table: LeaseTable, now_ms: int) -> int:
@@ -55,7 +65,9 @@ def _count_ordered_keys(table: LeaseTable) -> int | None:
     if not table.workers:
         deferred = table.changes.progress.deferred
         had_ordered_workers = deferred.count > 0 and deferred.index.distinct[ORDER] > 0
-        return 1 if table.settings.order == "key" or had_ordered_workers else None
+        if table.settings.order == "key" or had_ordered_workers:
+            return 1
+        return None
     return table.placement.count_ordered_keys(unsorted=max(0, table.high_watermark - table.next_offset))
 
 
@@ -71,9 +83,14 @@ def _limited_keys(table: LeaseTable, now_ms: int) -> tuple[dict[int, LimitedKey]
     progress = table.changes.progress
     parked = {key & ~KIND: line for key, line in table.parked.lines()}
     taken = {key & ~KIND: count for key, count in progress.taken.items() if count}
-    deferred_keys = progress.deferred.index.first_keys(SLOT, KEYS_MAX + 1) if progress.deferred.count else []
+    deferred_keys: Sequence[int] = ()
+    if progress.deferred.count:
+        deferred_keys = progress.deferred.index.first_keys(SLOT, KEYS_MAX + 1)
+    # One key more than is listed: if there is such a key, its hash is where the list ends.
     lowest = heapq.nsmallest(KEYS_MAX + 1, {*parked, *taken, *(key & ~KIND for key in deferred_keys)})
-    listed_below = lowest.pop() if len(lowest) > KEYS_MAX else KEY_SPACE
+    listed_below = KEY_SPACE
+    if len(lowest) > KEYS_MAX:
+        listed_below = lowest.pop()
     keys = {}
     for key in lowest:
         counts = LimitedKey(taken=taken.get(key, 0))

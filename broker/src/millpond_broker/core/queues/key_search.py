@@ -66,12 +66,17 @@ class KeySearch:
         The caller lets other work run between the steps, including other searches of this index. Raises
         InvalidRequest if nothing was found, but unsettled messages lie before the INDEXED_MAX newest.
         """
-        wanted = max(log.start, table.changes.progress.head - SETTLED_MAX if table.has_letters else 0)
-        self._drop_before(max(wanted, log.end - INDEXED_MAX))
+        start = max(log.start, log.end - INDEXED_MAX)
+        # SETTLED_MAX does not apply in a dead-letter topic, where all letters count as settled.
+        if table.has_letters:
+            start = max(start, table.changes.progress.head - SETTLED_MAX)
+        self._drop_before(start)
+        # First extend the index to the end of the log.
         while self._end < log.end:
             if not log.is_cached(self._end, READ_BYTES):
                 yield None
-            if not (batches := log.read(self._end, READ_BYTES)):
+            batches = log.read(self._end, READ_BYTES)
+            if not batches:
                 break
             for batch in batches:
                 self._add(batch)
@@ -83,14 +88,17 @@ class KeySearch:
                 yield None
             message = _read_message(log, offset)
             before = offset
-            if message is not None and message.key == key and self._is_for_group(message, table):
+            if message is not None and self._is_match(message, key, table):
                 yield message
                 return
             yield None
         if log.end - INDEXED_MAX > max(log.start, table.changes.progress.head):
             raise InvalidRequest(reason=f"only the newest {INDEXED_MAX} messages of a partition can be found")
 
-    def _is_for_group(self, message: Message, table: LeaseTable) -> bool:
+    def _is_match(self, message: Message, key: bytes, table: LeaseTable) -> bool:
+        """Whether a message has the key and is the group's. Groups share a dead-letter topic."""
+        if message.key != key:
+            return False
         return table.has_letters or message.headers.get("millpond-dead-group") == self._group
 
     def _drop_before(self, offset: int) -> None:
@@ -114,7 +122,10 @@ class KeySearch:
         """Return the last offset before this one whose key has the same hash."""
         wanted = _hash_of(key).to_bytes(HASH_BYTES, sys.byteorder)
         end = (offset - self._start) * HASH_BYTES
-        while end > 0 and (at := self._hashes.rfind(wanted, 0, end)) >= 0:
+        while end > 0:
+            at = self._hashes.rfind(wanted, 0, end)
+            if at < 0:
+                break
             if at % HASH_BYTES == 0:
                 return self._start + at // HASH_BYTES
             end = at + HASH_BYTES - 1  # the match straddles two hashes, so search on before it
@@ -124,7 +135,9 @@ class KeySearch:
 def _read_message(log: Log, offset: int) -> Message | None:
     """Return the message at an offset; None if there is none."""
     for batch in log.read(offset, 1)[:1]:
-        for message in decode_batch(batch).records(*log.name) if batch.header.record_count else ():
+        if not batch.header.record_count:
+            continue
+        for message in decode_batch(batch).records(*log.name):
             if message.offset == offset:
                 return message
     return None
