@@ -8,8 +8,17 @@
 
     add.enqueue(1, 2).result(timeout=30)  # while `millpond tasks run shop:app` runs
 
-The rules are in `_core.tasks`, and `backends` connects them to a cluster, a directory or memory. Importing
-this package loads neither gRPC nor asyncio.
+The rules of tasks are in `_core.tasks`, and `backends` connects them to a cluster, a directory or memory.
+Importing this package loads neither gRPC nor asyncio.
+
+Where to read on:
+
+- Declaring: `app` and `task`, with `options` for what `@app.task` takes and `signature` for the arguments.
+- Enqueueing: `task` makes a job's message, `session` takes it to the backend, and `job` has the handles.
+- Working: `worker` opens the queues, `dispatch` handles each message, `handling` decides whether its job
+  runs, and `body` calls the task's function. `context` is what that function can use. `_working` and `_steps`
+  have the parts.
+- Administering: `admin` and `scans`.
 """
 
 from millpond._core.durations import Backoff

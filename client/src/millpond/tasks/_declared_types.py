@@ -1,8 +1,11 @@
 """Makes the schema that a worker declares for a task, from the annotations of its parameters.
 
-The schema must take every value that the worker's converter takes. The schemas that msgspec and Pydantic make
-themselves do not: both take a number for a `Decimal`, and Pydantic takes `"5"` for an `int`, and anything at
-all before a validator. So this module describes only the types that it knows, and leaves the others open.
+Callers without the task's code check their arguments against it. So the schema must take every value that the
+worker's converter takes. The schemas that msgspec and Pydantic make themselves are too narrow for that: both
+converters take a number for a `Decimal`, and Pydantic takes `"5"` for an `int`, and anything at all before a
+validator. So this module describes only the types that it knows, and leaves the others *open*, as `ANY`.
+
+`signature` is the caller.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ _CONSTANTS: Final[dict[type, Schema]] = {
     int: _MSGSPEC_SCALARS[types.IntType],
     str: _STRING,
 }
-"""By the type of a value of an enum or a `Literal`."""
+"""The schema for a value of an enum or a `Literal`, by the type of that value."""
 _PYDANTIC_SCALARS: Final = {"none": _NULL, "bytes": _BYTES} | dict.fromkeys(
     ("bool", "int", "float", "decimal", "date", "datetime", "time", "timedelta", "uuid"), _SCALAR
 )
@@ -74,12 +77,15 @@ class _Builder:
 
     def __init__(self) -> None:
         self._names: dict[object, str] = {}
+        """The name of each model's definition."""
         self._undefined: deque[tuple[str, _Fields]] = deque()
-        """The models whose fields are not described yet. So a long chain of models needs no deep stack."""
+        """The models whose fields are not described yet. With this queue, a long chain of models needs no
+        deep stack.
+        """
         self._nodes: dict[str, _Node] = {}
-        """The parts of core schemas that others refer to."""
+        """The parts of Pydantic's core schemas that other parts refer to, by their references."""
         self._described: dict[str, Schema] = {}
-        """The schemas of those parts."""
+        """Our schemas for those parts."""
 
     def of_annotation(self, annotation: Any) -> Schema:
         try:
@@ -101,7 +107,9 @@ class _Builder:
         return found
 
     def _model(self, key: object, name: str, fields: _Fields) -> Schema:
-        """Return a reference to a model's definition. The fields may refer to the model again."""
+        """Return a reference to a model's definition. Its `fields` are described later, since they may refer
+        to the model again.
+        """
         if key not in self._names:
             self._names[key] = f"{name}-{len(self._names)}"  # two models may have one name
             self._undefined.append((self._names[key], fields))
@@ -147,7 +155,7 @@ class _Builder:
         return self._of_node(model.__pydantic_core_schema__, _UNKNOWN_CONFIG)
 
     def _of_node(self, node: _Node, config: _Node) -> Schema:
-        """`config`: the configuration of the model that has this part."""
+        """Describe a part of a core schema. `config` is the configuration of the model that has this part."""
 
         def of_inner(inner: _Node | None) -> Schema:
             return ANY if inner is None else self._of_node(inner, config)
@@ -196,7 +204,7 @@ class _Builder:
         """Describe a model, a dataclass or a TypedDict."""
         config = node.get("config", _UNKNOWN_CONFIG)
         inner = node.get("schema", node)
-        if node.get("custom_init"):  # which may convert anything
+        if node.get("custom_init"):  # the model's own `__init__` may convert anything
             return ANY
         if node.get("root_model"):
             return self._of_node(inner, config)
@@ -215,7 +223,8 @@ class _Builder:
                 if isinstance(key, str) and field.get("init", True)  # other aliases are paths, or choices
             }
 
-        # A dataclass has other fields for each argument of its type, and the configuration of its model.
+        # A model has one definition. A dataclass gets one for each use, since its fields depend on the
+        # arguments of its type, and its configuration on the model around it.
         key = node["cls"] if node["type"] == "model" else id(node)
         return self._model(("pydantic", key), _name_of(node["cls"]), fields)
 
@@ -234,7 +243,9 @@ def _of_constants(values: Sequence[object]) -> Schema:
 
 
 def _union(choices: Sequence[Schema]) -> Schema:
-    """Return one schema for all choices. Of several arrays, or several objects, the parts stay open."""
+    """Return one schema that takes all choices. If several are arrays, or several are objects, their parts
+    stay open.
+    """
     if not all(choice.type for choice in choices):
         return ANY
     union = Schema(tuple(sorted({name for choice in choices for name in choice.type})))

@@ -1,4 +1,7 @@
-"""The demand of an app's queues, for autoscalers. It adds up the topics of each queue."""
+"""The demand of an app's queues, for autoscalers. It adds up the lanes of each queue.
+
+Brokers count each lane, and `admin.TaskAdmin.demand` passes their figures here.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,9 @@ class AppDemand:
 
 
 async def demand_of_app(client: Client, port: Port, app: str, measured: Sequence[QueueDemand]) -> AppDemand:
-    """Return an app's demand. `measured` has at least its queues. Raises UnknownTopic and Forbidden."""
+    """Return an app's demand. `measured` has the figures of its queues, and may have others. Raises
+    UnknownTopic and Forbidden.
+    """
     prefix = prefix_of(app)
     topics = [name for name in client.connection.view.topics if name.startswith(prefix)]
     lanes = {topic: lane for topic in topics if (lane := lane_in(topic.removeprefix(prefix))) is not None}
@@ -83,8 +88,8 @@ def _within_rate(queue: QueueDemand, rate: float | None) -> int | None:
 
 
 async def _count_unlisted(client: Client, topic: str) -> int:
-    """Return 1 for a lane whose queue only its first worker may register. Raises Forbidden if the queue may
-    be there, and is hidden from the caller.
+    """Return the demand of a lane that has no measured queue. That is 1, since the queue may be missing until
+    a first worker registers it. Raises Forbidden if the queue may exist, and is hidden from the caller.
     """
     from millpond._transport.admin import work as calls  # noqa: PLC0415 - it loads gRPC
 

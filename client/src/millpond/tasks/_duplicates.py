@@ -1,6 +1,9 @@
-"""Remembers which job a call has found by `unique=`, if that happened after its id was handed out.
+"""Remembers which job stands for a call whose own id was handed out before the call was sent.
 
-Only the calls of an adapter need it: Django looks a result up by that id, in any process.
+A call that waits for a commit has its id at once. When it is sent, `unique=` may find another job instead.
+Only the calls of an adapter need a note of that: Django looks a result up by the first id, in any process.
+
+`outbox` and `millpond.django.backend` are the callers.
 """
 
 from __future__ import annotations
@@ -13,7 +16,9 @@ from millpond._core.tasks.port import Put
 
 _SAME: Final = "same:"
 _UNFINISHED_MS: Final = 86_400_000
-"""The time that the other job gets to end, after which its `keep` counts."""
+"""How long the other job may take to end. The note lasts from the due time for this long, and then for
+`keep`.
+"""
 
 
 async def note_original(call: TaskCall, found: str, jobs: Jobs) -> None:

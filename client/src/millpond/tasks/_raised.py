@@ -1,4 +1,8 @@
-"""The exceptions of bodies and steps, the step whose function runs, and the stored text of an exception."""
+"""The exceptions that bodies and steps raise, and the context variables with the running job and step.
+
+It also turns an exception into the text that is stored. Most modules of this package import it, so it imports
+none of them. Stored errors name their classes by this module, so the classes must stay here.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ class RunningStep:
         self.was_told = False
         """Whether the function has seen `cancelled`, and so may have returned before its work was done."""
         self._limit_at = math.inf
+        """When a plain function's timeout is over, by the monotonic clock. Infinite unless one is running."""
 
     def start_clock(self, timeout_s: float | None) -> None:
         self._limit_at = time.monotonic() + (timeout_s or math.inf)
@@ -38,7 +43,7 @@ class RunningStep:
         self._limit_at = math.inf
 
     def tell_if_late(self) -> bool:
-        """Whether the function is past its timeout."""
+        """Return whether the function is past its timeout, and remember if it has been told so."""
         self.was_told |= time.monotonic() > self._limit_at
         return self.was_told
 
@@ -46,10 +51,13 @@ class RunningStep:
 running_job: Final[ContextVar[Any]] = ContextVar("millpond_job", default=None)
 """The `Current` of the job whose code runs."""
 running_step: Final[ContextVar[RunningStep | None]] = ContextVar("millpond_step", default=None)
+"""The step whose function runs in this context, if any."""
 
 
 class Suspended(BaseException):
-    """Ends a pass of a job. It is no failure, and catching it changes nothing."""
+    """Unwinds the body when its pass has ended. It is no failure, and catching it changes nothing, since each
+    further call of a step raises it again.
+    """
 
 
 class SignalTimeout(TimeoutError):
@@ -112,5 +120,7 @@ def has_cancellation(error: BaseException | None) -> TypeGuard[BaseException]:
 
 
 def is_failure(error: BaseException | None) -> bool:
-    """Whether this is an ordinary exception, and not the cancellation of the job or of a task."""
+    """Whether this is an ordinary exception, and neither JobCancelled nor asyncio's cancellation
+    of a task.
+    """
     return isinstance(error, Exception) and not has_cancellation(error)

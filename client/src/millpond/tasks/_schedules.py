@@ -38,6 +38,7 @@ class Schedules:
         return await self._app.session.acall(self._setting(schedule, job, times))
 
     def _setting(self, name: str, job: Prepared, times: ScheduleOptions) -> Work[ScheduleInfo]:
+        """Check the arguments of `set`, and return its work."""
         if not isinstance(job, Prepared) or job.app_name != self._app.name:
             raise InvalidConfig(
                 key="job", reason=f"must be `task.prepare(…)` of a task of app {self._app.name}"

@@ -1,4 +1,7 @@
-"""Sends prepared jobs: those of `app.send`, of an outbox, and those that have waited for a commit."""
+"""Sends prepared jobs: those of `app.send`, of an outbox, and those that have waited for a commit.
+
+`App.sending` is the caller.
+"""
 
 from __future__ import annotations
 

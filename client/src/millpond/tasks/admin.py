@@ -1,4 +1,8 @@
-"""The jobs of an app for programs that do not have its code, such as the command line and gateways."""
+"""Reads and changes the jobs of an app, for programs that do not have its code.
+
+`JobCalls` has the calls that work on any backend, and `App.call_admin` runs them on an app's own. `TaskAdmin`
+adds those that need a cluster. The command line and the gateways are its callers.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +48,12 @@ if TYPE_CHECKING:
 CHANGE_EACH: Final = 500
 """The most jobs of one partition that `change_matching` holds at a time."""
 CANCEL_ROUNDS_MAX: Final = 10
-"""How often `change_matching` goes through the waiting jobs. Callers may enqueue new ones for ever."""
+"""How often `change_matching` goes through the waiting jobs at most, since callers may keep
+enqueueing more.
+"""
 
 Chooser = Callable[[JobInfo], bool]
+"""Says whether to change a job."""
 
 
 async def list_apps(client: Client) -> list[str]:
@@ -150,7 +157,8 @@ class JobCalls:
         Without a state, `retry` takes the failed jobs, and `cancel` all that wait. Raises InvalidConfig.
         """
         states = states_for(action, wanted.state)
-        # A cancelled job stays unfinished while a silent worker has it, or while it undoes its steps.
+        # Each job is chosen only once. A cancelled one can be listed again, since it stays unfinished while a
+        # silent worker has it, or while it undoes its steps.
         chosen: set[str] = set()
 
         def chooses(info: JobInfo) -> bool:
@@ -164,11 +172,12 @@ class JobCalls:
 
         if "queued" not in states and "retrying" not in states:
             return await change_all_in(*states)
-        # Lists show prefetched jobs as running. They come second, or their worker would fetch the next ones.
+        # Lists show prefetched jobs as running. They come after the queued jobs, since their worker would
+        # otherwise replace them with those.
         if dry_run:
             return await change_all_in(*states, "running")
-        # Workers give jobs back, and fetch another for each one that is cancelled. Such a job changes its
-        # list between two looks, so only a round that finds nothing shows that none is left.
+        # Workers give jobs back, and fetch another for each one that is cancelled. A job can so move from one
+        # list to another and be missed in both. Only a round that finds nothing shows that none is left.
         total = 0
         for _ in range(CANCEL_ROUNDS_MAX):
             count = await change_all_in(*states, "running", *states)
@@ -228,10 +237,11 @@ class JobCalls:
         return await self._jobs.enqueue(call, is_named=id is not None)
 
     async def _call(self, task: str, arguments: Mapping[str, Any], options: Options) -> TaskCall:
+        """Make the message of a job from a worker's declaration of its task, and check its arguments."""
         port = self._jobs.port
         declared = await declared_task(port, task)
         encoded = checked_arguments(declared, arguments)
-        call = call_of(declared, encoded, options, port.new_id(), port.now_ms())  # which bounds their size
+        call = call_of(declared, encoded, options, port.new_id(), port.now_ms())  # first, to bound their size
         check_types(declared, encoded)
         return call
 
@@ -321,6 +331,7 @@ class TaskAdmin(JobCalls):
     async def _change_in(
         self, state: State, action: Action, queue: str | None, chooses: Chooser, dry_run: bool
     ) -> int:
+        """As in `JobCalls`, but with scans, so that only one step of jobs is held at a time."""
         count = 0
         cursor = None
         while True:

@@ -1,4 +1,10 @@
-"""An app: a name, its tasks and hooks, and where its jobs are kept."""
+"""An app: a name, its tasks and hooks, and where its jobs are kept.
+
+An `App` is only a registry until its first use in a process. It then opens a `session`, through which all its
+calls reach the backend. A forked child opens its own session.
+
+Programs make apps. `worker` runs an app's jobs, and `task` and `job` use its session.
+"""
 
 from __future__ import annotations
 
@@ -39,11 +45,14 @@ R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TIMEOUT_SECONDS: Final = 4.0
-"""With the time for loading gRPC, a cluster that is away raises within five seconds."""
+"""The default `timeout`. With the time for loading gRPC, a call to a cluster that is away raises within five
+seconds.
+"""
 
 apps: Final[WeakSet[App]] = WeakSet()
 """All apps of this process, for the processes of a pool and for the fixture `millpond_tasks`."""
 _opening = threading.Lock()
+"""Held while an app's session is made, so that two threads do not make one each."""
 
 
 class WorkerOptions(TypedDict, total=False):
@@ -60,6 +69,8 @@ class WorkerOptions(TypedDict, total=False):
 
 
 class _Decorator(Protocol):
+    """For type checkers: what `@app.task(…)` returns."""
+
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
     @overload
@@ -97,7 +108,9 @@ class App:
         self._only_works = False
         """Whether this process is a worker and nothing else. All that it enqueues is then a follow-up."""
         self._step_hooks: list[Callable[[], AbstractContextManager[object]]] = []
-        """Adapters add what has to surround a step's plain function in the thread that `astep` gives it."""
+        """Context managers that surround a step's plain function, in the thread that `astep` gives it.
+        Adapters, such as the one for Django, add them.
+        """
         self.failure_hooks: list[Callable[[FailedAttempt], Any]] = []
         self.services: list[Callable[[], Awaitable[object]]] = []
         self.outboxes: list[Outbox] = []  # each worker relays them
@@ -106,6 +119,7 @@ class App:
         # Functions that are called with the name of an unknown task, and may define it.
         self.finders: list[Callable[[str], object]] = []
         self._by_any_name: dict[str, Task[Any, Any]] = {}
+        """The tasks by their names and aliases."""
         self._session: AppSession | None = None
         self.configure(bootstrap=bootstrap, **options)
         apps.add(self)

@@ -1,4 +1,11 @@
-"""Runs one attempt: its arguments, hooks, function and result. Any exception becomes an `AttemptOutcome`."""
+"""Runs the body of one attempt: decodes its arguments, calls its hooks and function, and encodes its result.
+
+Any exception of the program becomes an `AttemptOutcome`. Only an exception from a signal, such as Ctrl-C, is
+raised again. A process that the body forks never returns into the worker: it exits when the body ends in it.
+
+`dispatch` calls `run_plain` in a thread, `run_async` on the program's event loop, and `run_in_process` in a
+process of the pool. The fixture in `millpond.testing.tasks` calls the first two.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +114,7 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Attem
         outcome = _done(task, await (surrounded(call, hooks) if hooks else call)(job))  # type: ignore[arg-type] # only passed on
     except GeneratorExit:
         raise
-    except BaseException as error:  # the job's failure; whoever has cancelled it no longer waits
+    except BaseException as error:  # the job's failure; also a cancellation, since its caller no longer waits
         if process.forks != forks:
             end_forked_child(error)
         outcome = _failed(task, error, has_begun=started_ms is not None)
@@ -125,8 +132,11 @@ def _is_being_cancelled() -> bool:
 
 
 class _Passing:
-    """Surrounds a task's function, inside the hooks. It stores what the steps have left, and hides a
-    suspension.
+    """Surrounds a task's function, inside the hooks, and ends the pass of a job that has steps.
+
+    At the function's end, it waits for the steps that still run, and stores the entries that cannot travel
+    with the attempt's outcome. It also swallows the exception that has suspended the pass, so that hooks see
+    no failure. It does nothing for a job without steps.
     """
 
     def __init__(self, job: Current) -> None:
@@ -139,7 +149,7 @@ class _Passing:
         if (steps := self._job.stepper) is None or _is_interrupt(error):
             return False
         steps.leave(error)
-        steps.activity.block_until_idle()  # the functions that other threads have begun keep their results
+        steps.activity.block_until_idle()  # steps that other threads have begun still store their results
         if steps.end_pass(error):
             with suppress(Suspended):
                 steps.ask(steps.rules.flush)
@@ -149,7 +159,7 @@ class _Passing:
         # A timeout of the body must not expire while the stored outcomes are still being read.
         steps = self._job._begin_body(asyncio.current_task())  # noqa: SLF001 - as above
         if steps is not None and not steps.rules.is_loaded:
-            with suppress(Suspended):  # the first call raises it again
+            with suppress(Suspended):  # the body's first call of a step raises it again
                 await steps.aask(steps.rules.load)
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
@@ -215,7 +225,9 @@ def _after_steps(job: Current, outcome: AttemptOutcome) -> AttemptOutcome:
 
 
 def _done(task: Task[Any, Any], result: object) -> AttemptOutcome:
-    """A result that cannot be stored fails the job at once: another attempt would repeat its effects."""
+    """Return the outcome of a body that has returned. A result that cannot be stored fails the job at once,
+    since another attempt would only repeat the body's effects.
+    """
     try:
         data = task.signature.result.encode(result)
     except InvalidRecord as error:
@@ -229,9 +241,10 @@ def _done(task: Task[Any, Any], result: object) -> AttemptOutcome:
 
 
 def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> AttemptOutcome:
+    """Return the outcome of an attempt that has raised. `has_begun`: its arguments were decoded."""
     if is_from_signal(error):
         raise error
-    if isinstance(error, InvalidArguments) and not has_begun:
+    if isinstance(error, InvalidArguments) and not has_begun:  # another release may take these arguments
         return outcome_of_error("unfit", error)
     if isinstance(error, Snooze):
         return AttemptOutcome("snooze", seconds=error.seconds)
@@ -239,14 +252,17 @@ def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> A
 
 
 def outcome_of_error(kind: Any, error: BaseException) -> AttemptOutcome:
-    """Describe an exception within the limits of a status."""
+    """Return an outcome of this kind for an exception, whose texts are cut to the limits of a status."""
     return AttemptOutcome(
         kind, error=described(error), module=type(error).__module__, raised=(error, copy_context())
     )
 
 
 def time_limit_outcome(task: Task[Any, Any], remark: str = "") -> AttemptOutcome:
-    """The outcome of an attempt that took too long. It is retried, unless the task retries no error."""
+    """Return the outcome of an attempt that took too long. It is retried, unless the task retries no error.
+
+    `remark` is added to the error's message.
+    """
     seconds = task.settings.time_limit
     kind = "fail" if BaseException in task.settings.fail_on else "error"
     error = TimeoutError(f"the job took longer than its time limit of {seconds:g} s{remark}")
@@ -290,7 +306,9 @@ def starter_of(app: App, tasks: list[Task[Any, Any]]) -> Callable[[], None]:
 def _start_process(
     app_name: str, task_name: str, options: dict[str, Any], timeout: float, _imported: object
 ) -> None:
-    """Find the app, whose modules have been imported with the arguments, and begin its lifespans."""
+    """In a new process of the pool: find the app, and begin its lifespans. Unpickling `_imported` has already
+    imported the modules of the tasks.
+    """
     global _pool  # noqa: PLW0603 - one per process
     app = next(each for each in apps if each.name == app_name and task_name in each.tasks)
     app.connect_options = app.connect_options | options
@@ -306,15 +324,17 @@ class InProcess(NamedTuple):
     """What a process of the pool gets for one attempt."""
 
     delivery: bytes
+    """The JSON of the `Delivery`, which has the job's call."""
     attempt: int
     is_last_attempt: bool
     deliveries: int
+    """As `Current.delivery`."""
     stop_flag: str
     """The path of a file that exists once the worker is stopping."""
 
 
 def run_in_process(given: InProcess) -> AttemptOutcome:
-    """Run an attempt."""
+    """In a process of the pool: run an attempt, and return its outcome without the exception object."""
     from millpond.runner import Runner  # noqa: PLC0415 - tests in memory do not need it
 
     assert _pool is not None, "the process has started"

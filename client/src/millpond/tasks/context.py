@@ -1,4 +1,9 @@
-"""What the body of a task can use: `current()`, and the exceptions `Fail` and `Snooze`."""
+"""What the body of a task can use: `current()`, and the exceptions `Fail` and `Snooze`.
+
+A `Current` stands for one attempt. `handling` makes it, or `body` in a process of the pool, and `body` puts
+it into the context variable `running` while the task's function runs. Its calls for steps are in
+`_steps.api`.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ NOTE_CHARACTERS_MAX: Final = 1000
 
 running: Final[ContextVar[Current | None]] = running_job
 _beginning: Final = threading.Lock()
-"""Two threads of a body may make its first call at once."""
+"""Held while a job gets its `Stepper`, since two threads of a body may call its first step at once."""
 
 
 class Fail(Exception):
@@ -80,7 +85,8 @@ class Current(Steps):
         super().__init__(app, call)
         self.attempt = attempt
         """The number of this attempt, from 1."""
-        self.delivery = delivery  # the attempt by the count of its message; 0 if no other can have begun
+        # The attempt as the job's message counts it. It is 0 if no earlier delivery can have begun.
+        self.delivery = delivery
         self.stepper: Stepper | None = None  # from the first step on
         self._admission = admission
         self._body_thread = 0
@@ -135,6 +141,7 @@ class Current(Steps):
         return self._must_stop() or (step is not None and step.job is self and step.tell_if_late())
 
     def _must_stop(self) -> bool:
+        """Whether the worker has told the body to stop, or somebody has cancelled the job."""
         return self.is_stopped or (self._lease is not None and self._lease.is_cancelled)
 
     def _is_lasting(self, error: BaseException) -> bool:
@@ -142,12 +149,16 @@ class Current(Steps):
         return isinstance(error, Fail) or (task is not None and isinstance(error, task.settings.fail_on))
 
     def _place(self, is_worker_stopping: Callable[[], bool], threads: Executor | None) -> None:
-        """Say what the worker knows that runs the job."""
+        """Connect the job to its worker: how to ask whether that stops, and where `astep` runs plain
+        functions.
+        """
         self._is_worker_stopping = is_worker_stopping
         self._threads = threads
 
     def _begin_body(self, task: object = None) -> Stepper | None:
-        """Call this in the body's thread. Returns the state of the pass, if the job has steps already."""
+        """Note where the body runs: in the calling thread, and in this asyncio task if it is a coroutine.
+        Returns the state of the pass if the job has steps from earlier passes.
+        """
         self._body_thread = threading.get_ident()
         self._body_task = task
         self._outer_error = sys.exception()

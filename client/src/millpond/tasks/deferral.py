@@ -1,6 +1,7 @@
-"""Jobs that follow a database transaction: what `using(after_commit=…)` and `using(outbox=…)` stand for.
+"""Holds jobs back until a database transaction commits, for `using(after_commit=…)` and `using(outbox=…)`.
 
-`millpond.django` and `millpond.sqlalchemy` implement them, and are imported only when they are asked for.
+`task` passes such jobs to a `Deferral`. `millpond.django` and `millpond.sqlalchemy` implement that, and are
+imported only when they are asked for.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ class Deferred:
     """Jobs that wait for a commit, and their handles."""
 
     def __init__(self, app: App, prepared: Sequence[Prepared], *, is_coming: bool) -> None:
+        """`is_coming`: the jobs go into an outbox, so their handles also wait for the relay."""
         self._app = app
         self.prepared = prepared
         self.jobs = [
@@ -74,9 +76,10 @@ def deferral_of(app: App, after_commit: object, outbox: object) -> Deferral | No
 
 
 def _is_of_django(connection: object) -> bool:
-    """A string is the alias of one of Django's databases."""
+    """Whether this is a connection of Django, or a string, which is the alias of one of its databases."""
     return isinstance(connection, str) or _is_of(connection, "django")
 
 
 def _is_of(value: object, package: str) -> bool:
+    """Whether a value's class, or one of its bases, comes from this package. It imports nothing."""
     return any(kind.__module__.partition(".")[0] == package for kind in type(value).__mro__)

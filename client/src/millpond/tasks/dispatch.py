@@ -1,7 +1,17 @@
-"""The handler of a worker: runs each body where its task wants it, and stores outcomes in batches.
+"""The one message handler of a worker: it runs each job's body, and stores the outcomes in batches.
 
-A handler returns as soon as its body has, and its message is settled when its status is stored. So an
-executor never waits for a write, and the results of many jobs share one.
+A body runs in a thread, in a process of the pool, or on the program's event loop, as its task asks. The
+handler returns as soon as the body has ended, and leaves the outcome to background writers. So a job gives up
+its place without waiting for a write, and the outcomes of many jobs share one write.
+
+Invariants:
+
+- The message of an attempt that has ended is settled only after the outcome is stored.
+- No error of the backend makes a writer drop an outcome. Instead, handlers wait while too many outcomes are
+  unstored.
+
+`worker` makes one `Dispatch` in the session's thread, and passes it the messages of all lanes.
+`handling.attempt` decides whether a message's job runs.
 """
 
 from __future__ import annotations
@@ -57,27 +67,29 @@ THREADS_MAX: Final = 10_000
 WRITERS: Final = 4
 """How many batches of statuses are written at once."""
 BATCH_MAX: Final = 1000
+"""The most outcomes that a writer stores together."""
 UNSTORED_MAX: Final = 4000
 """With this many outcomes that are not stored yet, no further job begins."""
 UNSTORED_BYTES_MAX: Final = 4 << 20
-"""The same in bytes. They have to fit the reserve of a small disk, which gets no space back before all of
-them are stored (rule 73).
+"""The same bound in bytes. The unstored outcomes have to fit the reserve of a small disk, which gets no space
+back before all of them are stored (rule 73).
 """
 STORE_SECONDS: Final = 10.0
 """How long a worker that stops tries to store the last outcomes. Otherwise their jobs run again."""
 AGAIN_SECONDS: Final = 1.0
 """The pause after an error of the backend."""
 OVERRUN_SECONDS: Final = 60.0
-"""How long after its time limit the start of an attempt stays stored."""
+"""The key with an attempt's start expires this long after the attempt's time limit would be over."""
 PROGRESS_SECONDS: Final = 0.1
 """The least time between two writes of progress."""
 PROGRESS_MS: Final = 86_400_000
+"""The time to live of the key with an attempt's progress."""
 START_MS: Final = 400
 """The start of an attempt is stored once it has run this long, so that quick jobs cost no further write."""
 JITTER: Final = 0.2
-"""The wait before a retry is longer by up to this share, so that jobs that fail together return apart."""
+"""The wait before a retry grows by up to this share, so that jobs that fail together retry apart."""
 
-_random: Final = random.SystemRandom()  # a job may seed the module's own
+_random: Final = random.SystemRandom()  # not the shared generator of `random`, which a job may seed
 _log: Final = logging.getLogger("millpond")
 
 
@@ -90,7 +102,7 @@ class PoolOptions(NamedTuple):
 
 
 class _StillRunning(Exception):
-    """A body outlasts its worker, and there is nothing to store about it."""
+    """A body is still running when its worker stops, and there is no outcome to store for it."""
 
 
 class Dispatch:
@@ -106,7 +118,9 @@ class Dispatch:
         grace_s: float,
         logs_jobs: bool,
     ) -> None:
-        """`loop`: the program's event loop."""
+        """`loop` is the program's event loop, for coroutines. `grace_s` is how long running jobs get when the
+        worker stops.
+        """
         self._app = app
         self.overruns = Overruns(grace_s)
         self._metrics = metrics
@@ -121,8 +135,10 @@ class Dispatch:
         self._fast_results = FastResults(getattr(jobs.port, "fast_path", None), self._attempts)
         self._user = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
+        """The event loop of the session's thread."""
         self._logs_jobs = logs_jobs
         self._unrunnable = Failures()
+        """Logs the jobs that this release cannot run."""
         self._unreported = Unreported()
         self._listeners = Listeners(app, self._user, self._unreported)
         self._threads: Runner[Any, AttemptOutcome]
@@ -137,15 +153,18 @@ class Dispatch:
         """The start and the time limit of each running attempt whose start is not stored."""
         self._has_begun = asyncio.Event()
         self._last_error = ""
+        """The backend's latest error, as text. Empty once a batch of outcomes has been stored after it."""
         self._lacks_space = False
+        """Whether a write has found the disk full. It stays set until all outcomes are stored."""
         self._stopping = Stopping()
         self._step_threads = ThreadPoolExecutor(THREADS_MAX, "millpond-step")
+        """Runs the plain functions that coroutines give to `astep`."""
 
     @asynccontextmanager
     async def running(self, pool: PoolOptions) -> AsyncIterator[None]:
-        """Run threads, processes and writers. Leaving the block stores the last outcomes."""
+        """Run the threads, processes and writers during the block. Leaving it stores the last outcomes."""
         writers = Tasks("worker")
-        async with AsyncExitStack() as stack:
+        async with AsyncExitStack() as stack:  # it ends in reverse order: bodies, writers, listeners
             stack.callback(self._unrunnable.log_counts)
             stack.callback(self._stopping.close)
             stack.callback(self._step_threads.shutdown, wait=False)
@@ -172,12 +191,14 @@ class Dispatch:
             yield
 
     def stop(self) -> None:
-        """Note that the time of grace has begun. Jobs then go back at their next steps."""
+        """Note that the grace period has begun. A job with steps then goes back at its next step."""
         self.overruns.stop()
         self._stopping.set(has_pool=self._pool is not None)
 
     def is_pool_starting(self) -> bool:
-        """The pool gets no more jobs than it has processes, so one that waits does so for a start."""
+        """Whether a job waits for a process to start. The pool gets no more jobs than it has processes, so a
+        job can wait there for nothing else.
+        """
         return self._pool is not None and self._pool.has_waiting
 
     def health_problems(self) -> list[str]:
@@ -187,6 +208,7 @@ class Dispatch:
     # --- messages ---------------------------------------------------------------------------------------
 
     async def handle(self, gate: Gate, message: Message[Any, Any]) -> None:
+        """Run the job of one message, and pass its outcome to the writers. `gate` is that of its lane."""
         try:
             call = decode_call(message.value or b"")
         except ValueError as error:
@@ -194,7 +216,7 @@ class Dispatch:
             return
         ended = None
         try:
-            if call.kind != "job":
+            if call.kind != "job":  # such as a schedule's tick
                 await self._attempts.handle_other(call, message, int(message.headers.get(DUE) or 0))
                 return
             ended = await attempt(
@@ -208,35 +230,37 @@ class Dispatch:
                 enter=partial(gate.enter, message, call),
                 trace=trace_of(message),
             )
-        except MillpondError as error:  # of the backend and before the body, so no attempt is counted
+        except MillpondError as error:  # the backend has failed, and a release counts no attempt
             self._note_error(error)
             message.release(AGAIN_SECONDS)
             return
-        except _StillRunning:
+        except _StillRunning:  # `overruns` keeps the message until the body has ended
             return
         finally:
             gate.leave(message, has_run=ended is not None)
-        if ended is None:
+        if ended is None:  # the message is settled already
             return
+
         self._metrics.count_attempt(ended)
         if ended.wait_s and ended.outcome.kind == "error":
             ended = ended._replace(wait_s=ended.wait_s * _random.uniform(1, 1 + JITTER))
         if self._logs_jobs or ended.outcome.kind == "unfit":
             self._log_outcome(ended)
         self._unreported.add(ended.outcome.exception)
-        if message.is_cancelled:  # `cancel` waits for this handler, and then reads the status
+        if message.is_cancelled:
+            # The caller of `cancel` waits for this handler, and then reads the status. So store it now.
             try:
-                with suppress(MillpondError):  # in which case the job's owner ends it
+                with suppress(MillpondError):  # the job's owner then ends the job
                     await self._finish([ended])
             finally:
                 self._unreported.release(ended.outcome.exception)
             return
-        if ended.outcome.stored_ms is not None:
+        if ended.outcome.stored_ms is not None:  # the body's thread has stored it, on the fast path
             message.ack()
             return
-        if message.is_deferred:  # its body still runs
+        if message.is_deferred:  # the body still runs, so its message must stay unsettled: see `abandoned`
             ended = ended._replace(lease=detached_lease(message))
-        message.defer()
+        message.defer()  # a writer settles it
         self._ended.append(ended)
         self._unstored += 1
         self._unstored_bytes += _size_of(ended)
@@ -247,7 +271,9 @@ class Dispatch:
 
     @property
     def _must_wait_for_stores(self) -> bool:
-        """On a full disk, later jobs must not take the space that the results of earlier ones wait for."""
+        """Whether handlers have to wait, so that no further job begins. On a full disk, later jobs must not
+        take the space that the results of earlier jobs wait for.
+        """
         has_too_many = self._unstored >= UNSTORED_MAX or self._unstored_bytes >= UNSTORED_BYTES_MAX
         return has_too_many or self._lacks_space
 
@@ -272,6 +298,12 @@ class Dispatch:
     async def _run(
         self, message: Message[Any, Any], task: Task[Any, Any], job: Current, admission: Admission
     ) -> AttemptOutcome:
+        """Run a job's body where its task asks for, within its time limit, and return the outcome.
+
+        A body that is told to stop may go on, so this then waits for its real end. Raises CancelledError if
+        the job goes back to its queue because the worker stops, and _StillRunning if the job has to keep its
+        message beyond that.
+        """
         call = admission.delivery.call
         limit_s = task.settings.time_limit
         started_ms = self._port.now_ms()
@@ -313,7 +345,7 @@ class Dispatch:
             outcome = body.time_limit_outcome(task)
         except ChildProcessError as error:
             outcome = body.outcome_of_error("error", error)._replace(cause="crash")
-        except asyncio.CancelledError:  # somebody has cancelled the job, or else the time of grace is over
+        except asyncio.CancelledError:  # somebody has cancelled the job, or else the grace period is over
             outcome = AttemptOutcome("cancelled") if message.is_cancelled else None
         finally:
             self._begun.pop(job, None)
@@ -329,7 +361,7 @@ class Dispatch:
         elif is_at_work(job) and (message.granted is not None or call.key):
             self.overruns.keep(job, message)
             raise _StillRunning
-        if outcome is None:  # the job goes back
+        if outcome is None:  # the worker stops, and the job goes back to its queue
             raise asyncio.CancelledError
         has_steps = outcome.has_steps or job.stepper is not None
         return outcome._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
@@ -344,6 +376,7 @@ class Dispatch:
     # --- statuses ---------------------------------------------------------------------------------------
 
     async def _write_outcomes(self) -> None:
+        """One writer: store the outcomes that have gathered, batch after batch."""
         while True:
             while not self._ended:
                 self._has_ended.clear()
@@ -399,6 +432,7 @@ class Dispatch:
         self._listeners.tell(failure, context)
 
     async def _store_the_rest(self) -> None:
+        """When the worker stops, give the writers a last chance to store the remaining outcomes."""
         with suppress(TimeoutError):
             async with asyncio.timeout(STORE_SECONDS):
                 while self._unstored:
@@ -412,9 +446,10 @@ class Dispatch:
             _log.warning(what, self._app.name, error, exc_info=trace)
         self._last_error = str(error)
 
-    # --- progress ---------------------------------------------------------------------------------------
+    # --- progress and starts ----------------------------------------------------------------------------
 
     def _note(self, job: Current, progress: Progress) -> None:
+        """Take the progress that a process of the pool has sent for its job."""
         job.last_progress = progress
         self._report(job, progress)
 
@@ -427,6 +462,7 @@ class Dispatch:
                 self._loop.call_soon_threadsafe(self._has_progress.set)
 
     async def _write_starts(self) -> None:
+        """Store when each attempt began, once it has run for `START_MS`."""
         while True:
             if not self._begun:
                 self._has_begun.clear()
@@ -445,6 +481,7 @@ class Dispatch:
                         self._begun.pop(job, None)
 
     async def _write_progress(self) -> None:
+        """Store the latest progress of all attempts together, at most once in `PROGRESS_SECONDS`."""
         while True:
             if not self._progress:
                 await self._has_progress.wait()
@@ -460,4 +497,5 @@ def _start_ttl_ms(limit_s: float | None) -> int:
 
 
 def _size_of(ended: Ended) -> int:
+    """Return about how many bytes it takes to store an outcome."""
     return len(ended.call.arguments) + len(ended.outcome.result) + sum(map(len, ended.outcome.error))

@@ -1,4 +1,11 @@
-"""What becomes of one message, in a worker or a test: the steps of `_core.tasks.attempts` around a body."""
+"""Takes one message through an attempt: decides whether its job runs, runs the body, and returns the outcome.
+
+The rules before and after the body are in `_core.tasks.attempts`. This module adds what needs the app's code:
+the task's limit, its retries, and the `Current` that the body sees.
+
+`dispatch` and the fixture in `millpond.testing.tasks` call `attempt`. Each has its own way to run a body, and
+stores the outcome itself.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +40,15 @@ from millpond.wire.trace_context import TraceContext
 RunBody = Callable[[Task[Any, Any], Current, Admission], Awaitable[AttemptOutcome]]
 
 SHORT_SNOOZE_SECONDS: Final = 1.0
+"""A snooze up to this long waits in its queue, even if the job has `graceful_cancel`."""
 ALL_WAKES: Final = 1 << 62
-"""A snooze does not end because of a signal that the job has got before."""
+"""A count of wake-ups above any real one. As a pause's `seen`, it keeps a signal that came earlier from
+ending the snooze.
+"""
 
 
 def _take(lease: Lease, slot: KeyLimit) -> bool:
+    """Ask for the token or the slot that a job's limit demands. False: its message has gone back to wait."""
     if slot.rate is not None:
         return lease.take_token(slot.rate, slot.key, slot.slots)
     return slot.slots is None or lease.take_slot(slot.slots, slot.key)
@@ -53,7 +64,7 @@ def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcom
 
 
 class _Tries:
-    """Counts a delivery towards the retries of its task."""
+    """Says how many of its task's retries a job has used up with this delivery."""
 
     def __init__(self, attempts: Attempts, call: TaskCall, lease: Lease, status: Status | None) -> None:
         self._attempts = attempts
@@ -63,9 +74,12 @@ class _Tries:
         """The number of the attempt, as users see it."""
         # After a redrive, the queue counts from 1 again, and only the status has `failures` reset.
         self.of_message = max(1, lease.attempt - status.unbegun_attempts) + status.call.failures
+        """Which try this is, from 1, by the count of the job's message and regardless of steps."""
 
     async def count(self) -> int:
-        """Return which try this is, if the count starts again at each new result of a step."""
+        """Return which try this is for a job with steps, whose count starts again at each new result of a
+        step.
+        """
         if self.of_message == 1:
             return 1
         return await self._attempts.count_of(self._call, self.of_message, self.attempt)
@@ -118,6 +132,7 @@ async def attempt(
     if may_have_run:
         admission = admission._replace(is_repeat=True)
 
+    # Run the body, and find the wait before its next attempt.
     wait_s = None
     if task is not None and outcome is None:
         status = admission.status
@@ -138,6 +153,8 @@ async def attempt(
         if outcome.pause is not None and outcome.is_retrying:
             outcome = outcome._replace(pause=replace(outcome.pause, failures=count - 1))
     assert outcome is not None, "the job has run, or could not"
+
+    # A job that only waits is settled here. The caller stores every other outcome.
     outcome = _with_snooze_as_pause(outcome, now_ms()) if is_graceful else outcome
     if lease.is_cancelled:
         outcome = outcome._replace(kind="cancelled")

@@ -1,4 +1,8 @@
-"""Runs the hooks of an app: as context managers, in a coroutine or in a thread."""
+"""Turns an app's `lifespan` and `around` hooks into context managers, and lets threads use `async` ones.
+
+A hook may be a generator, return a context manager, or be a function that only runs first. Each may be
+`async`. `worker`, `body` and the fixture in `millpond.testing.tasks` are the callers.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +64,7 @@ class LoopUser:
         return self._wait(asyncio.run_coroutine_threadsafe(work, self.loop))
 
     def _wait(self, future: Future[T]) -> T:
+        """Return a future's result. If the loop is not running, run it until then."""
         if not self.loop.is_running():
             waited = asyncio.wrap_future(future, loop=self.loop)
             if asyncio._get_running_loop() is None:  # noqa: SLF001 - documented, and raises nothing
@@ -75,9 +80,13 @@ class LoopUser:
 
     @contextmanager
     def _held_open(self, manager: AbstractAsyncContextManager[Any]) -> Iterator[None]:
-        """Enter and leave in one task, as cancel scopes need. The block sees the variables that it set."""
-        entered: Future[Context | None] = Future()
-        left: Future[BaseException | None] = Future()
+        """Keep an asynchronous context manager open on the loop while a synchronous block runs.
+
+        One asyncio task enters and leaves it, as cancel scopes need. The block sees the context variables
+        that the manager has set, and the manager sees the block's exception.
+        """
+        entered: Future[Context | None] = Future()  # gets None if entering has failed
+        left: Future[BaseException | None] = Future()  # gets the block's exception, or None
 
         async def hold() -> BaseException | None:
             try:
@@ -85,7 +94,7 @@ class LoopUser:
                     entered.set_result(copy_context())
                     if (error := await asyncio.wrap_future(left)) is not None:
                         raise error
-            except BaseException as error:  # raised in the thread that waits
+            except BaseException as error:  # the waiting thread raises it
                 return error
             finally:
                 if not entered.done():

@@ -1,4 +1,8 @@
-"""The handles of a job and of a batch. They hold ids, and ask the backend at each call."""
+"""The handles of a job and of a batch. They hold only ids, and ask the backend at each call.
+
+Each method wraps a rule from `_core.tasks` in a `Work`, and has the app's session run it. Only `result` can
+also take the fast path (rule N6). `task`, `app`, `deferral` and `context` make the handles.
+"""
 
 from __future__ import annotations
 
@@ -47,17 +51,23 @@ class Job(Generic[R]):
         sent: TaskCall | None = None,
     ) -> None:
         self._sent = sent
-        """The message of a job without a status, so that a command need not look for it in its queue."""
+        """The job's message, if this process has sent it. While the job has no status, a command then need
+        not search its queue.
+        """
         self._edits = edits
-        """For a debounced call: what it is debounced by. The call may wait for the end of this job."""
+        """For a debounced call: the key or the id by which it is debounced. If the call has found a running
+        job, it gets a job of its own only after that one's end.
+        """
         self._app = app
         self._lane = lane
-        """Where the job's message is, if this process has sent it."""
+        """The lane of the job's message, if that is known."""
         self.id = job
         """The id, with which `app.job` finds the job in any process."""
         self.is_new = is_new
         """Whether `enqueue` has made this job, and has not found it by `id=`, `unique=` or `debounce=`."""
-        self.is_coming = False  # it was put in an outbox, so `result` also waits for the relay
+        self.is_coming = (
+            False  # whether it may not be sent yet, as in an outbox; `result` then waits for that
+        )
 
     def __repr__(self) -> str:
         return f"<Job {self.id} of {self._app.name}>"
@@ -108,6 +118,7 @@ class Job(Generic[R]):
         return view_if_done(Stored(found.value, found.version), self._app.session.now_ms())
 
     def _waiting(self, timeout: Duration | None) -> Work[View]:
+        """Return the work that waits for the job's end on the normal path. Its timeout counts from now."""
         planned_ms = self._app.session.until_ms(timeout)
 
         async def waiting(jobs: Jobs) -> View:
@@ -336,7 +347,10 @@ async def look_up_batch(app: App, batch: str, jobs: Jobs) -> Batch[Any]:
 
 
 def result_of(app: App, status: Status, timeout: Duration | None) -> Any:
-    """Return a job's result: of the annotated type if this program has the task, otherwise as JSON values."""
+    """Return a job's result: of the annotated type if this program has the task, otherwise as JSON values.
+
+    Raises JobFailed if the job has ended without a result, and OperationTimeout if it has not ended.
+    """
     if not status.is_final:
         raise OperationTimeout(what=f"job {status.call.id}", timeout=app.session.seconds_of(timeout) or 0.0)
     if status.phase != "done":

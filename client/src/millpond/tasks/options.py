@@ -1,4 +1,8 @@
-"""The options of `@app.task`, which are checked when the function is decorated."""
+"""Checks the options of `@app.task` and of schedules, and turns those of a task into its `Settings`.
+
+A task's options are checked when its function is decorated, so a mistake shows at import. `task` is the
+caller for tasks, and `_schedules` and `admin` for schedules.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ TIME_LIMIT_SECONDS: Final = 3600.0
 
 
 class ScheduleOptions(TypedDict, total=False):
-    """When a task runs again and again; `App.task` describes them."""
+    """The options of a periodic task or a schedule; `App.task` describes them."""
 
     cron: str
     every: Duration
@@ -61,7 +65,10 @@ class TaskOptions(ScheduleOptions, total=False):
 
 
 class KeyLimit(NamedTuple):
-    """How many jobs of a key may run at once, and begin each second. In `Settings`, the key is a template."""
+    """How many jobs with one key may run at once (`slots`), and begin each second (`rate`). None: any number.
+
+    In `Settings`, `key` is a template such as "{tenant}". `Task.slot_of` replaces it by a job's own key.
+    """
 
     slots: int | None
     key: str
@@ -69,12 +76,14 @@ class KeyLimit(NamedTuple):
 
 
 class Settings(NamedTuple):
-    """The checked options of a task. `info` has those that callers need, and lacks the parameters."""
+    """The checked options of a task. `info` has those that callers need; `Task.info` adds the parameters."""
 
     info: TaskInfo
     is_in_process: bool
     time_limit: float | None
+    """In seconds."""
     waits: tuple[float, ...]
+    """The seconds before each retry."""
     fail_on: tuple[type[BaseException], ...]
     limit: KeyLimit | None
     is_strict: bool
@@ -83,7 +92,7 @@ class Settings(NamedTuple):
     """Whether a cancelled job gets a pass in which it can undo its steps."""
 
     def waits_of(self, call: TaskCall) -> tuple[float, ...]:
-        """Return the seconds before each retry of a job."""
+        """Return the seconds before each retry of a job. A parent may have chosen them for its child."""
         return self.waits if call.retries is None else call.retries
 
 
@@ -126,6 +135,7 @@ def checked_waits(retries: Retries | None) -> tuple[float, ...]:
 
 
 def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> TaskInfo:
+    """Check and return the options that callers need to enqueue a job."""
     aliases = options.get("aliases", ())
     unique = options.get("unique")
     rate = options.get("rate")
@@ -163,6 +173,7 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
 
 
 def _schedule_of(signature: inspect.Signature, options: TaskOptions) -> tuple[str | None, float | None, str]:
+    """Check and return a task's `cron`, `every` and `timezone`."""
     cron = options.get("cron")
     every = options.get("every")
     if cron is None and every is None:
@@ -202,6 +213,7 @@ def _times_of(options: ScheduleOptions) -> Repeated:
 
 
 def _limit_of(signature: inspect.Signature, limit: object) -> KeyLimit | None:
+    """Check the option `limit`. A bare number has one key for all jobs: a template without fields."""
     match limit:
         case None:
             return None
@@ -228,6 +240,7 @@ def _with_rate(signature: inspect.Signature, limit: KeyLimit | None, rate: objec
 
 
 def _check_template(option: str, signature: inspect.Signature, template: object) -> None:
+    """Raise InvalidConfig unless this is a template, such as "{user}", whose fields are parameters."""
     try:
         if not isinstance(template, str) or template in ("", ALL_ARGUMENTS):
             raise ValueError('it is not a template such as "{user}"')

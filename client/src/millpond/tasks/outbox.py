@@ -1,11 +1,14 @@
-"""An outbox is a table of jobs in the program's database. Every worker relays its rows to the app's queues.
+"""Relays the rows of an outbox, which is a table of jobs in the program's database, to the app's queues.
 
-A relay takes rows by moving their due time ahead, sends their jobs, and deletes them. So no transaction stays
-open during a send, and the rows of a relay that has died or hangs come due again. A row may thus be sent
-twice, and the job's id removes the repeat. A new row is due at 0, so clocks only matter after a failure.
+Every worker runs a relay. It takes rows by moving their due time ahead, sends their jobs, and deletes the
+rows. So no transaction stays open during a send, and the rows of a relay that has died or hangs come due
+again. A row may thus be sent twice, and the job's id removes the repeat. A new row is due at 0, so clocks
+only matter after a failure.
 
 On MySQL a relay works under READ COMMITTED, whatever the program has chosen. It would otherwise lock the gap
 into which requests insert their rows.
+
+`millpond.django.outbox` and `millpond.sqlalchemy` implement `Outbox`, and `worker` runs its `relay`.
 """
 
 from __future__ import annotations
@@ -37,11 +40,13 @@ POLL_SECONDS: Final = 0.1
 ROWS_MAX: Final = 100
 """The most rows in one batch. A row has less than 2 MB."""
 BATCHES_MAX: Final = 4
-"""How many batches a relay sends at once, so that one that waits for a timeout does not hold up the next."""
+"""How many batches a relay sends at once, so that a batch that waits for a timeout does not hold
+up the next.
+"""
 TAKEN_MS: Final = 10_000
 """How long other relays leave a row to the one that has taken it."""
 AGAIN_SECONDS_MAX: Final = 4.0
-"""The longest pause after an error that may pass, such as a cluster or a database that is away."""
+"""The longest pause after a transient error, such as a cluster or a database that is away."""
 REFUSED_SECONDS_MAX: Final = 300.0
 """The longest pause for a row that cannot be read, or that the cluster refuses."""
 DATABASE_SECONDS: Final = 30.0
@@ -53,7 +58,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Row(NamedTuple):
-    """A stored job, and how often it could not be sent."""
+    """A row of an outbox: the bytes of a `Prepared` job, and how often sending it has failed."""
 
     id: int
     job: bytes
@@ -79,7 +84,7 @@ class Outbox(ABC):
         self.app = app
         self.name = name
         self.is_busy = False
-        """Whether a relay has rows to send, or has not looked yet."""
+        """Whether a relay has rows to send, or has not polled yet."""
 
     @abstractmethod
     def take(self, now_ms: int, until_ms: int, limit: int) -> list[Row]:
@@ -115,12 +120,15 @@ class _Relay:
     """Polls one outbox in one worker."""
 
     def __init__(self, outbox: Outbox, call: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:
+        """`call` runs a blocking method of the outbox in the right place, with a time limit."""
         self._outbox = outbox
         self._call = call
         self._sending: set[asyncio.Task[None]] = set()
+        """A task for each batch of rows that is being sent."""
         self._errors = 0
-        """How many calls to the database have failed since the last that has not."""
+        """How many calls to the database have failed in a row."""
         self._is_away = False
+        """Whether the latest batch had a transient error. Only the first of a series is logged."""
 
     async def run(self) -> None:
         tasks = Tasks("outbox")
@@ -138,10 +146,11 @@ class _Relay:
                 self._outbox.is_busy = bool(self._sending)
                 if len(self._sending) >= BATCHES_MAX:
                     await asyncio.wait(self._sending, return_when=asyncio.FIRST_COMPLETED)
-                elif len(rows or ()) < ROWS_MAX:
+                elif len(rows or ()) < ROWS_MAX:  # after a full batch, more rows may be due at once
                     await asyncio.sleep(_pause(POLL_SECONDS, self._errors, AGAIN_SECONDS_MAX))
 
     async def _send(self, rows: list[Row]) -> None:
+        """Send a batch of rows, and then delete or postpone each."""
         app = self._outbox.app
         try:
             failures = await app.session.acall(partial(send_rows, app, rows))
@@ -158,6 +167,7 @@ class _Relay:
         await self._in_database(partial(settle_rows, self._outbox, rows, failures))
 
     async def _in_database(self, work: Callable[[], T]) -> T | None:
+        """Call the database. After an error, close the connection, and return None."""
         try:
             result: T = await self._call(work)
         except Exception as error:  # each driver has errors of its own, and the rows are safe
@@ -183,7 +193,8 @@ class _Relay:
 async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exception]:
     """Send the jobs of rows, and return the error of each row that has failed.
 
-    Jobs that can replace each other are sent in their order, and all others side by side.
+    Jobs with the same key or id can replace each other, so they are sent in their order. All others are sent
+    side by side.
     """
     failures: dict[Row, Exception] = {}
     sequences: dict[str, list[tuple[Row, Prepared]]] = {}
@@ -202,7 +213,7 @@ async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exce
                 await note_original(job.call, found.id, jobs)
             except Exception as error:  # no row may hold up the others, whatever it has
                 failures[row] = error
-                if _may_pass(error):
+                if _may_pass(error):  # the row is sent again soon, and later ones must not overtake it
                     failures.update((later, error) for later, _ in sequence[index:])
                     return
 
@@ -211,7 +222,7 @@ async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exce
 
 
 def settle_rows(outbox: Outbox, rows: Sequence[Row], failures: dict[Row, Exception]) -> None:
-    """Delete the rows that were sent. The others wait for longer after each failure."""
+    """Delete the rows that were sent, and postpone the others, for longer after each failure."""
     postponed = []
     for row, error in failures.items():
         seconds = _pause(1.0, row.failures, AGAIN_SECONDS_MAX if _may_pass(error) else REFUSED_SECONDS_MAX)
@@ -231,8 +242,10 @@ def for_statements(ids: Sequence[int], *, is_mysql: bool) -> list[Sequence[int]]
 
 
 def _may_pass(error: Exception) -> bool:
+    """Whether an error is transient."""
     return isinstance(error, TimeoutError) or (isinstance(error, MillpondError) and error.retriable)
 
 
 def _pause(first_seconds: float, failures: int, seconds_max: float) -> float:
+    """Return a pause that doubles with each failure, up to a bound."""
     return min(first_seconds * 2.0 ** min(failures, 20), seconds_max)

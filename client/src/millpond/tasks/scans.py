@@ -1,4 +1,11 @@
-"""Goes through any number of an app's jobs on a cluster, in bounded steps, and changes what it has found."""
+"""Goes through any number of an app's jobs on a cluster, in bounded steps, and changes what it has found.
+
+A job is found by its message, in one of the *places* of a lane: scheduled, or in one of its queue's states. A
+job without a message is found in the catalogs of the owners. A scan takes these *parts* one after another,
+and its cursor says where the next step begins.
+
+`admin.TaskAdmin` is the caller.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +50,12 @@ Action = Literal["retry", "cancel", "purge"]
 AT_ONCE: Final = 50
 """How many jobs are changed at the same time, if each needs calls of its own."""
 RECENT_MS: Final = 600_000
-"""For this long after a scan, a job without a status is known not to be done: that is kept for an hour."""
+"""For this long after a scan has seen a job wait, a missing status shows that the job is not done. The status
+of a done job is kept for at least an hour.
+"""
 
 _STATUSES: Final = "statuses"
+"""Stands for the jobs without a message, among the places."""
 _QUEUE_STATES: Final = ("ready", "leased", "waiting", "dead")
 _PLACES: Final[dict[State | None, tuple[str, ...]]] = {
     None: ("leased", "waiting", "ready", "scheduled", "dead", _STATUSES),
@@ -58,7 +68,9 @@ _PLACES: Final[dict[State | None, tuple[str, ...]]] = {
     "cancelled": (_STATUSES,),
     "expired": ("waiting", "ready", _STATUSES),
 }
-"""Where the jobs in a state are. Prefetched jobs count as running, since listings do not tell them apart."""
+"""The places in which the jobs of each state can be. Prefetched jobs count as running, since a scan of a
+queue does not tell them apart.
+"""
 
 
 class ScannedJob(NamedTuple):
@@ -73,7 +85,9 @@ class ScannedJob(NamedTuple):
 
 
 class WaitingJob(ScannedJob):
-    """A job whose message waited at `seen_ms`. It can be cancelled without searching for that again."""
+    """A job whose message was waiting at `seen_ms`. It can be cancelled without searching for that message
+    again.
+    """
 
     call: TaskCall
     seen_ms: int = 0
@@ -99,7 +113,9 @@ def _position_in(cursor: Cursor) -> Position:
 
 
 class JobScans:
-    """The scans of `TaskAdmin`. A step has None in place of what is not a job in the wanted state."""
+    """The scans of `TaskAdmin`. A step has None in place of each record that is no job in the
+    wanted state.
+    """
 
     def __init__(self, client: Client, app: str, jobs: Jobs) -> None:
         self._client = client
@@ -107,6 +123,7 @@ class JobScans:
         self._prefix = prefix_of(app)
         self._jobs = jobs
         self._lanes: list[str] | None = None
+        """The app's lanes, as of the first step of the latest scan."""
 
     def _topic(self, lane: str) -> str:
         return self._prefix + LANE + lane
@@ -119,6 +136,7 @@ class JobScans:
         each: int,
         waiting: bool | None = None,
     ) -> Scan[ScannedJob | None]:
+        """Read the next step of a scan. `TaskAdmin.scan` describes the arguments."""
         if state not in _PLACES:
             raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
         state = state_with(waiting, state)
@@ -142,6 +160,7 @@ class JobScans:
     async def _scan_lane(
         self, lane: str, place: str, state: State | None, cursor: Cursor | None, each: int
     ) -> Scan[ScannedJob | None]:
+        """Read the next jobs whose messages are in one place of a lane."""
         topic = self._topic(lane)
         if place == "scheduled":
             scheduled = await self._admin.scan_scheduled(topic, after=cursor, each=each, values=True)
@@ -171,7 +190,7 @@ class JobScans:
         return waiting
 
     async def _views(self, messages: Sequence[Found]) -> list[View | None]:
-        """Join messages with their statuses. None stands for a message that does not count."""
+        """Join messages with their statuses. None stands for a message that is no job's current one."""
         calls = {at: call for at, call in enumerate(map(call_in, messages)) if call is not None}
         views = await views_of(self._jobs.port, [(call, messages[at]) for at, call in calls.items()])
         by_index = dict(zip(calls, views, strict=True))
@@ -187,6 +206,7 @@ class JobScans:
         positions, has_more = await newest_in_catalogs(port, wanted, before, each * STATE_PARTITIONS)
 
         def rest(taken: int) -> Cursor | None:
+            """Return where the scan goes on if the caller takes this many jobs of the step."""
             if taken >= len(positions) and not has_more:
                 return None
             if taken == 0:
@@ -197,6 +217,7 @@ class JobScans:
         return Scan(await self._described(await views_in_catalogs(port, wanted, positions), state), rest)
 
     async def _described(self, views: Sequence[View | None], state: State | None) -> list[ScannedJob | None]:
+        """Describe the jobs that are in the wanted state, and put None in place of all others."""
         wanted = {
             at: view
             for at, view in enumerate(views)
@@ -219,6 +240,7 @@ class JobScans:
         return ScannedJob(info, topic)
 
     async def change(self, jobs: Sequence[ScannedJob], action: Action) -> int:
+        """Apply an action to the jobs whose states allow it, and return how many were changed."""
         if action not in ("retry", "cancel", "purge"):
             raise InvalidConfig(key="action", reason=f"{action!r} is not retry, cancel or purge")
         letters: dict[str, list[Stored]] = {}
@@ -258,7 +280,9 @@ class JobScans:
         )
 
     async def _withdraw(self, jobs: Sequence[WaitingJob]) -> dict[str, bool]:
-        """Take back the messages that nobody holds. Returns by key whether it may have run."""
+        """Cancel those messages of these jobs that no worker holds. Returns their keys, each with whether the
+        message may have run.
+        """
         from millpond.tasks.backends.cluster import withdraw_unheld  # noqa: PLC0415 - it loads gRPC
 
         scheduled = [job.call for job in jobs if job.record is None]
@@ -273,6 +297,7 @@ class JobScans:
         return withdrawn
 
     async def _change_one(self, job: ScannedJob, action: Action) -> bool:
+        """Retry or cancel one job with calls of its own. Returns whether that has changed it."""
         lane = job.topic.removeprefix(self._topic(""))
         with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
             if action == "cancel":

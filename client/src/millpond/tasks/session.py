@@ -1,4 +1,11 @@
-"""The way from a caller, in any thread or event loop, to the backend of its app."""
+"""The way from a caller, in any thread or event loop, to the backend of its app.
+
+A caller wraps what it wants done in a `Work`: a coroutine function that gets the app's `Jobs`. The app's
+session runs it where the backend lives, and returns its result.
+
+`backends.thread.ThreadSession` is the session for a cluster or a directory, and `millpond.testing.tasks` has
+one for memory. `app`, `task`, `job` and `_steps` call them.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +34,7 @@ T = TypeVar("T")
 Work: TypeAlias = Callable[[Jobs], Coroutine[Any, Any, T]]
 
 TURN_MS: Final = 20
+"""For this long, all new jobs go to the same partition. Then it is the next partition's turn."""
 
 in_tests: Callable[[App], AppSession] | None = None
 """While the fixture `millpond_tasks` is in use: gives each app its session in memory."""
@@ -47,7 +55,7 @@ def partition_in_turn(partitions: int) -> int:
 def new_id() -> str:
     """Return 32 hexadecimal digits: the time, so that ids sort by it, 56 random bits, and two more digits.
 
-    Those two place the job's status in the partition whose turn it is.
+    The last two digits place the job's status in the partition whose turn it is.
     """
     return placed(f"{time.time_ns():016x}{os.urandom(7).hex()}", partition_in_turn(STATE_PARTITIONS))
 
@@ -64,13 +72,15 @@ class AppSession:
     """False in tests, where a job's waits take no time."""
 
     def new_lock(self) -> AbstractAsyncContextManager[object]:
-        """Return a lock with which the works of this session can keep each other out."""
+        """Return a lock that coroutines can hold while this session runs them as works."""
         import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
 
         return asyncio.Lock()
 
     def call(self, work: Work[T], *, repeats: bool = False) -> T:
-        """Run `work`, and block until it has ended. `repeats`: it may be interrupted and begun again."""
+        """Run `work`, and block until it has ended. `repeats`: the work is safe to repeat, so it begins again
+        if the session is closed meanwhile, as before a fork.
+        """
         raise NotImplementedError
 
     async def acall(self, work: Work[T], *, repeats: bool = False) -> T:
@@ -86,8 +96,8 @@ class AppSession:
         return await self.acall(work)
 
     def wait(self, work: Work[T], timeout: Duration | None, spent_s: float = 0.0) -> T:
-        """Run `work` that waits for up to `timeout`, of which `spent_s` have passed. It ends then even if the
-        backend does not answer.
+        """Run a `work` that waits for up to `timeout`, of which `spent_s` have passed. The call ends at that
+        timeout even if the backend does not answer.
         """
         return self.call(work, repeats=True)
 
@@ -104,7 +114,9 @@ class AppSession:
         """Release what is open. The next call opens it again."""
 
     def expect(self, outboxes: Sequence[Outbox]) -> None:
-        """Note that a job is put in one of these outboxes. In tests, no worker looks there by itself."""
+        """Note that a job is put in one of these outboxes. The session of a test then relays them, since no
+        worker does.
+        """
 
     def now_ms(self) -> int:
         return now_ms()
@@ -118,7 +130,9 @@ class AppSession:
         return found
 
     async def skip_sleeps(self, _jobs: Sequence[str]) -> int | None:
-        """Return when a wait without a timeout ends. In tests, first skip the sleeps of these jobs."""
+        """Return when a wait without a timeout ends; None for never. In tests, first move the clock past the
+        sleeps of these jobs.
+        """
         return None
 
     def until_ms(self, timeout: Duration | None) -> int | None:

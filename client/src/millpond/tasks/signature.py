@@ -1,4 +1,10 @@
-"""Converts the arguments and the result of a task to JSON and back, as its annotations say."""
+"""Converts the arguments and the result of a task to JSON and back, as its annotations say.
+
+Arguments are stored as one JSON object, by the names of their parameters. `*args` is one parameter with a
+list, and `**kwargs` one with an object.
+
+`task` makes a `Signature` for each task, and encodes arguments with it. `body` decodes them in the worker.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +34,7 @@ class Signature:
         self._is_strict = is_strict
         """Whether workers refuse a field that the annotation lacks."""
         self._warned: set[str] = set()
+        """The parameters about whose extra fields a warning has been logged."""
         self._task = task
         self._signature = inspect.signature(function)
         try:
@@ -149,7 +156,7 @@ class Signature:
                 values[name] = decode(self._converters[name], bytes(raw))
         except Exception as error:  # the validators of the program's models may raise anything
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
-        for name in self._required.difference(values):
+        for name in self._required.difference(values):  # raises for the first one, if there is any
             raise InvalidArguments(task=self._task, argument=name, reason="it is missing")
         if self._takes_names:
             return (), values

@@ -1,4 +1,12 @@
-"""A task: a function with its options, and the ways to enqueue it."""
+"""A task: a function with its options, and the ways to enqueue it.
+
+Enqueueing has two stages. The caller's thread checks the arguments and makes a `TaskCall`, which is the job's
+message. The app's session then sends that message, unless a `Deferral` holds it back until a database
+transaction commits.
+
+`App.task` makes each `Task`, and programs call its methods. Workers use its `function`, `signature` and
+`slot_of`, in `handling` and `body`.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +46,7 @@ Arguments = Sequence[Any] | Mapping[str, Any]
 Errors = Literal["wait", "collect"]
 
 _PLAIN: Final = Options()
+"""The options of a task on which `using` has not been called."""
 
 
 class Prepared(Struct, frozen=True):
@@ -48,7 +57,7 @@ class Prepared(Struct, frozen=True):
     app_name: str
     call: TaskCall
     then: TaskCall | None = None
-    """The continuation of the job's batch. Each member has it, since any of them may be sent first."""
+    """The continuation of the job's batch. Each member carries it, since any member may be sent first."""
     is_named: bool = False
     """Whether the caller has chosen the id, which another job may have."""
     batch: Record | None = None
@@ -124,7 +133,7 @@ class Bound(Generic[P, R]):
             await self._deferral.aadd(deferred := self._deferred([call]))
             return deferred.jobs[0]
         session = self._task.app.session
-        if self._options.id is not None:
+        if self._options.id is not None:  # as in `submit`
             return self._job(call, await session.acall(self._submit(call)))
         return self._job(call, await session.aenqueue(call, self._submit(call)))
 
@@ -134,7 +143,7 @@ class Bound(Generic[P, R]):
             self._deferral.add(deferred := self._deferred([call]))
             return deferred.jobs[0]
         session = self._task.app.session
-        if self._options.id is not None:
+        if self._options.id is not None:  # another job may have this id, so the fast path cannot send it
             return self._job(call, session.call(self._submit(call)))
         return self._job(call, session.enqueue(call, self._submit(call)))
 
@@ -199,6 +208,7 @@ class Bound(Generic[P, R]):
         return structs.replace(call, is_strict=False) if task.signature.has_extra_fields(arguments) else call
 
     def _submit(self, call: TaskCall) -> Work[Enqueued]:
+        """Return the work that enqueues one job on the normal path."""
         return lambda jobs: jobs.enqueue(call, is_named=self._options.id is not None)
 
     def _job(self, call: TaskCall, job: Enqueued) -> Job[R]:
@@ -207,6 +217,7 @@ class Bound(Generic[P, R]):
     def _deferred(
         self, calls: Sequence[TaskCall], then: TaskCall | None = None, batch: Record | None = None
     ) -> Deferred:
+        """Return jobs for the deferral to hold back. `then` and `batch` are those of a batch's members."""
         app = self._task.app
         is_named = self._options.id is not None and batch is None
         prepared = [Prepared(app.name, call, then, is_named, batch) for call in calls]
@@ -287,11 +298,11 @@ class Task(Bound[P, R]):
         return f"<Task {self.name} of {self.app.name}>"
 
     def __reduce__(self) -> str:
-        return self.function.__qualname__  # by reference, as a function is
+        return self.function.__qualname__  # pickle stores a task by its name, as it does a function
 
     @cached_property
     def signature(self) -> Signature:
-        """Made at first use, when the classes that the annotations name exist."""
+        """Converts arguments and results. It is made at first use, when the annotated classes exist."""
         return Signature(self.name, self.function, is_strict=self.settings.is_strict)
 
     @cached_property

@@ -1,7 +1,12 @@
-"""The worker of an app: the SDK's worker for each lane, with one handler for all tasks.
+"""The worker of an app: it opens one of the SDK's workers for each lane, and gives all the same handler.
 
-Leases and statuses are handled in the session's thread. Lifespans, services and coroutines run on the
-program's event loop, so a coroutine that blocks costs no lease.
+A *lane* is a topic with its queue: that of a named queue of the app, or that of one task with a `rate`.
+
+The worker lives on two event loops. Leases and statuses are handled in the session's thread. Lifespans,
+services and coroutines run on the program's event loop, so a coroutine that blocks costs no lease.
+
+`App.running` makes a `Worker`, and `cli/supervising.py` watches the workers of a command. The handler is in
+`dispatch`.
 """
 
 from __future__ import annotations
@@ -60,8 +65,9 @@ AGAIN_SECONDS: Final = 1.0
 SERVICE_SECONDS: Final = 5.0
 """The pause before a service that has failed is started again."""
 LEAVE_SECONDS: Final = 2.0
+"""How long a worker that stops tries to record that it has left."""
 BURST_SECONDS: Final = 0.2
-"""How often a worker with `burst` looks whether its queues are empty."""
+"""How often a worker with `burst` checks whether its queues are empty."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -103,21 +109,29 @@ class Worker:
         self._concurrency = concurrency or CONCURRENCY
         self._pool = PoolOptions(processes or usable_cores(), max_jobs, max_memory)
         self._pool_concurrency = min(self._pool.processes, concurrency or CONCURRENCY_MAX)
-        """For a lane whose tasks all run in the pool: a job that waited for a process could run elsewhere."""
+        """The concurrency of a lane whose tasks all run in the pool. It is no more than the pool's size,
+        since a job that waited here for a process could run in another worker.
+        """
         self._grace = seconds(grace, "grace")
         self._is_burst = burst
         self._logs_jobs = log_jobs
         self._started: Future[None] = Future()
+        """Done when the `async with` block may begin. It is a thread-safe future, since both loops use it."""
         self._stopping: Future[None] = Future()
+        """Done once the worker has been asked to stop."""
         self._lane_workers: dict[str, LaneWorker] = {}
         self._drained = threading.Event()
+        """Set when the worker has ended its jobs and left its lanes."""
         self.is_interrupted = False  # by SIGTERM or Ctrl-C
-        self.has_signal: Callable[[], bool] = bool  # the same, while a body blocks the event loop
+        # Whether such a signal has come. It also knows of one that a blocked event loop has not handled yet.
+        self.has_signal: Callable[[], bool] = bool
         self._gates: dict[str, Gate] = {}
         self._dispatch: Dispatch | None = None
+        """None until the backend is open, and again after a start that has failed."""
         self._obstacle = "it has not started"
         """Why the worker takes no jobs. Empty while it does."""
-        # A process that is only a worker fails instead, which shows a wrong address to whoever starts it.
+        # Whether the block begins although the cluster is away. A process that is only a worker fails
+        # instead, which shows a wrong address to whoever starts it.
         self.waits_for_cluster = app.directory is None and not burst
 
     # --- on the program's event loop --------------------------------------------------------------------
@@ -136,7 +150,9 @@ class Worker:
 
     @contextmanager
     def _as_whole_process(self) -> Iterator[None]:
-        """Within the block, the process only works. So its hooks and threads may use a disk's reserve too."""
+        """Mark the process as only a worker during the block. All jobs that it enqueues, also from hooks and
+        threads, are then follow-ups, which may use a disk's reserve.
+        """
         self._app._only_works = True  # noqa: SLF001 - it is not for programs
         try:
             yield
@@ -181,6 +197,9 @@ class Worker:
             await self.wait()
 
     async def _wait_for_start(self) -> None:
+        """Wait until the worker takes jobs, or has failed to. If it has no connection after `CONNECT_SECONDS`
+        and `waits_for_cluster`, let the block begin without one.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(CONNECT_SECONDS):
                 await _reached(self._started)
@@ -189,10 +208,11 @@ class Worker:
         _reach(self._started)
 
     async def _serve_or_fail(self, loop: asyncio.AbstractEventLoop) -> Exception | None:
+        """Serve until the worker stops. Returns the error that has stopped it, for `wait` to raise."""
         try:
             if isinstance(session := self._app.session, ThreadSession):
                 await self._serve_until_stopped(session, loop)
-            else:
+            else:  # in tests, where the worker runs no jobs
                 self._obstacle = ""
                 _reach(self._started)
                 await _reached(self._stopping)
@@ -202,10 +222,13 @@ class Worker:
                 _log.error("the worker of app %s has stopped: %s", self._app.name, error)
             return error
         finally:
-            loop.call_soon(_reach, self._started)  # when this task is done
+            loop.call_soon(
+                _reach, self._started
+            )  # in the next turn, so that `__aenter__` finds this task done
         return None
 
     async def _serve_until_stopped(self, session: ThreadSession, loop: asyncio.AbstractEventLoop) -> None:
+        """Serve until the worker is asked to stop, or fails."""
         tasks = Tasks("worker")
         serving = tasks.start(self._serve_when_possible(session, loop), "start")
         try:
@@ -219,6 +242,9 @@ class Worker:
     async def _serve_when_possible(
         self, session: ThreadSession, loop: asyncio.AbstractEventLoop
     ) -> Exception | None:
+        """Run `_serve` in the session's thread, and try again while its start fails for a transient reason.
+        Returns any other error.
+        """
         has_warned = False
         while not self._stopping.done():
             try:
@@ -239,7 +265,7 @@ class Worker:
     async def _end(self) -> None:
         self.stop()
         await asyncio.wait([self._serving])
-        self._drained.set()  # also if it has never begun
+        self._drained.set()  # also if `_serve` has never run
 
     def _interrupt(self) -> None:
         self.is_interrupted = True
@@ -282,7 +308,8 @@ class Worker:
     # --- in the session's thread ------------------------------------------------------------------------
 
     async def _serve(self, jobs: Jobs, loop: asyncio.AbstractEventLoop) -> None:
-        backend: Backend = jobs.port  # type: ignore[assignment] # that of a ThreadSession is one
+        """Declare the app's tasks, open the lanes, and handle their messages until the worker stops."""
+        backend: Backend = jobs.port  # type: ignore[assignment] # the port of a ThreadSession is a Backend
         dispatch = self._dispatch = Dispatch(
             self._app, jobs, loop, self.metrics, grace_s=self._grace, logs_jobs=self._logs_jobs
         )
@@ -334,7 +361,9 @@ class Worker:
             raise failures[0]
 
     async def _keep_leases(self, leases: AsyncExitStack, overruns: Overruns) -> None:
-        """Leave the lanes open for as long as bodies outlast the worker, or until the app closes."""
+        """If bodies outlast the worker, hand `leases` to a task of the session. That keeps the lanes open,
+        and so the leases of those jobs, until the bodies have ended or the app closes.
+        """
 
         async def keep(kept: AsyncExitStack) -> None:
             async with kept:
@@ -350,7 +379,9 @@ class Worker:
         return self._queues is None or queue in self._queues
 
     async def _lanes(self, backend: Backend) -> list[str]:
-        """The lanes of the tasks, and all that exist, since jobs may wait where a task used to be."""
+        """Return the lanes to work on: those of the app's tasks, and all that exist in the backend, since
+        jobs may still wait in a task's earlier queue.
+        """
         known = [lane for info in self._infos for lane in (info.queue, lane_of(info))]
         lanes = dict.fromkeys([*(self._queues or ()), *known, *await backend.lanes()] or ["default"])
         return [lane for lane in lanes if self._takes(queue_of(lane))]
@@ -369,6 +400,9 @@ class Worker:
     async def _opened(
         self, backend: Backend, lane: str, queue: Budget, pool: Budget
     ) -> AsyncIterator[tuple[LaneWorker, Gate]]:
+        """Open a lane's worker and its gate, with the concurrency, rate and fairness that its
+        tasks ask for.
+        """
         tasks = [task for task in self._app.tasks.values() if lane in _lanes_of(task.info, queue_of(lane))]
         rate = min((task.info.rate for task in tasks if task.info.rate is not None), default=None)
         # A queue that is no task's own gets its jobs by `using(queue=…)`, which may be those of any task.
@@ -382,6 +416,7 @@ class Worker:
             yield lane_worker, gate
 
     async def _beat(self, release: Declarer, open_lanes: Callable[[], Awaitable[None]]) -> None:
+        """Renew the declaration of this release at intervals, and open the lanes that have appeared since."""
         has_failed = False
         while True:
             await asyncio.sleep(DECLARE_INTERVAL_MS / 1000)
@@ -396,6 +431,7 @@ class Worker:
                 has_failed = False
 
     async def _stop_when_empty(self, backend: Backend) -> None:
+        """For `burst`: stop the worker when two rounds in a row have found nothing to do."""
         empty_rounds = 0
         while empty_rounds < 2:  # a job may enqueue another in a lane that was just counted
             await asyncio.sleep(BURST_SECONDS)
@@ -409,27 +445,30 @@ class Worker:
 
 
 async def _leave(release: Declarer) -> None:
-    with suppress(MillpondError, TimeoutError):  # the others then notice this worker's silence
+    with suppress(MillpondError, TimeoutError):  # other workers then notice this worker's silence
         async with asyncio.timeout(LEAVE_SECONDS):
             await release.leave()
 
 
 def _lanes_of(task: TaskInfo, queue: str) -> list[str]:
-    """Return a task's lanes in a queue. Jobs from before its renaming wait in those of its aliases."""
+    """Return a task's lanes in a queue. Jobs from before its renaming wait in the lanes of its aliases."""
     return [lane_of(replace(task, name=name), queue) for name in (task.name, *task.aliases)]
 
 
 def _may_pass(error: Exception) -> bool:
+    """Whether the error of a start is transient: it is retriable, or a timeout without a known cause."""
     is_silence = isinstance(error, TimeoutError) and error.__cause__ is None
     return isinstance(error, MillpondError) and (error.retriable or is_silence)
 
 
 def _reach(moment: Future[None]) -> None:
+    """Mark a moment as reached, unless it is already. Any thread may call it."""
     with suppress(InvalidStateError):
         moment.set_result(None)
 
 
 async def _reached(moment: Future[None]) -> None:
+    """Wait for a moment. Cancelling this wait does not cancel the future, which others wait for too."""
     await asyncio.shield(asyncio.wrap_future(moment))
 
 
@@ -444,10 +483,11 @@ async def _enter_lifespan(stack: AsyncExitStack, hook: Callable[..., Any], app: 
 
 
 async def _keep_running(service: Callable[[], Awaitable[object]]) -> None:
+    """Run a service until it returns, and start it again after each error."""
     while True:
         try:
             await service()
-        except Exception:  # the program's own, which must not end the worker
+        except Exception:  # an error of the program, which must not end the worker
             _log.exception("a service has failed, and starts again in %g s", SERVICE_SECONDS)
             await asyncio.sleep(SERVICE_SECONDS)
         else:

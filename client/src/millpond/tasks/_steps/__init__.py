@@ -1,16 +1,31 @@
-"""The steps of a job, in the process of its body. `_core.tasks.passes` has what is stored about them.
+"""Runs the steps of a job, in the process of its body. `_core.tasks.passes` has what is stored about them.
 
 The promise is that a body sees what it would see in one uninterrupted run, or its job stops and says why
-(rule J11). From the outside in:
+(rule J11). `context.Current` offers the calls, and `body` begins and ends each pass.
 
-- `api`: the calls of `current()`. Each makes one `call.StepCall`, which holds the rules.
+The terms of this package:
+
+- A *pass* is one execution of the body from its first line. A job that waits ends its pass, and gets another.
+- A *call* is the body's use of one step in one pass: of a function, a wait, or children.
+- An *outcome* is how a step has ended. It is stored, and later passes get it again without running the step.
+- A *turn* is an outcome's number in the order in which the body has got the outcomes. An iteration of the
+  event loop is always called a turn *of the loop*.
+- A *branch* is a thread or an asyncio task of the body.
+- A failure is *held* until the body goes on from it. Then it is *final*.
+- A *rule* is a coroutine of `_core.tasks.passes.Pass`, which may ask the job's owner.
+
+The modules, from the outside in:
+
+- `api`, `waits`: the calls of `current()`. Each makes one `call.StepCall`, which takes it to its outcome.
 - `threads`, `coroutines`: how a call blocks in a thread, and how it waits in an asyncio task.
 - `turns`, `suspension`: for an event loop, the order of outcomes, and when waiting branches end the pass.
 - `expiries`: for an event loop, the timeouts that have expired around a step without cancelling it.
 - `stepper`: what all calls of a pass share, with `failures`, `order` and `activity`.
-- `values`, `errors`, `placeholders`, `digests`: results, exceptions and the calls of children as stored data.
-- `branches`, `timers`: what private parts of asyncio tell about a job's tasks.
+- `undoing`, `refusals`: which calls of a gracefully cancelled job run, and how that job ends.
+- `children`, `digests`: which child belongs to which call.
+- `results`, `values`, `errors`, `placeholders`: results and exceptions as stored data, and back.
+- `branches`, `timers`, `sleeps`: what private parts of asyncio tell about a job's tasks.
 """
 
-# Stored errors of released versions name the class by this module.
+# Errors that released versions have stored name this module as that of `SignalTimeout`.
 from millpond.tasks._raised import SignalTimeout as SignalTimeout

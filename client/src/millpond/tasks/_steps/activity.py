@@ -1,4 +1,8 @@
-"""Counts the calls of steps that are under way in a pass, in all of its threads and tasks."""
+"""Counts the calls of steps that are under way in a pass, in all of its threads and tasks.
+
+`call` counts each call here. `suspension` and `threads` end the pass when no call is active, and `body` waits
+for that before it lets the attempt end.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,9 @@ from contextlib import contextmanager
 
 
 class Activity:
-    """A call is *open* until it returns, and *active* unless it only waits for its sleep, signal or such."""
+    """A call is *open* until it returns. It is also *active*, except while it only waits: for its sleep,
+    signal, message or children, or for the end of the pass.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -18,7 +24,7 @@ class Activity:
         self.begun = 0
         """How many calls have begun."""
         self.changes = 0
-        """It grows whenever a call becomes active."""
+        """It grows whenever a call becomes active. While it stays the same, the pass has been quiet."""
         self.looks = 0
         """How many calls are finding out whether their waits are over."""
 
@@ -47,7 +53,7 @@ class Activity:
 
     @contextmanager
     def looking(self) -> Iterator[None]:
-        """Surround the part of a call in which it looks at its wait."""
+        """Surround the part of a call in which it checks whether its wait is over."""
         with self._lock:
             self.looks += 1
         try:
@@ -66,7 +72,7 @@ class Activity:
 
     @contextmanager
     def listening(self, on_idle: Callable[[], None]) -> Iterator[None]:
-        """Within the block, call a function whenever no call is active, in any thread."""
+        """Within the block, call `on_idle` whenever no call is active. That can happen in any thread."""
         with self._lock:
             self._on_idle.add(on_idle)
             is_idle = not self.active
@@ -79,7 +85,7 @@ class Activity:
                 self._on_idle.discard(on_idle)
 
     def block_until_idle(self, seconds: float | None = None) -> bool:
-        """Returns False after this time."""
+        """Block until no call is active. Returns False if that has not happened within this time."""
         idle = threading.Event()
         with self.listening(idle.set):
             return idle.wait(seconds)

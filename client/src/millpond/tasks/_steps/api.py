@@ -1,4 +1,12 @@
-"""The steps of a job: what `current()` can store, wait for and call."""
+"""The calls for steps that `current()` offers: functions, children, waits and new runs.
+
+Each call comes as a pair. The blocking one makes a `StepCall` for its thread, and the coroutine one for its
+asyncio task. Both then run the same coroutine of that `StepCall`, and `results` turns its outcome into a
+value or an exception.
+
+A wrong use that no retry could fix, such as a step within a step, does not raise in the body. It ends the
+pass with `Stop("fail")`, so that the body cannot catch it and go on.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +60,8 @@ Until = Duration | datetime
 
 
 class _Options(NamedTuple):
+    """What `using` has set. None: not given."""
+
     waits: tuple[float, ...] | None = None
     timeout_ms: int | None = None
 
@@ -65,7 +75,9 @@ class StepCalls:
     __slots__ = ("_options", "_other")
 
     def __init__(self, job: Steps | None, options: _Options) -> None:
-        """`job` is None in the job itself. A cycle would keep each job until the next collection."""
+        """`job` is None if this object is the job itself. A reference to itself would keep each job alive
+        until the next garbage collection.
+        """
         self._other = job
         self._options = options
 
@@ -310,13 +322,15 @@ class Steps(StepCalls):
         self._continue(call, await call.before_new_run(), job)
 
     def _continue(self, call: StepCall, cancelled: Outcome | None, job: Prepared) -> NoReturn:
+        """End the pass, so that the job begins a new run. `cancelled`: the JobCancelled to raise instead."""
         stepper = call.stepper
         if cancelled is not None:
             results.raise_if_failed(call, cancelled)
         if not _is_call_of(self._app, job):
             reason = f"continue_as takes `task.later(…)` of a task of app {self._app.name}"
             stepper.end(Stop("fail", InvalidRequest(reason=reason)))
-        # If a cancellation has only just come, the owner gives the old run another pass (rule J14).
+        # A cancelled job begins no new run. If the cancellation has come too recently to be known here, the
+        # owner gives the old run another pass (rule J14).
         if call.undoes_steps and stepper.is_job_cancelled:
             if job.call.task == self._call.task:
                 stepper.end(stepper.stop_after_undoing(None))
@@ -335,11 +349,16 @@ class Steps(StepCalls):
 
 
 def _is_call_of(app: App, job: object) -> bool:
+    """Whether this is what `task.later(…)` returns for a task of this app."""
     return isinstance(job, Prepared) and job.app_name == app.name and not job.is_named
 
 
 def _until_ms(call: StepCall, until: Until | None, waiting: Entry | None) -> int | None:
-    """Return when a wait ends that begins now. A time in the past is now. Raises TypeError and ValueError."""
+    """Return when a wait ends that begins now. A negative duration counts as 0.
+
+    Returns None if the wait has no end, or if it began in an earlier pass: `waiting` then has its stored end.
+    Raises TypeError and ValueError.
+    """
     if isinstance(until, datetime):
         call.stepper.rules.dates.add(call.name)
     if waiting is not None or until is None:
@@ -352,6 +371,8 @@ def _until_ms(call: StepCall, until: Until | None, waiting: Entry | None) -> int
 
 
 def _sleep(call: StepCall, until: Until) -> Coroutine[Any, Any, Outcome]:
+    """Return the coroutine that gets the outcome of a sleep."""
+
     def anew(waiting: Entry | None) -> Awaitable[Outcome]:
         if until is None:
             raise TypeError("a sleep takes seconds, a timedelta or a datetime, not None")
@@ -362,6 +383,8 @@ def _sleep(call: StepCall, until: Until) -> Coroutine[Any, Any, Outcome]:
 
 
 def _wait(call: StepCall, timeout: Until | None) -> Coroutine[Any, Any, Outcome]:
+    """Return the coroutine that gets the outcome of a wait for a signal."""
+
     def anew(waiting: Entry | None) -> Awaitable[Outcome]:
         rule = partial(call.stepper.rules.wait, name=call.name, until_ms=_until_ms(call, timeout, waiting))
         return call.wait(rule)
@@ -370,6 +393,7 @@ def _wait(call: StepCall, timeout: Until | None) -> Coroutine[Any, Any, Outcome]
 
 
 def _receive(call: StepCall, channel: str, kind: Any, timeout: Until | None) -> Coroutine[Any, Any, Outcome]:
+    """Return the coroutine that gets the outcome of a wait for a message of the type `kind`."""
     try:
         check_name("a channel's name", channel)
     except InvalidRequest as error:

@@ -1,7 +1,10 @@
-"""Finds out what the asyncio tasks of a job wait for. That takes private parts of asyncio.
+"""Finds the asyncio tasks of a job, what each of them waits for, and which tasks wait for it.
 
-A name that is not found makes a task count as busy, or an exception as seen. So a job waits longer before it
-is suspended, or a failure is final sooner. `timers` needs `waiters_of` to find the timeouts around a branch.
+That takes private parts of asyncio and anyio. If a version lacks such a part, a task counts as busy, or an
+exception as seen. So a job waits longer before it is suspended, or a failure is final sooner.
+
+`suspension` and `turns` ask which branches are busy. `coroutines`, `timers` and `sleeps` follow the tasks
+above a call, as to find the timeouts around it.
 """
 
 from __future__ import annotations
@@ -20,7 +23,10 @@ from weakref import WeakKeyDictionary
 from millpond.tasks._raised import running_step
 
 REST: Final = 9
-"""A search through all tasks is followed by a pause of this many times its length."""
+"""A search through all tasks is followed by a pause this many times as long. So searches take at most a tenth
+of the loop's time.
+"""
+# The following sets have the qualified names of coroutines, in all supported versions of Python.
 GROUP_EXITS: Final = {"TaskGroup.__aexit__", "TaskGroup._aexit"}
 AS_COMPLETED: Final = {"as_completed.<locals>._wait_for_one", "_AsCompletedIterator._wait_for_one"}
 _JOINS: Final = {
@@ -32,27 +38,35 @@ _JOINS: Final = {
     "TaskBranch.turn_of_cancellation",
     "TaskBranch.settle_timeouts",
 }
-"""Where a task waits for other tasks of its job."""
+"""The coroutines in which a task waits for other tasks of its job, and so is not busy."""
 _LOCKS: Final = {"Lock.acquire", "Semaphore.acquire", "Queue.get", "Queue.put", "Queue.join"}
-"""Where it may as well wait for another job, as at a pool of connections."""
+"""The coroutines in which a task may wait for its own job or for another, as at a pool of connections."""
 _LIBRARIES: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+"""The directories of the standard library and of installed packages."""
 
 
 class Busy(NamedTuple):
-    """Tasks of a job that can run, or wait for a timer, a socket or a thread. Each field may name one."""
+    """The busy tasks of a job: those that can run, or wait for a timer, a socket or a thread. Each field has
+    the name of one such task, or None.
+    """
 
     any: str | None = None
     beside_locks: str | None = None
-    """One that is not at a lock or a queue, where it may wait for the job's own tasks."""
+    """A busy task that is not at a lock or a queue, where it might only be waiting for the job's
+    own tasks.
+    """
     of_program: str | None = None
-    """One of those that runs the program's own code, or whose end another task of the job awaits."""
+    """A busy task beside locks that runs the program's own code, or for which another task of the
+    job waits.
+    """
 
 
 class _Search:
-    """Looks through all tasks of a loop, once for all jobs that have asked since the last time."""
+    """Searches all tasks of a loop, once for all the jobs that have asked since the last search."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[object, str, asyncio.Future[Busy]]] = []
+        """Each job that waits for an answer, with its program's package."""
         self.rests_until = 0.0
 
     def answer(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -70,7 +84,9 @@ _searches: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, _Search]()
 
 
 def busy_branches(job: object, package: str) -> asyncio.Future[Busy]:
-    """Name the tasks of a job that are busy. `package`: that of the program, which may be installed."""
+    """Find the busy tasks of a job, at the next search. `package` is the program's own, even if it is
+    installed.
+    """
     loop = asyncio.get_running_loop()
     search = _searches.setdefault(loop, _Search())
     if not search.asked:
@@ -118,6 +134,7 @@ def is_at_lock(task: asyncio.Task[Any]) -> bool:
 
 def has_unseen_error(future: asyncio.Future[Any]) -> bool:
     """Whether a task has ended with an exception that no code has got yet."""
+    # asyncio clears this flag when the exception is retrieved.
     return future.done() and getattr(future, "_log_traceback", False)
 
 
@@ -214,6 +231,8 @@ def _direct_waiters_of(task: asyncio.Task[Any]) -> dict[asyncio.Task[Any], objec
 
 
 class _GroupScope(NamedTuple):
+    """The cancel scope of a task group of anyio, and the task that has the group's block."""
+
     scope: object
     host: asyncio.Task[Any]
 

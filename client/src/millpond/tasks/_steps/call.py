@@ -1,11 +1,17 @@
-"""The rules of one call of a step or a wait, from its start until the body has its outcome (rule J11).
+"""Takes one call of a step from its start until the body has its outcome (rule J11).
 
-They are written once, as coroutines. In a thread, the methods of the `Branch` block and never suspend, so no
-event loop is needed there.
+The logic is written once, as coroutines of `StepCall`. What differs between a thread and an asyncio task is
+behind `Branch`. In a thread, the methods of the `Branch` block and never suspend, so no event loop is needed
+there.
+
+Invariants:
 
 - An outcome is stored before anything that depends on it runs.
 - The body gets outcomes in the order of their turns, in every pass.
 - A cancellation is an outcome too. It reaches the body only after the step's function has ended.
+
+The calls of `current()` each make a `StepCall`, and await its `outcome`. `timers` recognises that method's
+frame by its qualified name.
 """
 
 from __future__ import annotations
@@ -35,7 +41,7 @@ from millpond.wire.errors import RecordTooLarge
 T = TypeVar("T")
 
 Rule: TypeAlias = Callable[[Jobs], Awaitable[Entry | None]]
-"""Looks at a wait, and returns how it has ended, if it has."""
+"""Checks a wait. Returns how the wait has ended, or None if it goes on."""
 
 
 class Ran(NamedTuple):
@@ -51,6 +57,7 @@ class Function(NamedTuple):
     run: Callable[[], Any]
     is_coroutine: bool
     converter: Json[Any] | None
+    """For the function's return annotation. None if it has none that JSON can follow."""
     waits: tuple[float, ...]
     """The seconds before each further try."""
     timeout_s: float | None
@@ -66,7 +73,11 @@ class Outcome(NamedTuple):
 
 
 class Branch(Protocol):
-    """The thread or the asyncio task in which one call is made."""
+    """The thread or the asyncio task in which one call is made. `threads` and `coroutines` implement it.
+
+    If the task is cancelled during work that must not be cut off, the branch *keeps* the cancellation, and
+    `raise_cancellation` raises it later.
+    """
 
     @property
     def task(self) -> object:
@@ -76,19 +87,23 @@ class Branch(Protocol):
         """Return the job's other asyncio tasks."""
 
     def siblings(self) -> Iterable[object]:
-        """Return the asyncio tasks for which the tasks above this one wait, or have waited."""
+        """Return the asyncio tasks for which the tasks above this one wait, or have waited. Task A is *above*
+        task B if it waits for B, directly or through others.
+        """
 
     def parents(self, task: Any = None) -> Sequence[Parent]:
-        """Return those that wait for this task or the given one, the nearest first."""
+        """Return the tasks above the given task, or above this one, the nearest first."""
 
     def offset_ms(self) -> int:
-        """Return how long ago the pass has made its first call on this event loop; 0 in a thread."""
+        """Return how long ago the pass made its first call on this event loop; 0 in a thread."""
 
     async def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         """Run a rule to its end. A cancellation meanwhile is kept for `raise_cancellation`."""
 
     async def run(self, function: Function, step: RunningStep) -> Ran:
-        """Run a function to its end, as `ask` does a rule. A coroutine gets the cancellation itself."""
+        """Run one try of a function. A plain function runs to its end, as a rule does in `ask`. A coroutine
+        gets a cancellation itself.
+        """
 
     @property
     def is_cancelled(self) -> bool:
@@ -100,16 +115,22 @@ class Branch(Protocol):
     def is_cancellation(self, error: BaseException) -> bool: ...
 
     async def let_failures_spread(self) -> None:
-        """Let the failure of another branch end the body, before this one is taken to go on from it."""
+        """Give the failure of another branch time to end the body. Only after that does a new call show that
+        the body has gone on from the failure.
+        """
 
     def unseen_errors(self, branches: list[object]) -> Iterable[BaseException]:
         """Return the exceptions that lie in ended branches, and that no code has got."""
 
     def turn(self, turn: int, *, overlaps: bool) -> AbstractAsyncContextManager[int]:
-        """Wait until the body has had all outcomes before this turn. Later ones wait until the block ends."""
+        """Wait until the body has had all outcomes before this turn. Later outcomes wait until the block
+        ends. `overlaps`: another call was under way beside this one.
+        """
 
     def new_turn(self, at_ms: int, *, overlaps: bool) -> AbstractAsyncContextManager[int]:
-        """The same for a wait that has ended at this time. It yields the turn, which is claimed."""
+        """As `turn`, for a wait that has ended at `at_ms` and has no turn yet. It claims one, and
+        yields it.
+        """
 
     async def until_worth_a_look(self, name: str) -> None:
         """Wait until a wait may be over. Raises Suspended if the pass ends first."""
@@ -124,7 +145,9 @@ class Branch(Protocol):
         """Let the timeouts around a step expire again in their turns, if they have in an earlier pass."""
 
     async def settle_timeouts(self, name: str) -> None:
-        """Before a new call: wait until those have expired, and let the next write store new expiries."""
+        """Before a new call: wait until the stored expiries are repeated, and let the next write store new
+        ones.
+        """
 
     async def describe_cancellation(self) -> Cancellation:
         """Describe the cancellation that has just reached this task."""
@@ -133,11 +156,13 @@ class Branch(Protocol):
         """Wait for a turn, although the task is cancelled."""
 
     async def repeat_cancellation(self, entry: Entry) -> None:
-        """Raise CancelledError as in an earlier pass. Returns if nothing cancels the task any more."""
+        """Raise CancelledError as an earlier pass did. Returns normally if nothing cancels the task this
+        time.
+        """
 
 
 class StepCall:
-    """One call of the body. Its coroutines raise Suspended, and CancelledError."""
+    """One call of a step by the body. Its coroutines raise Suspended, and CancelledError."""
 
     def __init__(self, job: object, stepper: Stepper, branch: Branch, name: str, kind: Kind) -> None:
         self.name = name
@@ -148,29 +173,38 @@ class StepCall:
         self._rules = stepper.rules
         handled = sys.exception()
         self._handled = None if handled is stepper.environment.outer_error else handled
+        """The exception in whose `except` block the body makes this call, if any."""
         self._after = 0
+        """The latest turn that the body had got when it first made this call."""
         self._started_ms = stepper.now_ms()
         self._turn = 0
-        """The turn that this call has claimed, and not delivered."""
+        """The turn that this call has claimed, or 0. It is given up at the call's end unless it was
+        delivered.
+        """
         self._unseen_result: StoredValue | None = None
         """What a function has returned after its call was cancelled."""
         self._began_beside_another = stepper.activity.open > 0
         self._number = stepper.activity.begun + 1
+        """How many calls of the pass have begun, including this one."""
         self._offset_ms = branch.offset_ms()
 
     @property
     def _overlaps(self) -> bool:
+        """Whether another call has been under way at any time during this one."""
         return self._began_beside_another or self.stepper.activity.begun != self._number
 
     async def outcome(
         self, anew: Callable[[Entry | None], Awaitable[Outcome]], check: Callable[[], None] | None = None
     ) -> Outcome:
-        """Return the step's stored outcome, or else the one that `anew` gets, given the start of its wait.
-        `check` compares the call with the loaded history.
+        """Return the step's stored outcome, or else a new one.
+
+        anew: gets the new outcome. It is given the stored start of the step's wait, if there is one.
+        check: compares the call with the history, once that is loaded.
         """
         stepper = self.stepper
         branch = self.branch
         with stepper.activity.calling(), self._noting_branch(), branch.watching_timeouts(self.name):
+            # Read before any `await`: only of these failures can the body have known when it made the call.
             caught = stepper.failures.held_names()
             if not self._rules.is_loaded:
                 await branch.ask(self._rules.load)
@@ -184,10 +218,11 @@ class StepCall:
                     return await self._repeat(known)
                 return await self._get_anew(anew, self._rules.history.waits.get(self.name), caught)
             finally:
-                stepper.order.skip(self._turn)
+                stepper.order.skip(self._turn)  # however the call ends, later outcomes must not wait for it
                 self._rules.waits.pop(self.name, None)
 
     def _noting_branch(self) -> AbstractContextManager[None]:
+        """Surround the call for `undoing`, which only matters in a job that may be cancelled gracefully."""
         if not self.stepper.may_undo:
             return nullcontext()
         return self.stepper.undoing.calling(self.branch.task, self.branch.parents(), self._handled)
@@ -195,6 +230,7 @@ class StepCall:
     # --- outcomes of earlier passes ---------------------------------------------------------------------
 
     async def _repeat(self, known: Entry) -> Outcome:
+        """Give the body a stored outcome again, in its turn."""
         self._turn = known.turn
         self.stepper.order.claim(known.turn)
         if known.cancellation is not None:
@@ -208,6 +244,9 @@ class StepCall:
             raise
 
     async def _repeat_cancellation(self, known: Entry) -> Outcome:
+        """Repeat that the body has cancelled this call. If nothing cancels it this time, the call returns its
+        function's result if that is stored. Otherwise the job stops.
+        """
         stepper = self.stepper
         try:
             await self.branch.repeat_cancellation(known)
@@ -232,6 +271,7 @@ class StepCall:
             )
 
     async def _deliver(self, outcome: Outcome) -> Outcome:
+        """Wait for an outcome's turn, and return it. One that a released SDK has stored has no turn."""
         entry = outcome.entry
         if entry.turn:
             async with self.branch.turn(entry.turn, overlaps=entry.overlaps):
@@ -243,6 +283,9 @@ class StepCall:
     async def _get_anew(
         self, anew: Callable[[Entry | None], Awaitable[Outcome]], waiting: Entry | None, caught: list[str]
     ) -> Outcome:
+        """Get the outcome of a step that has none. By this call the body goes on from the timeouts that have
+        expired, and from the `caught` failures, so these become final first.
+        """
         stepper = self.stepper
         branch = self.branch
         if waiting is None:
@@ -264,7 +307,7 @@ class StepCall:
             raise
 
     def _stamped(self, entry: Entry, turn: int = 0) -> Entry:
-        """Give a new outcome its place in the order."""
+        """Give a new outcome its place in the order: this `turn`, or else the next one."""
         self.stepper.has_news = True
         self._turn = turn or self.stepper.order.claim_next()
         overlaps = self._overlaps
@@ -276,23 +319,26 @@ class StepCall:
 
     @property
     def _is_cancelled_by_body(self) -> bool:
-        """A cancellation that follows from the end of the pass is no outcome."""
+        """Whether a cancellation of this call is the body's own doing. One that follows from the end of the
+        pass is no outcome.
+        """
         return not (self.stepper.has_ended or self.stepper.environment.is_cancelled())
 
     async def _note_cancellation(self) -> None:
+        """Make the cancellation that has reached this call its outcome, and wait for that outcome's turn."""
         stepper = self.stepper
         unseen_turn = self._turn
         if not self._is_cancelled_by_body:
-            if self._unseen_result is not None:
+            if self._unseen_result is not None:  # the function must not run again in the next pass
                 await self._store_result(self._unseen_result)
             return
         self._rules.waits.pop(self.name, None)
         error = Raised("CancelledError", "the body has cancelled this call")
         entry = self._stamped(self._entry("held", error=error))
         entry = replace(entry, cancellation=await self.branch.describe_cancellation())
-        if self._unseen_result is not None:
+        if self._unseen_result is not None:  # the result counts unless the body goes on from the cancellation
             self._rules.add(replace(entry, has_result=True, **self._unseen_result._asdict()))
-        # It is noted before the other turn is given up, so that no later call is stored without it.
+        # Note the cancellation before giving up the earlier turn, so that no later call is stored without it.
         stepper.failures.note_cancellation(entry)
         stepper.order.skip(unseen_turn)
         if self._unseen_result is not None:
@@ -301,6 +347,9 @@ class StepCall:
         stepper.order.deliver(entry.turn)
 
     async def _fail(self, error: BaseException, **facts: Any) -> Outcome:
+        """Make an exception the call's held failure, and deliver it. `facts` are further fields
+        of its entry.
+        """
         entry = self._stamped(self._entry("held", error=stored_error(error), **facts))
         self._rules.add(entry)
         self.branch.raise_cancellation()
@@ -315,18 +364,23 @@ class StepCall:
     def _must_raise_job_cancelled(self) -> bool:
         if not self.stepper.is_job_cancelled or self.undoes_steps:
             return False
+        # A function in the `except` block of a failure may undo a step, as a refund does, so it runs.
         may_be_refund = self._kind == "step" and self.stepper.undoing.follows_failure(self._handled)
         return not may_be_refund
 
     async def _raise_job_cancelled(self) -> Outcome:
-        # Any branch may end the body, which then undoes the work of the other branches' children too.
+        """Return an outcome with JobCancelled. The first one of a pass waits until all children have stopped:
+        any branch may end the body, which then undoes the work of the other branches' children too.
+        """
         while not self.stepper.undoing.has_told and self._rules.waits_for_children(self.name):
             await self.branch.until_worth_a_look(self.name)
         self._rules.waits.pop(self.name, None)
         return await self._fail(JobCancelled(f"job {self.stepper.call.id} is cancelled"))
 
     async def before_new_run(self) -> Outcome | None:
-        """Load the history for `continue_as`. Returns its JobCancelled, unless its branch undoes steps."""
+        """Load the history for `continue_as`. If the job is cancelled, return the outcome with the
+        JobCancelled that it has to raise, unless its branch undoes steps.
+        """
         if not self._rules.is_loaded:
             await self.branch.ask(self._rules.load)
             self.branch.raise_cancellation()
@@ -339,7 +393,9 @@ class StepCall:
     # --- waits ------------------------------------------------------------------------------------------
 
     async def wait(self, rule: Rule) -> Outcome:
-        """Look at a wait until it is over, and hand its outcome to the body."""
+        """Check a wait until it is over, and hand its outcome to the body. If the job is cancelled meanwhile,
+        the outcome is JobCancelled.
+        """
         while (ended := await self._until_over(rule)) is not None:
             async with self.branch.new_turn(ended.at_ms, overlaps=self._overlaps) as turn:
                 self._turn = turn
@@ -347,13 +403,15 @@ class StepCall:
                 if (outcome := await self._settle(self._stamped(ended, turn))) is not None:
                     self.stepper.order.deliver(turn)
                     return outcome
-                self.stepper.order.skip(turn)
+                self.stepper.order.skip(turn)  # another branch has taken the message, so the wait goes on
         if self._kind == "jobs" and self._rules.has_begun_wait(self.name):
             await self._until_children_have_stopped(rule)
         return await self._raise_job_cancelled()
 
     async def _until_children_have_stopped(self, rule: Rule) -> None:
-        """The steps that undo a child's work must not run beside that child."""
+        """Cancel this call's children, and wait until they have ended. The steps that undo a child's work
+        must not run beside that child.
+        """
         while await self.branch.ask(rule) is None:
             await self.branch.ask(partial(self._rules.cancel_children, name=self.name))
             self.branch.raise_cancellation()
@@ -389,7 +447,10 @@ class StepCall:
     # --- functions --------------------------------------------------------------------------------------
 
     async def compute(self, function: Function, waiting: Entry | None) -> Outcome:
-        """Try a function until it has a result, or no tries are left. `waiting`: its last try's failure."""
+        """Try a function until it has a result, or no tries are left.
+
+        `waiting` is the stored wait after its last failed try, if an earlier pass has made one.
+        """
         while True:
             if waiting is not None:
                 await self._until_over(partial(self._rules.wait_until_due, wanted=waiting))
@@ -423,7 +484,9 @@ class StepCall:
             waiting = self._entry("waiting", until_ms=until_ms, error=seen, tries=tries)
 
     async def _prepare(self) -> None:
-        """Do what has to happen before a function runs."""
+        """Before a function runs: give way if the pass has to end, store what the body's path has depended on
+        (rule J11), and make sure that no later delivery has taken the job (rule J4).
+        """
         stepper = self.stepper
         rules = self._rules
         branch = self.branch
@@ -437,6 +500,7 @@ class StepCall:
         stepper.check()
 
     def _stored(self, result: object, function: Function) -> StoredValue:
+        """Return a function's result in its stored form. For one that cannot be stored, that says why."""
         if inspect.iscoroutine(result):
             result.close()
             self.stepper.end(
@@ -458,6 +522,7 @@ class StepCall:
         return entry
 
     async def _succeed(self, stored: StoredValue) -> Outcome:
+        """Store a function's result, and deliver it unless the call has been cancelled."""
         if self.branch.is_cancelled:
             self._unseen_result = stored
             self.branch.raise_cancellation()

@@ -1,4 +1,9 @@
-"""Matches the calls that a body gives to `call_many` with the children that its job has (rule J6)."""
+"""Matches the calls that a body gives to `call_many` with the children that its job has (rule J6).
+
+The first pass stores a digest of each call. A later pass gives each call the child with its digest, so the
+order of the calls may differ between passes. `api` makes a `Children` for each step with children, and
+`results` reads their ends.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ FindTask = Callable[[str], Task[Any, Any] | None]
 
 
 class Children:
-    """The children of one call. Another order of the same calls gives each call its own child."""
+    """The children of one step, in one pass."""
 
     def __init__(
         self,
@@ -67,8 +72,9 @@ class Children:
         self._indexes = [index for index in indexes if index is not None]
 
     async def wait(self, _waiting: Entry | None) -> Outcome:
+        """Start the children that are missing, and wait until all have ended."""
         calls = list(self._calls)
-        if len(calls) == len(self._indexes):
+        if len(calls) == len(self._indexes):  # put the calls into the order of their children
             for call, index in zip(self._calls, self._indexes, strict=True):
                 calls[index] = call
         return await self._call.wait(partial(self._look, calls))
@@ -87,7 +93,9 @@ class Children:
 
 
 def has_failed_child(outcome: Entry) -> bool:
-    """Whether a step's failure is that of a child, and not its timeout or the cancellation of its job."""
+    """Whether a step has failed because a child has no result. Unlike the step's timeout or its job's
+    cancellation, that failure names no exception classes.
+    """
     return outcome.error is not None and not outcome.error.classes
 
 

@@ -1,4 +1,11 @@
-"""A call of a step in an asyncio task. Implements `call.Branch`."""
+"""A call of a step in an asyncio task: `TaskBranch` implements `call.Branch`.
+
+A cancellation must not cut off a write to the backend or a plain function in its thread. So a branch awaits
+those to their end, and keeps the cancellation until then.
+
+The coroutine calls of `current()` each make a `TaskBranch`. `body` calls `let_branches_undo` and `close_loop`
+when an `async` body has ended. `branches` recognises some methods of `TaskBranch` by their qualified names.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +36,7 @@ T = TypeVar("T")
 THREADS_PER_JOB: Final = 32
 """How many plain functions of one job `astep` runs at once."""
 CANCEL_SLACK_SECONDS: Final = 10.0
-"""A later pass waits for a cancellation twice as long as the first one did, and this much more."""
+"""A later pass waits for a stored cancellation twice as long as the first pass did, and this much more."""
 POLL_SECONDS: Final = 0.05
 
 StepHook = Callable[[], AbstractContextManager[object]]
@@ -48,16 +55,18 @@ class OnLoop:
         self.turns.seconds_to_hold = self.expiries.seconds_to_hold
         self.threads = asyncio.Semaphore(THREADS_PER_JOB)
         self.callers: set[asyncio.Task[Any]] = set()
-        """The tasks that run a step's function."""
+        """The asyncio tasks that are running the coroutine of a step's function."""
 
     def _start_helper(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return Context().run(self.tasks.start, work, "steps")  # without the job's context, it is no branch
+        # In an empty context, the helper does not count as a branch of the job.
+        return Context().run(self.tasks.start, work, "steps")
 
 
 async def let_branches_undo(stepper: Stepper) -> BaseException | None:
     """When one branch has ended the body with JobCancelled, wait until the others have undone their steps.
-    Returns the exception of one that has failed in that. Branches that call no step for some time are left,
-    which fails the job unless they are idle.
+
+    Returns the exception of a branch that has failed while doing so. The wait ends early if no branch calls a
+    step for some time. The job then fails, unless the remaining branches are idle at a lock or a queue.
     """
     activity = stepper.activity
     changes = -1
@@ -68,7 +77,7 @@ async def let_branches_undo(stepper: Stepper) -> BaseException | None:
         tasks = {*undoing.open_branches, *(it for it in undoing.siblings if not it.done())}
         if not tasks:
             break
-        if not activity.open and activity.changes == changes:
+        if not activity.open and activity.changes == changes:  # no call since the last round
             undoing.has_left_busy_branch = not all(map(branches.is_at_lock, undoing.open_branches))
             break
         changes = activity.changes
@@ -105,6 +114,7 @@ class TaskBranch:
             stepper.loops[loop] = OnLoop(job, stepper)
         self._on_loop = stepper.loops[loop]
         self._cancellation: asyncio.CancelledError | None = None
+        """The first cancellation that has come during work that must not be cut off."""
 
     def others(self) -> Iterable[object]:
         return (branches.tasks_of(self._on_loop.job) | self._on_loop.callers) - {self.task}
@@ -125,6 +135,7 @@ class TaskBranch:
     # --- work that a cancellation must not cut off ------------------------------------------------------
 
     async def _to_its_end(self, future: asyncio.Future[T]) -> T:
+        """Await a future although this task may be cancelled. The cancellation is kept."""
         while not future.done():
             ended: asyncio.Future[None] = self._loop.create_future()
             future.add_done_callback(partial(_end, ended))  # `asyncio.wait` does the same at twice the cost
@@ -136,7 +147,7 @@ class TaskBranch:
         return future.result()
 
     async def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
-        if self._stepper.is_over and not self._stepper.activity.active:
+        if self._stepper.is_over and not self._stepper.activity.active:  # the helpers may be stopped already
             self._stepper.raise_suspended()
         return await self._to_its_end(self._on_loop.tasks.start(self._stepper.aask(work), "step"))
 
@@ -158,7 +169,7 @@ class TaskBranch:
             return await self._run_coroutine(function.run, function, step)
         async with self._on_loop.threads:
             self._stepper.check()
-            if self._stepper.must_give_way:  # it has waited for a thread
+            if self._stepper.must_give_way:  # that may have changed during the wait for a thread
                 await self.give_way()
             threads = self._stepper.environment.threads
             ran = await self._to_its_end(
@@ -166,6 +177,7 @@ class TaskBranch:
             )
         if not inspect.isawaitable(ran.result):
             return ran
+        # The plain function has returned an awaitable, as a lambda around a coroutine function does.
         if self._cancellation is not None and inspect.iscoroutine(ran.result):
             ran.result.close()
         self.raise_cancellation()
@@ -204,8 +216,9 @@ class TaskBranch:
     # --- turns and waits --------------------------------------------------------------------------------
 
     def _needs_no_queue(self, *, overlaps: bool) -> bool:
-        """Whether an outcome may skip the queue of turns. That of a branch never does: the branch would end
-        at once in a later pass, and the body can see that with `timeout=0`.
+        """Whether an outcome may skip the queue of turns. Only a lone call of the body's own task may.
+
+        Any other branch would end at once in a later pass, and the body could see that with `timeout=0`.
         """
         is_body = self.task is self._stepper.environment.body_task
         return is_body and not overlaps and self._on_loop.turns.is_free
@@ -262,11 +275,13 @@ class TaskBranch:
             turns.release()
             stepper.check_path()
         if expiries.has_unstored:
-            await let_others_run()  # so that a timeout has reached the calls that it cancels
+            await let_others_run()  # so that each timeout has reached the calls that it cancels
             expiries.bind(name)
 
     def _timers(self) -> Awaitable[timers.Named]:
-        """Find the timeouts around this call. That can be done only while its task waits."""
+        """Find the timeouts around this call. They can be read only while its task waits, so a callback does
+        it.
+        """
         found: asyncio.Future[timers.Named] = self._loop.create_future()
         body_task = self._stepper.environment.body_task
         self._loop.call_soon(lambda: found.set_result(timers.around(self.task, body_task)))
@@ -287,7 +302,9 @@ class TaskBranch:
         self._on_loop.turns.release()
 
     async def repeat_cancellation(self, entry: Entry) -> None:
-        """The body sees the same as before only if its own timeout or `cancel` comes again."""
+        """Cancel this call as in an earlier pass. The body sees the same as before only if its own timeout or
+        `cancel` does that. So this lets the stored timeouts expire at once, and waits for the cancellation.
+        """
         stepper = self._stepper
         turns = self._on_loop.turns
         cancellation = entry.cancellation
@@ -316,6 +333,8 @@ def _end(ended: asyncio.Future[None], _future: object) -> None:
 
 
 def _shield_of_anyio() -> AbstractContextManager[object]:
-    """A cancel scope of anyio cancels its task again in every turn of the loop, unless that is shielded."""
+    """Return a shield against anyio's cancel scopes, if the program uses anyio. A cancelled scope would
+    otherwise cancel its task again in every turn of the loop.
+    """
     anyio = sys.modules.get("anyio")
     return nullcontext() if anyio is None else anyio.CancelScope(shield=True)

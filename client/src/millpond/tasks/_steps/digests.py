@@ -1,7 +1,10 @@
-"""Recognises the call of a child in a later pass, although its JSON may differ in ways that mean nothing.
+"""Makes a digest of a child's call, by which a later pass recognises the call although its JSON may differ.
 
 A digest leaves out the order of sets and dicts, and all parameters and fields that have their defaults. So a
-release may add either, and may rename the task if it keeps the alias.
+release may add a parameter or a field with a default, and may rename the task if it keeps the old name as an
+alias.
+
+Digests are stored, so the way in which they are made must not change. `children` is the caller.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ DIGITS: Final = 16
 
 _NO_DEFAULT: Final = object()
 _EMPTY: Final = (list, dict, set, tuple)
-"""Only these factories of defaults are called. Others may give another value each time."""
+"""The only default factories that are called. Others may give another value each time."""
 
 
 def digests_of(call: TaskCall, task: Task[Any, Any] | None) -> list[str]:
@@ -58,7 +61,9 @@ def _normalized(value: Any) -> Any:
 
 
 def _text_of(value: object) -> str:
-    """Pydantic has further types. The text of one must not have an address, which differs between passes."""
+    """Return a text for a value of a type that only Pydantic knows. The default text of an object has its
+    address, which differs between passes, so the name of its class stands for that.
+    """
     has_text = type(value).__str__ is not object.__str__
     return str(value) if has_text else type(value).__name__
 

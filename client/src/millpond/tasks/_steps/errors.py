@@ -1,8 +1,13 @@
 """Stores the exception of a step, and makes one like it for a later pass.
 
-An exception keeps its class, its text, its cause, and its arguments and attributes with their types. Of any
-other object in it, only the text and the small public fields are kept, such as the status code of a response.
-The rest is a placeholder.
+An exception keeps its class, its text, its cause, and its arguments and attributes with their types. Those
+three are its *parts*. Of a part without a JSON form, only the text and the small public fields are kept, such
+as the status code of a response. A later pass gets a placeholder with them.
+
+Making the exception again is called *reviving* it. That neither imports a module nor calls the class's
+`__init__`.
+
+`call` stores exceptions, and `results` revives them.
 """
 
 from __future__ import annotations
@@ -39,11 +44,12 @@ FIELD_CHARACTERS_MAX: Final = 300
 """The longest text or field that is kept of an object without a JSON form."""
 FIELDS_MAX: Final = 30
 MEMBERS_MAX: Final = 20
-"""The most stored exceptions of a group. One of each class comes first."""
+"""The most exceptions that are stored of a group. The first of each class is preferred."""
 DEPTH_MAX: Final = 2
 """How deep causes, and exceptions in attributes, are stored."""
 
 _TEXT_FIELDS: Final = ("code", "message", "method", "reason", "status")
+"""The only fields whose texts are kept of an object without a JSON form."""
 _CAUSE: Final = "__cause__"
 _NOT_ATTRIBUTES: Final = ("args", "message", "exceptions", "obj", "characters_written")
 """Slots of built-in exceptions that are stored otherwise, or that only Python's own messages use."""
@@ -58,7 +64,9 @@ class _Part(Struct, frozen=True, omit_defaults=True):
     value: Raw = NULL
     shape: Raw = NULL
     error: Raised | None = None
+    """For a part that is an exception itself."""
     text: str | None = None
+    """For a lost value: what `str` gave, if that is short."""
 
 
 class _Parts(Struct, frozen=True, omit_defaults=True):
@@ -81,7 +89,9 @@ _decode_parts: Final = json.Decoder(_Parts | None).decode
 
 
 def stored_error(error: BaseException, depth: int = 0) -> Raised:
-    """Return what is stored about an exception."""
+    """Return what is stored about an exception. `depth` is above 0 for one inside another, which gets no
+    traceback and less room.
+    """
     name, message, trace = described(error)
     return Raised(
         name,
@@ -94,6 +104,7 @@ def stored_error(error: BaseException, depth: int = 0) -> Raised:
 
 
 def _members_of(error: BaseException) -> list[BaseException]:
+    """Return the members to store of a group. A large group is flattened, and cut to `MEMBERS_MAX`."""
     if not isinstance(error, BaseExceptionGroup):
         return []
     leaves = leaves_of(error)
@@ -104,6 +115,7 @@ def _members_of(error: BaseException) -> list[BaseException]:
 
 
 def _parts_of(error: BaseException, message: str, depth: int) -> _Parts:
+    """Return the parts of an exception. Those that do not fit the room that is left are stored as lost."""
     room_bytes = PARTS_BYTES_MAX // 3**depth
 
     def part_of(value: object) -> _Part:
@@ -122,6 +134,7 @@ def _parts_of(error: BaseException, message: str, depth: int) -> _Parts:
 
 
 def _arguments_of(error: BaseException) -> tuple[Any, ...]:
+    """Return the arguments to store: `args`, except for a group and for Pydantic's ValidationError."""
     if isinstance(error, BaseExceptionGroup):
         return (error.message,)
     if _is_validation_error(type(error)):
@@ -165,7 +178,9 @@ def _part_of(value: object, depth: int) -> _Part:
 
 
 def _small_fields_of(value: object) -> dict[str, object]:
-    """Collections and most texts stay out, since headers and settings may have secrets."""
+    """Return the public fields that are kept of an object without a JSON form. Collections and most texts
+    stay out, since headers and settings may have secrets.
+    """
     fields: dict[str, object] = {}
     for name, field in getattr(value, "__dict__", {}).items():
         is_short_text = name in _TEXT_FIELDS and type(field) is str and len(field) <= FIELD_CHARACTERS_MAX
@@ -183,7 +198,9 @@ def _text_of(value: object) -> str | None:
 
 
 def what_is_not_kept(raised: Raised) -> str:
-    """Say what later passes lack of a stored exception. It is empty if they get all."""
+    """Return the end of a sentence that says what later passes lack of a stored exception. It is empty if
+    they lack nothing.
+    """
     if raised.classes and not can_be_revived(raised):
         return "cannot make that exception again"
     parts = _decode_parts(raised.parts) or _Parts()
@@ -197,7 +214,10 @@ def what_is_not_kept(raised: Raised) -> str:
 
 
 def revived(raised: Raised, step: str, refuse: Refuse) -> Exception:
-    """Make an exception like a stored one, without its `__init__`. Raises LookupError and TypeError."""
+    """Make an exception like a stored one, without its `__init__`. Raises LookupError and TypeError.
+
+    `refuse` is called if the body later uses a part that is not stored.
+    """
     is_finished = False
 
     def refuse_when_finished(reason: str) -> NoReturn:
@@ -249,12 +269,13 @@ def _revived(raised: Raised, what: str, refuse: Refuse) -> Exception:
     text = raised.message if parts.text is None else parts.text
     if (_text_of(error) or "")[:PART_BYTES_MAX] == text:
         return error
-    # Its `__str__` needs something that is not stored.
+    # The class's `__str__` needs something that is not stored, so a subclass returns the stored text.
     members = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "__str__": lambda _: text}
     return _instance_of(type(kind.__name__, (kind,), members | {_HAS_STORED_TEXT: True}), args, attributes)
 
 
 def _instance_of(kind: type[Exception], args: list[Any], attributes: dict[str, Any]) -> Exception:
+    """Make an exception with these arguments and attributes, without calling its `__init__`."""
     error = kind.__new__(kind, *args)
     error.args = tuple(args)
     for name, value in attributes.items():
@@ -268,6 +289,7 @@ def _instance_of(kind: type[Exception], args: list[Any], attributes: dict[str, A
 
 
 def _value_of(part: _Part, what: str, refuse: Refuse) -> Any:
+    """Return the value of a stored part, or a placeholder if it is lost or cannot be made."""
     shape = decode_shape(part.shape)
     if shape is not None and shape.lost:
         fields = json.decode(part.value)
@@ -292,7 +314,7 @@ def _class_of(raised: Raised) -> type[Exception]:
         kind = class_named(f"{module}:{name}")
         if issubclass(kind, Exception):
             return kind
-    for kind in _subclasses():
+    for kind in _subclasses():  # a class that is defined in a function is not found by its name
         if (kind.__module__, kind.__qualname__) == (module, name):
             return kind
     raise ClassMissing(f"there is no class {module}.{name}")
@@ -315,5 +337,5 @@ def _validation_error(kind: Any, title: str, errors: list[dict[str, Any]]) -> Ex
 
 
 def without_parts(raised: Raised) -> Raised:
-    """Return as much of an exception as people need to see."""
+    """Return a stored exception with only what people need to see, and not what reviving it needs."""
     return replace(raised, classes=(), members=(), parts=NULL)

@@ -1,15 +1,18 @@
 """Stores that a timeout around a step has expired without cancelling it, and repeats that (rule J11).
 
-A later pass gets outcomes at once, so such a timeout would not expire again by itself. There are two kinds:
+Such an *expiry* can decide the body's path. A later pass gets outcomes at once, so the timeout would not
+expire again by itself. There are two kinds:
 
 - The timeout does not cancel the step, as that of `asyncio.wait`, or one around `asyncio.shield`.
 - The step has used up most of the time, and the timeout cancels an `await` that follows the step.
 
 A plain sleep that races a step counts as a timeout of the first kind.
 
-An expiry is stored with the next new call, since only then can anything follow from it. A later pass gives
-it its place among the outcomes, if the timeout is still there to expire. If it is not, the job stops unless
-the body takes the stored path all the same.
+An expiry is stored with the next new call, since only then can anything follow from it. A later pass makes
+the timeout expire at the same place among the outcomes. If the timeout is no longer there, the job stops,
+unless the body takes the stored path all the same.
+
+`timers` and `sleeps` find the timeouts. `coroutines` is the caller.
 """
 
 from __future__ import annotations
@@ -36,18 +39,24 @@ from millpond.tasks._steps.timers import Timer
 from millpond.tasks._steps.turns import POLL_SECONDS, StartHelper, Turns, let_others_run, loop_time
 
 NEAR_SECONDS: Final = 0.002
-"""A timeout is looked at this long before its deadline. If it has ended by then, it has not expired."""
+"""A timeout is checked this long before its deadline. If it has ended by then, it has not expired. Most
+timeouts do not tell that afterwards.
+"""
 SEARCH_SECONDS: Final = (0.01, 0.1)
 """While branches are in calls, their parents are searched for new timeouts. The pause between two searches
 grows from the first of these times to the second.
 """
 REST_SECONDS: Final = 0.0003
-"""The least pause for each call that this process searches from: about ten times what a search takes."""
+"""Each call under way adds this to the pause between searches, times the number of passes that search. It is
+about ten times what the search from one call takes.
+"""
 SLACK_SECONDS: Final = 1.0
-"""A later pass waits for a timeout to begin twice as long as the first one did, and this much more."""
+"""A later pass waits for a stored timeout to begin for twice as long as the first pass waited for its expiry,
+and this much more.
+"""
 
 _searchers: Final = WeakSet["Expiries"]()
-"""The passes of this process that search."""
+"""The passes of this process that are searching the parents of their branches."""
 
 
 @dataclass(eq=False)
@@ -57,7 +66,7 @@ class _Watched:
     timer: Timer
     found_at: float
     names: dict[str, str] = field(default_factory=dict)
-    """Its name as seen from each step that it surrounds, with the latest step last."""
+    """By each step that it surrounds: the timeout's name as seen from that step. The latest step is last."""
     is_near: bool = False
     """Whether it was running just before its deadline."""
     is_explained: bool = False
@@ -84,31 +93,39 @@ class Expiries:
         self._calls: dict[str, asyncio.Task[Any]] = {}
         """The calls that are under way, by the names of their steps."""
         self._raced: dict[str, None] = {}
-        """Those of them that a sleep can outrun."""
+        """The steps among those calls that a sleep can outrun, as an ordered set."""
         self._unsearched: list[str] = []
+        """The steps of new calls, whose timeouts are searched for in the next turn of the loop."""
         self._changed_at = loop_time()
-        """When a call has last ended, or a timeout has last expired."""
+        """When a call last ended, or a timeout last expired."""
         self._changed = asyncio.Event()
         self._searcher: asyncio.Task[None] | None = None
         self._watched: dict[Timer, _Watched] = {}
         self._by_name: dict[tuple[str, str], _Watched] = {}
-        """The latest timeout with each name, for the steps that have stored expiries."""
+        """By step and name: the latest timeout with that name. Only steps with stored expiries are in it."""
         self._missed: set[tuple[str, str]] = set()
-        """The names of the timeouts for which a repeat has waited in vain."""
+        """The step and the name of each timeout for which a repeat has waited in vain."""
         self._missed_sleeps: set[str] = set()
-        """Those of them that are sleeps. The repeats beside other steps do not wait for them again."""
+        """The names of the sleeps among them. The repeats beside other steps do not wait for them again."""
         self._expired_early: set[int] = set()
-        """The numbers of the entries whose first timeout was made to expire together with an earlier one."""
+        """The numbers of the stored expiries whose first timeout was made to expire together with an earlier
+        one.
+        """
         self._expired_at = -math.inf
+        """When a timeout was last seen to expire."""
         self._looks: list[tuple[float, int, _Watched]] = []
-        """A heap of the times at which to look at each running timeout."""
+        """A heap of the next check of each running timeout: its time, a number that breaks ties, and the
+        timeout.
+        """
         self._numbers = count()
         self._alarm: asyncio.TimerHandle | None = None
+        """Fires at the first of those checks."""
         self._seen: list[_Seen] = []
         self.repeats: set[asyncio.Task[None]] = set()
         """A task for each stored expiry that is still to be repeated."""
 
     def close(self) -> None:
+        """Stop checking timeouts."""
         self._looks.clear()
         self._set_alarm()
 
@@ -116,7 +133,7 @@ class Expiries:
 
     @contextmanager
     def watching(self, step: str, task: asyncio.Task[Any]) -> Iterator[None]:
-        """Surround a call, in its own task."""
+        """Surround a call, in its own task, and watch the timeouts around it."""
         is_branch = task is not self._body_task
         self._look_at_due()
         self._calls[step] = task
@@ -138,6 +155,7 @@ class Expiries:
             self._note_change()
 
     def _search_soon(self, step: str) -> None:
+        """Search for the timeouts around a call in the next turn of the loop, when its task waits."""
         if not self._unsearched:
             self._loop.call_soon(self._search_new_calls)
         self._unsearched.append(step)
@@ -150,7 +168,9 @@ class Expiries:
                 self._watch(step, timers.blocks_of(task) | timers.above(task, self._body_task))
 
     async def _search_parents(self) -> None:
-        """A parent can begin a timeout while its branch is in a call."""
+        """Search the tasks above all calls again and again, since a parent can begin a timeout while its
+        branch is in a call.
+        """
         least_s, most_s = SEARCH_SECONDS
         pause_s = least_s
         _searchers.add(self)
@@ -201,6 +221,9 @@ class Expiries:
     # --- seeing them expire -----------------------------------------------------------------------------
 
     def _plan_look(self, watched: _Watched, deadline: float) -> None:
+        """Plan the next check of a timeout: shortly before its deadline, or at the deadline if
+        that is near.
+        """
         watched.is_near = deadline - loop_time() < 2 * NEAR_SECONDS
         at = deadline if watched.is_near else deadline - NEAR_SECONDS
         heappush(self._looks, (at, next(self._numbers), watched))
@@ -271,8 +294,8 @@ class Expiries:
     # --- repeating stored expiries ----------------------------------------------------------------------
 
     def begin_repeats(self, step: str) -> bool:
-        """Return whether a step has stored expiries. Its call then has to let the loop turn, so that the
-        timeouts around it are found.
+        """Start a task for each stored expiry of a step, and return whether there are any. If so, the step's
+        call has to let the loop turn, so that the timeouts around it are found.
         """
         entries = self._stepper.rules.history.expiries.get(step, ())
         for entry in entries:
@@ -281,10 +304,13 @@ class Expiries:
             self.repeats.add(repeat := self._start(self._repeat(entry)))
             repeat.add_done_callback(self.repeats.discard)
         if entries:
-            self._search_soon(step)  # the first search may have come before the history
+            self._search_soon(step)  # the first search may have come before the history was loaded
         return bool(entries)
 
     async def _repeat(self, entry: Entry) -> None:
+        """Repeat a stored expiry in its turn. If its timeout is not there, it stays in
+        `stepper.unrepeated`.
+        """
         stepper = self._stepper
         expiry = entry.expiry
         assert expiry is not None, "the entry is one of an expiry"
@@ -322,8 +348,8 @@ class Expiries:
         return True
 
     def _take_early_expiry(self, step: str, expiry: Expiry) -> bool:
-        """Return whether an earlier round of the same loop has expired by itself, since this pass has been
-        slow. That counts as the repeat.
+        """Return whether this pass has been so slow that the timeout has expired by itself, in an earlier
+        round of the body's loop. That expiry then counts as the repeat.
         """
         latest = self._by_name.get((step, expiry.timer))
         for seen in self._seen:
@@ -386,7 +412,9 @@ def _is_at_once(first: Entry, other: Entry | None) -> bool:
 
 
 def _with_counts(entries: list[Entry]) -> list[Entry]:
-    """Make one entry of the expiries of a loop that looks at a running step again and again."""
+    """Merge repeated expiries into one entry with a count. They come from a body that polls a running step in
+    a loop, with a short timeout each time.
+    """
     merged: list[Entry] = []
     for entry in entries:
         last = merged[-1] if merged else None
@@ -398,6 +426,9 @@ def _with_counts(entries: list[Entry]) -> list[Entry]:
 
 
 def _is_same_again(first: Entry, second: Entry) -> bool:
+    """Whether the second expiry is a further one of the same timeout, at the same place among the
+    outcomes.
+    """
     assert first.expiry is not None, "it is an expiry"
     assert second.expiry is not None, "it is an expiry"
     is_same_place = (first.name, first.after) == (second.name, second.after)

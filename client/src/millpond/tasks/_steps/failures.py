@@ -3,6 +3,9 @@
 A failure is *held* at first. A later pass gets it too, but if the attempt ends with an error, the step runs
 again. Before any new call, all failures that the body may have seen become final, since that call may undo
 something because of them. In doubt a failure is final, which can cost a retry but never a wrong result.
+
+`results` notes each failure that it raises, and `call` makes failures final. `stepper` and `body` ask what
+the exception that has ended the body means for the job.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ _log: Final = logging.getLogger("millpond")
 
 
 class _Raised(NamedTuple):
+    """A held failure as the body has got it. `branch` is the asyncio task of its call, or None."""
+
     error: BaseException
     turn: int
     branch: object
@@ -43,17 +48,22 @@ class Failures:
         self._task = task
         self._lock = threading.Lock()
         self._held: dict[str, _Raised] = {}
+        """By the name of the step."""
         self._cancellations: dict[str, Entry] = {}
-        """Unless its function has returned a result, one is stored only when it becomes final."""
+        """The calls that the body has cancelled, while that is not final. Such a cancellation is stored only
+        when it becomes final, unless its function has returned a result.
+        """
         self._final: list[BaseException] = []
+        """The exceptions that another attempt would get too."""
 
     @property
     def has_open(self) -> bool:
+        """Whether any failure or cancellation is not final yet."""
         return bool(self._held or self._cancellations)
 
     def note(self, entry: Entry, error: BaseException, branch: object) -> None:
-        """Note that a call raises this exception. Of the held failures, only the first keeps its variables,
-        since that one usually ends the body.
+        """Note that a call raises this exception. While a failure is held, later ones lose their local
+        variables, since the first one usually ends the body.
         """
         if self._held:
             free_variables(error)
@@ -64,6 +74,7 @@ class Failures:
                 self._final.append(error)
 
     def note_cancellation(self, entry: Entry) -> None:
+        """Note that the body has cancelled a call."""
         with self._lock:
             self._cancellations[entry.name] = entry
 

@@ -1,4 +1,11 @@
-"""Numbers the outcomes of a job in the order in which its body gets them (rule J11)."""
+"""Numbers the outcomes of a job in the order in which its body gets them (rule J11).
+
+That number is an outcome's *turn*. Stored outcomes keep their turns, and new ones get the next. A turn is
+*undelivered* until the body has got its outcome, or it is skipped.
+
+`stepper` makes one `Order` for each pass. `call` claims and delivers turns, and `turns` enforces their order
+on an event loop.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +17,9 @@ from millpond._core.tasks.history import Entry, JobHistory
 
 
 def rank_of(expiry: Entry) -> float:
-    """Return the place of a timeout's expiry, which is between two turns."""
+    """Return the place of a timeout's expiry in the order: after the turn `after`, and before the next. The
+    fraction grows with the expiry's number, and stays below 1.
+    """
     return expiry.after + expiry.index / (expiry.index + 1)
 
 
@@ -28,6 +37,9 @@ class Order:
         self.offsets_ms: dict[float, int] = {
             entry.turn: entry.offset_ms for entry in entries if entry.offset_ms
         }
+        """By turn: how long after the pass's first call the outcome's call began, if it began
+        beside another.
+        """
         self._claimed: set[float] = set()
         """The undelivered turns whose calls are under way."""
         self._latest = int(max(self._undelivered, default=0))
@@ -57,6 +69,7 @@ class Order:
         return turn in self._claimed
 
     def deliver(self, turn: int) -> None:
+        """Note that the body gets the outcome with this turn."""
         with self._lock:
             self.delivered = max(self.delivered, turn)
         self.skip(turn)

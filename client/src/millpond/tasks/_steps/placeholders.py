@@ -1,6 +1,7 @@
 """What a body gets in place of a value that is not stored. Any use of it stops the job, and says why.
 
 So a step may return anything as long as the body ignores it, and no body goes on with a wrong value.
+`results` makes placeholders for results, and `errors` for the parts of an exception.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ _USES: Final = (
     *_BINARY,
     *(f"r{name}" for name in _BINARY),
 )
-"""Python looks for these methods in an object's class, and not with `__getattribute__`."""
+"""The special methods that count as a use. Python looks them up in an object's class, without
+`__getattribute__`.
+"""
 
 
 def placeholder(
@@ -34,8 +37,10 @@ def placeholder(
     fields: Mapping[str, Any] | None = None,
     text: str | None = None,
 ) -> Any:
-    """Return the placeholder for `what`. It has these `fields` and this `text`, and passes for an instance of
-    its value's class.
+    """Return a placeholder. `what` names the value for people, and `reason` says why it is not stored.
+
+    The placeholder passes for an instance of `class_name`. Reading one of its `fields`, or its `text` with
+    `str`, does not count as a use.
     """
     known = dict(fields or {})
 
@@ -59,5 +64,5 @@ def placeholder(
     members: dict[str, Any] = {f"__{name}__": use for name in _USES}
     members |= {"__getattribute__": attribute, "__str__": as_text, "__format__": as_text}
     members["__repr__"] = lambda _self: f"<{what}, which is not stored>"
-    # Functions that are written in C refuse it with the name of its class.
+    # `what` is the name of the class, so that it shows in the error of a C function that refuses the object.
     return type(what, (), members)()

@@ -1,7 +1,8 @@
 """Finds the calls that have raised JobCancelled although they may have been refunds (rule J13).
 
-`undoing` decides which calls run. This module only decides how the job ends: a refund that was refused must
-not go unnoticed, so such a job fails and names the step. There are three signs of one:
+A *refund* is a step that undoes another, and a *refusal* is a call that has raised JobCancelled. `undoing`,
+the caller, decides which calls run. This module only decides how the job ends: a refund that was refused must
+not go unnoticed, so such a job fails and names the step. There are three signs of a refused refund:
 
 - The JobCancelled of a new branch has come out in an `except` block, where that branch has probably begun.
   For a new thread, it is enough that the body was undoing steps at the thread's first call.
@@ -23,10 +24,12 @@ from millpond._core.tasks.history import Entry
 from millpond.tasks._raised import SignalTimeout, has_cancellation, is_failure, leaves_of
 
 CONTINUE_AS: Final = "millpond: continue_as"
-"""The name of the step that has the JobCancelled, if `continue_as` raises that."""
+"""The name of the step under which the JobCancelled of a refused `continue_as` is stored."""
 
 
 class _Refusal(NamedTuple):
+    """A call that has raised JobCancelled, with its entry and that exception."""
+
     entry: Entry
     error: BaseException
 
@@ -37,18 +40,21 @@ class Refusals:
     def __init__(self, body_task: object, body_thread: int, outer_error: BaseException | None) -> None:
         self._outer_error = outer_error
         self._body = body_task or body_thread
+        """The body's own branch: its asyncio task, or else its thread."""
         self._body_thread = body_thread
         self._is_body_in_call = False
         self._aware: set[object] = set()
         """The branches that have got JobCancelled, or were waiting for a branch that got it."""
         self._unawaited: list[Any] = []
-        """The asyncio tasks that got it while no task was waiting for them."""
+        """The asyncio tasks that got JobCancelled while no task was waiting for them."""
         self._of_new_branches: list[_Refusal] = []
+        """The refusals in branches that may have been started in an `except` block."""
         self._of_waits: list[_Refusal] = []
         """The refusals of waits, children and `continue_as` for which the body has undone nothing."""
         self._new_threads: set[int] = set()
         """The threads whose latest calls may be refunds."""
         self._of_new_threads: list[_Refusal] = []
+        """The refusals of such calls."""
         self._repeated: list[_Refusal] = []
         """The refusals in branches that may have known of the cancellation already."""
 
@@ -58,7 +64,7 @@ class Refusals:
 
     @contextmanager
     def calling(self, task: object, *, may_be_refund: bool) -> Iterator[None]:
-        """Surround a call. While the body is in one, it waits for no other thread."""
+        """Surround a call. While the body itself is in a call, it is not waiting for any other thread."""
         is_body = self._branch(task) == self._body
         self._is_body_in_call |= is_body
         self._new_threads.discard(threading.get_ident())
@@ -80,7 +86,12 @@ class Refusals:
         is_late: bool,
         is_new: bool,
     ) -> None:
-        """`is_late`: the call began after an earlier JobCancelled. `is_new`: its branch may have, too."""
+        """Note that a call raises JobCancelled.
+
+        parents: the asyncio tasks above its task.
+        is_late: the call began after an earlier JobCancelled.
+        is_new: its branch may have been started in an `except` block.
+        """
         branch = self._branch(task)
         refusal = _Refusal(entry, error)
         if is_new and branch != self._body:
@@ -94,12 +105,13 @@ class Refusals:
             self._repeated.append(refusal)
 
         self._aware.update((branch, *parents))
-        if task is None and not self._is_body_in_call:
+        if task is None and not self._is_body_in_call:  # the body may be waiting for this thread
             self._aware.add(self._body)
         elif task is not None and not parents:
             self._unawaited.append(task)
 
     def _may_know(self, *branches: object) -> bool:
+        """Whether an earlier JobCancelled may have reached one of these branches."""
         return not self._aware.isdisjoint(branches) or any(map(_has_handed_on_error, self._unawaited))
 
     @property
@@ -115,7 +127,7 @@ class Refusals:
         self._of_waits = [it for it in self._of_waits if id(it.error) not in leaves]
 
     def _context_of(self, error: BaseException) -> BaseException | None:
-        """Return the exception in whose `except` block of the body this one has come out."""
+        """Return the exception in whose `except` block of the body this one was raised, if any."""
         return None if error.__context__ is self._outer_error else error.__context__
 
     def why_in_doubt(self) -> str | None:

@@ -1,6 +1,9 @@
 """Turns the outcome of a call into what the body gets: a value, or an exception.
 
-The first pass gets its value from the stored form too, so that all passes get the same.
+The first pass gets its value from the stored form too, so that all passes get the same. If stored data do not
+fit this release of the program, the job waits for another release.
+
+Each call of `current()` ends with one of these functions.
 """
 
 from __future__ import annotations
@@ -34,12 +37,13 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
         branch = call.branch
         stepper.undoing.note_told(entry, error, branch.task, branch.others(), branch.parents)
         stepper.undoing.siblings.update(branch.siblings())
-    elif entry.kind == "jobs":  # its timeout stays over, however often the job is attempted
+    elif entry.kind == "jobs":  # the timeout of children stays over, however often the job is attempted
         stepper.failures.fails_at_once(error)
     _raise(call, entry, error)
 
 
 def _raise(call: StepCall, entry: Entry, error: BaseException) -> NoReturn:
+    """Note that the body gets this exception, and raise it."""
     if call.stepper.may_undo and not isinstance(error, JobCancelled):
         call.stepper.undoing.note_failure(call.branch.others(), call.branch.parents)
     call.stepper.failures.note(entry, error, call.branch.task)
@@ -47,6 +51,7 @@ def _raise(call: StepCall, entry: Entry, error: BaseException) -> NoReturn:
 
 
 def _decoded(call: StepCall, decode: Callable[[], T]) -> T:
+    """Return what `decode` makes of stored data. If it raises, leave the job to another release."""
     try:
         return decode()
     except Exception as error:  # the validators of the program's models may raise anything
@@ -54,7 +59,7 @@ def _decoded(call: StepCall, decode: Callable[[], T]) -> T:
 
 
 def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -> Any:
-    """Return the result of a function, or a placeholder for one that cannot be had."""
+    """Return the result of a function, or a placeholder if it is not stored or its class is missing."""
     raise_if_failed(call, outcome)
     stepper = call.stepper
     entry = outcome.entry
@@ -73,8 +78,9 @@ def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -
 
 
 def checked_message(received: Entry, kind: Any) -> Entry:
-    """Give the end of a wait an error if its message is not of this type. The step still takes the message,
-    which would otherwise block its channel for ever.
+    """Check the message with which a wait has ended against the type `kind`. If it does not fit, return the
+    entry with an InvalidMessage. The step still takes that message, which would otherwise block its channel
+    for ever.
     """
     try:
         converter = converter_of(kind)
@@ -107,7 +113,9 @@ def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
 def of_children(
     call: StepCall, outcome: Outcome, children: Children, find: FindTask, collects: bool
 ) -> list[Any]:
-    """Return the results of children in the order of their calls."""
+    """Return the results of children in the order of their calls. Raises JobFailed for the first child
+    without a result. With `collects`, that error is in the list instead.
+    """
     if not has_failed_child(outcome.entry):
         raise_if_failed(call, outcome)
     ends = children.ends()

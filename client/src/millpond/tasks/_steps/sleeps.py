@@ -1,8 +1,10 @@
 """Finds the plain sleeps that race a step, since they are timeouts of the program's own making.
 
 A body can wait for the first of a step and an `asyncio.sleep`, or sleep and then ask `Task.done()`. A later
-pass gets the step's outcome at once, so `expiries` has to end those sleeps before that, as it does timeouts.
-A sleep counts if its task is a rival in `asyncio.wait` or `as_completed`, or if its code calls `done`.
+pass gets the step's outcome at once. So `expiries`, the caller, has to end such a sleep before the outcome
+comes, as it does timeouts.
+
+A sleep *counts* if its task is a rival in `asyncio.wait` or `as_completed`, or if its code calls `done`.
 Other sleeps, such as those of a rate limiter, decide nothing, and a later pass may well do without them.
 """
 
@@ -30,7 +32,7 @@ from millpond.tasks._steps.timers import CALL_OF_STEP, Named, Task, around, unfi
 PREFIX: Final = "sleep/"
 """How the name of each sleep begins."""
 _RACES: Final = {"_wait", *AS_COMPLETED}
-"""Where a task may go on as soon as one of several others has ended."""
+"""The coroutines in which a task may go on as soon as one of several others has ended."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +63,7 @@ class Sleeps:
     """Knows the tasks of one pass whose sleeps count."""
 
     def __init__(self, body_task: object, package: str) -> None:
-        """`package`: that of the program."""
+        """`package` is the program's own."""
         self._body_task = body_task
         self._package = package
         self.branches = WeakSet[Task]()
@@ -137,11 +139,14 @@ def _is_in_race(task: Task) -> bool:
 
 
 def _number_of(task: Task) -> tuple[int, str]:
-    """Return what sorts tasks by the numbers in their names, which are in the order of their starts."""
+    """Return a key that sorts tasks by the numbers in their default names, and so in the order of their
+    starts.
+    """
     return len(task.get_name()), task.get_name()
 
 
 def _awaited_by(task: Task, frames: list[FrameType]) -> Iterator[object]:
+    """As `awaited_by`, and also the tasks of a task group or an `as_completed` for which the task waits."""
     yield from awaited_by(task)
     for frame in frames:
         if frame.f_code.co_qualname in GROUP_EXITS:

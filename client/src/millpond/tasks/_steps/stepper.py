@@ -1,4 +1,12 @@
-"""What all calls of one pass share: its rules, its way to the backend, and why it ends early."""
+"""What all calls of one pass share: its rules, its way to the backend, and why it ends early.
+
+A pass ends early by `Stepper.end`, which records a `Stop` and raises Suspended in the calling branch. Every
+later call raises Suspended too, so a body that catches it cannot go on. No error of the backend reaches the
+body.
+
+`context.Current` makes a `Stepper` at a job's first step. `body` tells it when the body has ended, and turns
+its `Stop` into the attempt's outcome.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +39,21 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 OUTAGE_MS: Final = 300_000
-"""How long a pass tries to store a step. Then it ends, and the step runs again."""
+"""How long a pass tries to reach the backend, as to store a step. Then the pass ends, and the step runs
+again.
+"""
 AGAIN_SECONDS: Final = 1.0
+"""The pause between those tries, and before the pass that follows them."""
 DELIVERIES_MAX: Final = 100
-"""A job that gets on after this many failures goes on with a new message, since its queue counts them all."""
+"""A job that makes progress after this many deliveries of one message continues with a new message. Its
+task's count of retries starts again at each result, but its queue counts all failures of a message.
+"""
 PATIENCE_SECONDS_MAX: Final = 60.0
-"""The longest time for which a pass that has to wait bears with branches that are busy outside steps."""
+"""The longest that a pass whose calls all wait is kept open for branches that are busy outside steps."""
 THREAD_LOOK_MS: Final = 1000
-"""The least time until the next pass, if a thread has come to its step too late."""
+"""If a thread has come to its step after the pass had ended, another pass follows after this time, or after
+as long as the job has waited if that is longer.
+"""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -50,9 +65,12 @@ def _is_no_suspension(record: logging.LogRecord) -> bool:
 
 
 class Stop(NamedTuple):
-    """Why a pass has ended early. `snooze` comes again after `seconds`, or when its `pause` is over.
+    """Why a pass has ended early. The `kind` becomes that of the attempt's outcome.
 
-    `unfit`: the job is unrunnable in this release of the program, and waits for another.
+    - `snooze`: the job gets another pass after `seconds`, when its `pause` is over, or as its `next_run`.
+    - `cancelled`: the job was cancelled gracefully, and has undone its steps.
+    - `error`: the attempt has failed with `error`. `fail`: the job has, without retries.
+    - `unfit`: the job is unrunnable in this release of the program, and waits for another.
     """
 
     kind: Literal["snooze", "cancelled", "fail", "error", "unfit"]
@@ -60,8 +78,9 @@ class Stop(NamedTuple):
     pause: Pause | None = None
     seconds: float = 0.0
     is_orderly: bool = False
-    """Whether the pass still has its job, and stores what is left."""
+    """Whether the pass still has its job, and stores the entries that are left."""
     is_retrying: bool = False
+    """Whether a function waits for its next try, and no step has got a new result in this pass."""
     next_run: NextRun | None = None
 
 
@@ -69,11 +88,12 @@ class BodyEnvironment(NamedTuple):
     """What a pass needs to know of the process that runs it."""
 
     is_cancelled: Callable[[], bool]
+    """Whether the body has to stop at once: the job was cancelled, or the worker has stopped the body."""
     is_worker_stopping: Callable[[], bool]
     limit_s: float
     """The task's time limit."""
     package: str
-    """The first part of the name of the task's module."""
+    """The top-level package of the task's module. Its code is the program's own, even if it is installed."""
     body_thread: int
     body_task: object
     """The asyncio task of the body, if that is a coroutine."""
@@ -82,7 +102,9 @@ class BodyEnvironment(NamedTuple):
     is_graceful: bool
     """Whether the task has `graceful_cancel`."""
     outer_error: BaseException | None
-    """The exception in whose `except` block the program runs its worker, if any. It is not the body's."""
+    """The exception in whose `except` block the program runs its worker, if any. The body has not
+    caught it.
+    """
 
 
 class Stepper:
@@ -96,7 +118,8 @@ class Stepper:
         delivery: int,
         environment: BodyEnvironment,
     ) -> None:
-        logging.getLogger("asyncio").addFilter(_is_no_suspension)  # which adds it once
+        """`delivery` is as `Current.delivery`."""
+        logging.getLogger("asyncio").addFilter(_is_no_suspension)  # adding it again does nothing
         self.call = admission.delivery.call
         self.rules = Pass(admission, attempt, is_redelivery=delivery > 0, is_graceful=environment.is_graceful)
         self.session = session
@@ -107,30 +130,36 @@ class Stepper:
         self.loops: dict[object, OnLoop] = {}
         """The helpers of each event loop on which the body has called a step."""
         self.stop: Stop | None = None
+        """Why the pass has ended early, if it has."""
         self.is_over = False
         """Whether the body has ended. Branches that it has left behind begin no step."""
         self.has_news = False
         """Whether a step or a wait has begun or ended for the first time in this pass."""
         self.has_advanced = False
-        """Whether a new result is stored."""
+        """Whether this pass has stored a new result of a function."""
         self.has_threads = self.call.has_threads
         """Whether the body is known to call steps in a thread other than its own."""
         self.divergence: str | None = None
-        """Why the body must not go on, if it has not got an outcome from which an earlier pass went on."""
+        """Set if this pass has cancelled a call from whose outcome an earlier pass went on. The body must
+        then not go on, and this text says why.
+        """
         self.unrepeated: dict[int, Entry] = {}
         """The stored expiries of timeouts that this pass has not repeated, by their numbers."""
         self._delivery = delivery
         self._lock = threading.Lock()
         self.settling = threading.RLock()
-        """Held by a thread while it makes the end of a wait its outcome."""
+        """Held by a thread while it makes the end of a wait that wait's outcome."""
         self._backend_lock = session.new_lock()
+        """Held while a rule runs, since the rules of a pass must not run side by side."""
         self._order: Order | None = None
         self._suspended_threads: set[int] = set()
+        """The threads in which this pass has raised Suspended to end a call."""
         self._has_cut_off_thread = False
+        """Whether another thread has come to a step after the pass had ended."""
 
     @property
     def order(self) -> Order:
-        """It exists once the history is loaded."""
+        """The turns of this pass. Use it only once the history is loaded, since it is made from that."""
         with self._lock:
             self._order = self._order or Order(self.rules.history)
             return self._order
@@ -146,7 +175,7 @@ class Stepper:
         return self.rules.is_undoing or self.undoing.has_told
 
     def now_ms(self) -> int:
-        """Return the time by which waits go."""
+        """Return the time by the clock of the job's owner, by which waits end."""
         return self.session.now_ms() + self.rules.skew_ms
 
     # --- beginning calls --------------------------------------------------------------------------------
@@ -162,13 +191,18 @@ class Stepper:
             self.end(Stop("error", InvalidRequest(reason=self.divergence)))
 
     def _note_refusal(self) -> None:
-        """A thread that has not been suspended itself may be the one that asks for the job's signal."""
+        """Note that a call is refused because the pass has ended. If its thread has not been suspended
+        itself, that call may be the one that would ask for the job's signal. The job then needs a further
+        pass.
+        """
         is_cleaning_up = _has_suspension(sys.exception())
         if not is_cleaning_up and threading.get_ident() not in self._suspended_threads:
             self._has_cut_off_thread = True
 
     def begin(self, name: str, kind: Kind, after: int) -> Entry | None:
-        """Return what is stored about a step."""
+        """Note that a step is called, and return what is stored about it. `after`: the latest turn that the
+        body has got.
+        """
         self.check()
         try:
             with self._lock:
@@ -194,7 +228,9 @@ class Stepper:
         return self.stop is not None or self.is_over
 
     def end(self, stop: Stop) -> NoReturn:
-        """End the pass. The first reason counts, unless it was orderly and this one is not."""
+        """End the pass, and raise Suspended. The first reason counts, unless it was orderly and this one is
+        not.
+        """
         with self._lock:
             if self.stop is None or (self.stop.is_orderly and not stop.is_orderly):
                 self.stop = stop
@@ -206,8 +242,9 @@ class Stepper:
         raise Suspended
 
     def suspend(self, look_again_ms: int | None = None) -> NoReturn:
-        """End the pass because its branches wait, or give way. `look_again_ms`: the next pass begins after
-        this time at the latest.
+        """End the pass in an orderly way, because all its branches wait or give way. Raises Suspended.
+
+        `look_again_ms`: the next pass begins after this time at the latest.
         """
         if self.has_ended:
             self.raise_suspended()
@@ -226,17 +263,19 @@ class Stepper:
         )
 
     def patience_s(self, wanted_s: float) -> float:
-        """Return for how long a pass that has to wait may bear with branches outside steps."""
+        """Bound the time for which a pass is kept open for branches that are busy outside steps."""
         return min(wanted_s, PATIENCE_SECONDS_MAX, self.environment.limit_s / 4)
 
     def refuse(self, reason: str) -> NoReturn:
         """Stop the job, because its body uses a value that is not stored."""
-        if self.is_over:  # as when the body has returned that value
+        if self.is_over:  # no pass is left to end, as when the body has returned that value
             raise InvalidRecord(reason=reason)
         self.end(Stop("fail", InvalidRecord(reason=reason)))
 
     def end_unrunnable(self, name: str, why: object) -> NoReturn:
-        """Leave the job to another release of the program."""
+        """End the pass, and leave the job to another release, since what a step has stored does not fit this
+        one.
+        """
         reason = f"what its step {name!r} has stored does not fit this release: {why}"
         self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
 
@@ -309,7 +348,9 @@ class Stepper:
         return Stop("cancelled", is_orderly=True)
 
     def end_pass(self, error: BaseException | None) -> bool:
-        """Note that no step runs any more. Returns whether what is not stored needs a command of its own."""
+        """Note that no step runs any more. Returns whether the caller has to store the remaining entries with
+        a command of their own, because they cannot travel with the attempt's outcome.
+        """
         stop = self.stop
         if stop is None or stop.kind == "cancelled":
             self.rules.end_failures()
@@ -347,19 +388,24 @@ class Stepper:
     # --- the backend ------------------------------------------------------------------------------------
 
     def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
-        """Run a rule. No error of the backend reaches the body, which would take it for its step's."""
+        """Run a rule, and block until it has ended. An error of the backend ends the pass. It must not reach
+        the body, which would take it for its step's own.
+        """
         try:
             return self.session.call(self._with_retries(work))
         except (Overtaken, MillpondError) as error:
             self.end(_stop_for(error))
 
     async def aask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
+        """The same as `ask`, in a coroutine."""
         try:
             return await self.session.acall(self._with_retries(work))
         except (Overtaken, MillpondError) as error:
             self.end(_stop_for(error))
 
     def _with_retries(self, work: Callable[[Jobs], Awaitable[T]]) -> Work[T]:
+        """Return a work that runs a rule under the pass's lock, and again after each retriable error."""
+
         async def with_retries(jobs: Jobs) -> Any:
             import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
 
@@ -367,7 +413,9 @@ class Stepper:
             while True:
                 try:
                     async with self._backend_lock:
-                        if self.stop is not None and self.stop.seconds:  # another branch has given up
+                        if (
+                            self.stop is not None and self.stop.seconds
+                        ):  # another branch has given up: see `_stop_for`
                             raise Overtaken
                         return await work(jobs)
                 except MillpondError as error:
@@ -380,6 +428,7 @@ class Stepper:
 
 
 def _not_after(pause: Pause, wake_ms: int) -> Pause:
+    """Return the pause, changed so that the next pass begins by `wake_ms` at the latest."""
     return replace(pause, wake_ms=min(pause.wake_ms or wake_ms, wake_ms))
 
 

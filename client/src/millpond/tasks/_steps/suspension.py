@@ -1,9 +1,13 @@
-"""Decides when the tasks of a job that wait in steps end their pass.
+"""Decides when the asyncio tasks of a job that wait in steps end their pass.
 
-While other branches run steps, a wait goes on within the pass, and ends on time. When none does, the pass
-ends. A branch that is busy outside steps gets some time first. Nobody can tell whether it is the reader of a
-connection, or is about to ask for the job's signal. So it is cut off, and the job gets further passes at
-growing intervals and with growing patience. No attempt fails for that.
+While other branches run steps, a wait goes on within the pass, and ends on time. When no branch runs a step,
+the pass ends.
+
+A branch that is busy outside steps gets some time first. Nobody can tell whether it is only the reader of a
+connection, or is about to ask for the job's signal. So it is then cut off, and the job gets further passes,
+at growing intervals, each of which gives such a branch more time. No attempt fails for that.
+
+`coroutines.TaskBranch` is the caller. `branches` recognises `Suspension._park` by its qualified name.
 """
 
 from __future__ import annotations
@@ -21,14 +25,17 @@ from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.turns import StartHelper, let_others_run, loop_time
 
 BRANCH_SECONDS: Final = 10.0
-"""How long a pass that has got further waits for a branch that runs the program's own code outside steps."""
+"""How long a pass that has got further than the last one waits for a branch that runs the program's own code
+outside steps.
+"""
 LIBRARY_SECONDS: Final = 0.2
-"""How long it waits for any other, such as the reader of a connection."""
+"""How long a pass waits for any other busy branch, such as the reader of a connection."""
 PATIENCE_SHARE: Final = 0.1
-"""Later passes wait for this share of the time that the job has waited."""
+"""A pass waits for a busy branch for at least this share of the time that the job has waited so far."""
 LOOK_AGAIN_MS: Final = 5000
+"""After a pass has cut off a branch, a further pass is planned at least this far ahead."""
 LOOK_AGAIN_FACTOR: Final = 3
-"""A pass that cuts off a branch is followed after this many times the wait so far, or the time above."""
+"""That pass is planned this many times as far ahead as the job has waited so far, if that is later."""
 NEWS_SECONDS: Final = 1.0
 """How often a pass that goes on asks the job's owner for signals, messages and children."""
 POLL_SECONDS: Final = 0.01
@@ -55,22 +62,26 @@ async def until_idle(activity: Activity, over: asyncio.Event, seconds: float | N
 
 
 class Suspension:
-    """The waiting calls of one pass on one event loop."""
+    """The waiting calls of one pass on one event loop. A helper task watches them while there are any."""
 
     def __init__(self, job: object, stepper: Stepper, start: StartHelper) -> None:
         self._job = job
         self._stepper = stepper
         self._start = start
         self._waiting: dict[asyncio.Future[None], str | None] = {}
-        """The name of each wait. None stands for a call that gives way to another pass."""
+        """The future on which each call waits, with the name of its step. None stands for a call that gives
+        way to another pass.
+        """
         self._tasks: dict[str, asyncio.Task[Any]] = {}
+        """The task of each wait, by the name of its step."""
         self._helper: asyncio.Task[None] | None = None
         self._has_new_wait = asyncio.Event()
-        """A new wait may end before the next look."""
+        """Wakes the helper, since a new wait may end before the helper's next check."""
         self._asked_at = loop_time()
+        """When the helper last asked the job's owner for news."""
 
     async def wait(self, name: str, task: asyncio.Task[Any]) -> None:
-        """Return when a wait is worth another look. Raises Suspended."""
+        """Return when a wait may be over. Raises Suspended if the pass ends first."""
         self._tasks[name] = task
         try:
             await self._park(name)
@@ -83,6 +94,7 @@ class Suspension:
             await self._park(None)
 
     async def _park(self, name: str | None) -> None:
+        """Wait until the helper wakes this call. Raises Suspended if the pass has ended."""
         if self._stepper.has_ended:
             self._stepper.raise_suspended()
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -104,13 +116,16 @@ class Suspension:
             await self._watch_until_idle()
 
     def _wake_all(self, _helper: object) -> None:
-        """Each call then sees that the pass has ended, or else waits again."""
+        """When the helper has ended, wake all calls. Each then sees that the pass has ended, or
+        waits again.
+        """
         self._helper = None
         for future in self._waiting:
             if not future.done():
                 future.set_result(None)
 
     async def _watch_until_idle(self) -> None:
+        """The helper: wake the calls whose waits may be over, and end the pass when nothing else goes on."""
         stepper = self._stepper
         activity = self._stepper.activity
         changes = -1
@@ -125,9 +140,10 @@ class Suspension:
                 await self._keep_up(shows_waits=True)
                 await until_idle(activity, self._has_new_wait, self._seconds_to_next_look())
                 continue
-            if None in self._waiting.values():
+            if None in self._waiting.values():  # a call gives way
                 stepper.suspend(look_again_ms=0)
 
+            # All calls wait. Only a branch that is busy outside steps can keep the pass open.
             if changes != activity.changes:
                 changes = activity.changes
                 quiet_since = loop_time()
@@ -154,7 +170,9 @@ class Suspension:
         return max(POLL_SECONDS, min([NEWS_SECONDS, *ends]))
 
     async def _keep_up(self, *, shows_waits: bool) -> None:
-        """Learn what has happened to the job. `shows_waits`: first store the starts of waits at once."""
+        """Ask the job's owner for news, if that is due. `shows_waits`: also ask at once if the start of a
+        wait is unstored, since the question stores it.
+        """
         rules = self._stepper.rules
         has_new_wait = shows_waits and any(entry.state == "waiting" for entry in rules.pending[:])
         if has_new_wait or loop_time() - self._asked_at >= NEWS_SECONDS:

@@ -1,6 +1,9 @@
-"""A call of a step in a thread. Implements `call.Branch` with methods that block.
+"""A call of a step in a thread: `ThreadBranch` implements `call.Branch`, with methods that block.
 
-Threads run in no order that could be repeated, so each gets its outcome as soon as that is there.
+Threads run in no order that a later pass could repeat, so each gets its outcome as soon as that is there.
+Nothing cancels a thread, and it has no timeouts of an event loop.
+
+The blocking calls of `current()` each make a `ThreadBranch`, and run their `StepCall` with `blocking`.
 """
 
 from __future__ import annotations
@@ -25,9 +28,11 @@ T = TypeVar("T")
 QUIET_SECONDS: Final = 0.05
 """A thread that has to wait ends the pass when no other thread has begun a step for this long."""
 SECONDS_IN_TESTS: Final = 1.0
-"""The most that it waits for them where the job's waits take no time."""
+"""The longest that a waiting thread keeps the pass open for other threads in tests, where waits
+take no time.
+"""
 LOOK_SECONDS: Final = 1.0
-"""How often it asks the job's owner for news while other threads keep the pass going."""
+"""How often a waiting thread asks the job's owner for news while other threads keep the pass going."""
 
 
 def blocking(work: Coroutine[Any, Any, T]) -> T:
@@ -46,7 +51,7 @@ def run_plain(function: Function, step: RunningStep) -> Ran:
     step.start_clock(function.timeout_s)
     try:
         return Ran(function.run())
-    except BaseException as error:  # the call decides what it means
+    except BaseException as error:  # `StepCall.compute` decides what it means
         return Ran(error=error)
     finally:
         step.stop_clock()
@@ -105,10 +110,10 @@ class ThreadBranch:
 
     async def until_worth_a_look(self, name: str) -> None:
         stepper = self._stepper
-        if not self._may_block():
+        if not self._may_block():  # no other thread can go on meanwhile, so the pass ends at once
             stepper.suspend()
         patience_s = QUIET_SECONDS
-        if stepper.call.has_threads:  # an earlier pass has ended too soon for one of them
+        if stepper.call.has_threads:  # an earlier pass has ended too soon for a thread, so allow more time
             waited_s = stepper.rules.waited_ms(stepper.now_ms()) / 1000
             longest_s = math.inf if stepper.session.has_real_time else SECONDS_IN_TESTS
             patience_s = stepper.patience_s(min(max(patience_s, waited_s), longest_s))
@@ -120,7 +125,9 @@ class ThreadBranch:
         self._stepper.suspend(look_again_ms=0)
 
     def _may_block(self) -> bool:
-        """Whether other threads may go on meanwhile. The thread of an event loop must not block."""
+        """Whether to keep the pass open by blocking this thread. That is only of use if the body has other
+        threads, and the thread of an event loop must not block.
+        """
         asyncio = sys.modules.get("asyncio")
         has_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - documented
         return self._stepper.has_threads and not has_loop
@@ -128,6 +135,7 @@ class ThreadBranch:
     def _block(
         self, patience_s: float, is_over: Callable[[], bool], look_again_ms: int | None = None
     ) -> None:
+        """Block until `is_over()`. End the pass instead once no call has been active for `patience_s`."""
         stepper = self._stepper
         activity = self._stepper.activity
         changes = -1
@@ -163,4 +171,4 @@ class ThreadBranch:
         raise AssertionError("nothing cancels a thread")
 
     async def repeat_cancellation(self, _entry: Entry) -> None:
-        pass  # the step was called in a coroutine then
+        pass  # the earlier pass has called this step in a coroutine, and nothing cancels it now

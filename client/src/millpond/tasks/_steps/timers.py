@@ -1,7 +1,10 @@
 """Finds the timeouts of asyncio and anyio that surround a call of a step, and makes them expire.
 
 A timeout surrounds a call if its block is in the call's own task, or in a task that waits for that one.
-Finding it takes private parts of asyncio and anyio. `expiries` and `coroutines` use what is found.
+Finding it takes private parts of asyncio and anyio. Each kind of timeout has its own class, which implements
+`Timer`.
+
+`expiries`, `sleeps`, `suspension` and `coroutines` are the callers.
 """
 
 from __future__ import annotations
@@ -21,9 +24,10 @@ from millpond.tasks._steps.branches import anyio_scopes_of, waiters_of
 Task = asyncio.Task[Any]
 
 CALL_OF_STEP: Final = "StepCall.outcome"
-"""The timeouts within this coroutine are those of the step's function."""
+"""The coroutine at which a search ends. The timeouts within it are those of the step's function."""
 _AS_COMPLETED: Final = getattr(asyncio.tasks, "_AsCompletedIterator", None)
 _WANTED: Final = frozenset({asyncio.Timeout, asyncio.TaskGroup, GeneratorType, _AS_COMPLETED})
+"""The types that a search picks from a coroutine's variables. A generator may be that of `as_completed`."""
 _EXITS: Final = frozenset({"__exit__", "__aexit__"})
 MANAGERS_DEEP: Final = 4
 """How many context managers deep a timeout is found, if each enters the next."""
@@ -44,7 +48,9 @@ class Timer(Protocol):
         """Return when it expires by the loop's clock, or None if its time is not running."""
 
     def has_expired(self) -> bool:
-        """Only right for a timeout that was still running just before its deadline."""
+        """Whether it has expired. The answer is right only if it was still running just before
+        its deadline.
+        """
 
     def is_unwinding(self) -> bool:
         """Whether it has expired, and still waits for the end of what it has cancelled."""
@@ -62,6 +68,7 @@ class _Block:
     cancels = True
 
     def deadline(self) -> float | None:
+        # Only the `repr` shows a timeout's state without private names.
         return self.timeout.when() if "[active]" in repr(self.timeout) else None
 
     def has_expired(self) -> bool:
@@ -77,8 +84,8 @@ class _Block:
 
 @dataclass(frozen=True)
 class _Wait:
-    """`asyncio.wait`, and `asyncio.wait_for` of Python 3.11. Their timers end a future. `wait_for` then
-    cancels what it has `awaited`.
+    """The timeout of `asyncio.wait`, or of `asyncio.wait_for` in Python 3.11. Its timer ends `future`.
+    `wait_for` then cancels the future `awaited`, which is None for `wait`.
     """
 
     future: asyncio.Future[None]
@@ -151,13 +158,15 @@ class _AnyioScope:
 
 
 Named = dict[str, Timer]
-"""Timeouts by names that are the same in each pass. A name says how many tasks above the call the timeout is,
-in which function, and at which place among those of that function.
+"""Timeouts, by names that are the same in each pass. A name such as `1/checkout/2` says how many tasks above
+the call the timeout is, in which function, and which of that function's timeouts it is.
 """
 
 
 def around(task: Task, body_task: object) -> Named:
-    """Return the timeouts around the call that a task waits in, while no function of a step runs in it."""
+    """Return all timeouts around the call in which a task waits. No step's function may be running in the
+    task.
+    """
     return scopes_of(task) | blocks_of(task) | above(task, body_task)
 
 
@@ -236,7 +245,7 @@ def _held_by(coroutine: object, depth: int = MANAGERS_DEEP) -> Iterator[object]:
 
 
 def _within(manager: object, depth: int) -> Iterator[object]:
-    """Yield a context manager if it is wanted, or else the wanted ones that it has entered."""
+    """Yield a context manager if its type is `_WANTED`, or else such managers that it has entered."""
     if type(manager) in _WANTED:
         yield manager
     elif depth and isinstance(manager, AsyncExitStack):
@@ -263,6 +272,7 @@ def _named(task: Task, coroutines: list[_Coroutine], level: int) -> Named:
 
 
 def _timers_in(task: Task, coroutine: _Coroutine) -> Iterator[Timer]:
+    """Yield the timeouts that one coroutine has. The same timeout may come more than once."""
     for held in _held_by(coroutine.itself):
         if type(held) is asyncio.Timeout and getattr(held, "_task", task) is task:
             yield _Block(held, task)
@@ -270,7 +280,7 @@ def _timers_in(task: Task, coroutine: _Coroutine) -> Iterator[Timer]:
             yield timer
 
     frame = coroutine.frame
-    if frame.f_globals is vars(asyncio.tasks):
+    if frame.f_globals is vars(asyncio.tasks):  # `wait`, or `wait_for` of Python 3.11
         future = frame.f_locals.get("waiter")
         handle = frame.f_locals.get("timeout_handle")
         if future is not None and handle is not None:
@@ -293,8 +303,10 @@ def unfinished_in_as_completed(task: Task) -> Iterator[object]:
 
 
 def _parts_of_as_completed(held: Any) -> tuple[Any, ...]:
-    """Return its timer, its unfinished futures, and what the timer calls. It is an iterator since Python
-    3.13, and a generator before.
+    """If this object is that of an `as_completed`, return its timer, its unfinished futures, and the function
+    that the timer calls. Otherwise all three are None.
+
+    `as_completed` returns an iterator since Python 3.13, and a generator before.
     """
     if type(held) is GeneratorType and held.gi_code is asyncio.as_completed.__code__ and held.gi_frame:
         return tuple(map(held.gi_frame.f_locals.get, ("timeout_handle", "todo", "_on_timeout")))

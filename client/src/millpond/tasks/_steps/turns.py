@@ -1,7 +1,9 @@
 """Hands the outcomes of steps to the tasks of one event loop, one at a time and in order (rule J11).
 
-After each outcome the loop turns until the body has reacted to it. The first pass and all later ones go
+After each outcome, the event loop runs until the body has reacted to it. The first pass and all later ones go
 through here alike, so the same branch wins a race in each.
+
+`order` numbers the outcomes. `coroutines` and `expiries` wait here for their turns.
 """
 
 from __future__ import annotations
@@ -18,8 +20,8 @@ from millpond.tasks._steps.stepper import Stepper
 LOOP_TURNS: Final = 20
 """Within this many turns of the event loop, a result or an exception has passed all `gather`s above it."""
 GAP_SECONDS: Final = 1.0
-"""How long later outcomes wait for a stored one that no branch asks for, while a branch is busy. A deploy may
-have removed its step. `Entry.offset_ms` is added.
+"""How long later outcomes wait for a stored one that no branch has asked for yet, while some branch is busy.
+The wait has a bound because a deploy may have removed that step. The outcome's `Entry.offset_ms` is added.
 """
 POLL_SECONDS: Final = 0.01
 
@@ -38,37 +40,42 @@ async def let_others_run() -> None:
 
 
 class _Waiter(NamedTuple):
-    """A call whose outcome is ready. The least one comes next."""
+    """A call whose outcome is ready. Waiters sort in the order in which they get their turns."""
 
     is_new: bool
     """Whether it is a wait that has no turn yet."""
     rank: float
-    """Its turn, the place of an expiry, or else when its wait has ended."""
+    """Its turn; for an expiry, its place between two turns; for a new one, when its wait ended."""
     number: int
+    """Breaks ties, in the order of arrival."""
     future: asyncio.Future[int]
 
 
 class Turns:
-    """The calls of one pass that wait for their turns."""
+    """The calls of one pass that wait for their turns. One call at a time *holds* a turn, until `release`. A
+    helper task hands out the next, and runs only while there are waiters.
+    """
 
     def __init__(self, job: object, stepper: Stepper, start: StartHelper) -> None:
         self._job = job
         self._stepper = stepper
         self._start = start
         self._waiters: list[_Waiter] = []
+        """A heap."""
         self._numbers = count()
         self.seconds_to_hold: Callable[[], float] = float
-        """Says for how long no outcome is to be handed out."""
+        """Returns for how long no outcome may be handed out. `OnLoop` sets it to that of `Expiries`."""
         self._is_held = False
         self._changed = asyncio.Event()
         self._helper: asyncio.Task[None] | None = None
 
     @property
     def is_free(self) -> bool:
+        """Whether an outcome could be handed out at once."""
         return not (self._waiters or self._is_held or self.seconds_to_hold())
 
     def enter(self, rank: float, *, is_new: bool = False) -> asyncio.Future[int]:
-        """Return a future that gets the turn. Its owner then has to `release` that."""
+        """Queue for a turn, and return a future that gets it. The caller then has to `release` it."""
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         if self._stepper.is_over:  # the helper may be gone
             self._hand_over(_Waiter(is_new, rank, 0, future))
@@ -93,7 +100,9 @@ class Turns:
             self._hand_over(heappop(self._waiters))
 
     async def take(self, rank: float, *, is_new: bool = False) -> int:
-        """Wait for a turn, or for the next new one after a wait that has ended at this time."""
+        """Wait for the turn `rank`, and return it. With `is_new`, `rank` is the time at which a wait has
+        ended, and the call gets the next new turn. The caller then has to `release` it.
+        """
         future = self.enter(rank, is_new=is_new)
         try:
             return await future
@@ -125,11 +134,13 @@ class Turns:
                 self._hand_over(heappop(self._waiters))
 
     async def _is_first_due(self) -> bool:
-        """Wait for the outcomes before that of the first waiter. False: something has changed meanwhile."""
+        """Wait until the outcomes before that of the first waiter are delivered, or skipped. Returns False if
+        something may have changed meanwhile, so that the caller has to begin again.
+        """
         stepper = self._stepper
         order = self._stepper.order
         first = self._waiters[0]
-        if first.future.done():
+        if first.future.done():  # its call was cancelled
             return True
         until = loop_time() + GAP_SECONDS
         has_busy_branch = True
@@ -153,7 +164,7 @@ class Turns:
         return self._waiters[0] is first
 
     async def _until_changed(self) -> None:
-        """Calls in other threads tell nobody, so this does not wait for long."""
+        """Wait for a change of the waiters, but only briefly, since calls in other threads signal none."""
         self._changed.clear()
         timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._changed.set)
         try:

@@ -1,15 +1,18 @@
 """Decides which calls of a job that is cancelled gracefully raise JobCancelled (rule J13).
 
-Every call raises it, unless the call *undoes* steps. A call does that
+Every call raises it, unless the call *undoes* steps. A call does that if it is made
 
 - in a block of `current().undoing()`,
 - in an `except` block for JobCancelled, also in an asyncio task that was started there,
 - in a branch whose own call has raised JobCancelled before, and in the branches that it starts afterwards.
 
-The function of a step runs in the `except` block of any failure too, since it may be a refund already.
+The function of a step also runs in the `except` block of any failure, since it may be a *refund*: a step that
+undoes another, which the body has begun before the cancellation came.
 
 A branch that is not known to undo steps never goes forward. If one of its refused calls may have been a
 refund all the same, `Refusals` says so, and the job fails instead of ending as cancelled.
+
+`call` surrounds each call with `Undoing.calling`, and `results` notes each exception that a call raises.
 """
 
 from __future__ import annotations
@@ -28,17 +31,21 @@ from millpond.tasks._raised import has_cancellation, is_failure, running_job
 from millpond.tasks._steps.refusals import Refusals
 
 _undoing_pass: Final[ContextVar[object]] = ContextVar("millpond_undoing", default=None)
-"""The mark of the pass whose steps this context undoes. New tasks and copied contexts inherit it."""
+"""Has the mark of a pass in a context that undoes the steps of that pass. New tasks and copied contexts
+inherit it.
+"""
 _block_pass: Final[ContextVar[object]] = ContextVar("millpond_undoing_block", default=None)
-"""The same for a block of `undoing()`."""
+"""Has the mark of a pass within a block of `undoing()`."""
 _fallback_pass: Final[ContextVar[object]] = ContextVar("millpond_fallback", default=None)
-"""The same for an asyncio task that was started in the `except` block of a failure."""
+"""Has the mark of a pass in an asyncio task that was started in the `except` block of a failure."""
 _calling_pass: Final[ContextVar[object]] = ContextVar("millpond_calling", default=None)
-"""The same for a thread that has made a call."""
+"""Has the mark of a pass in a thread that has made a call in that pass."""
 
 
 class Parent(NamedTuple):
-    """An asyncio task above a branch. Unless it `is_waiting`, it only has its child in a TaskGroup."""
+    """An asyncio task above a branch. It waits for its child if `is_waiting`. Otherwise it has only started
+    the child in a TaskGroup, and does other work.
+    """
 
     task: Any
     is_waiting: bool
@@ -49,7 +56,7 @@ ParentsOf = Callable[[Any], Sequence[Parent]]
 
 
 class Undoing:
-    """Which branches of one pass undo steps. A `task` of None stands for the calling thread."""
+    """Knows which branches of one pass undo steps. A `task` of None stands for the calling thread."""
 
     def __init__(self, body_task: Any, body_thread: int, outer_error: BaseException | None) -> None:
         """`outer_error` is as in `BodyEnvironment`."""
@@ -57,6 +64,7 @@ class Undoing:
         self._body_task = body_task
         self._body_thread = body_thread
         self._mark = object()
+        """Stands for this pass in the context variables above."""
         self.refusals = Refusals(body_task, body_thread, outer_error)
         self._told_turn: int | None = None
         """The turn of the first JobCancelled."""
@@ -65,19 +73,23 @@ class Undoing:
         self._forward = WeakSet[Any]()
         """The asyncio tasks that are known not to have been started in an `except` block."""
         self._starters: list[Any] = [] if body_task is None else [body_task]
-        """The branches that were running when a call last raised an exception."""
+        """The asyncio tasks that were running when a call last raised an exception. One of them has started
+        any task that has appeared since.
+        """
         self._open_blocks = 0
+        """How many blocks of `undoing()` are open, in all branches."""
         self._informed = WeakSet[Any]()
         """The asyncio tasks whose contexts have the mark for good."""
         self._told: dict[Any, str] = {}
         """The asyncio tasks beside the body's own that have got JobCancelled, and in which step."""
         self._undoers: dict[Any, str] = {}
-        """Those of them that have made another call since."""
+        """Those of these tasks that have made another call since."""
         self.siblings = WeakSet[Any]()
         """The asyncio tasks beside a branch that has got JobCancelled. They may be about to call steps."""
         self.has_undone = False
         """Whether a call that undoes steps has begun after the first JobCancelled."""
         self.has_left_busy_branch = False
+        """Whether the pass has stopped waiting for a branch that was busy outside steps."""
 
     @property
     def has_told(self) -> bool:
@@ -96,7 +108,7 @@ class Undoing:
 
     @contextmanager
     def block(self) -> Iterator[None]:
-        """Let the calls within undo steps."""
+        """Let the calls within this block count as undoing steps."""
         token = _block_pass.set(self._mark)
         self._open_blocks += 1
         try:
@@ -109,7 +121,9 @@ class Undoing:
     def calling(
         self, task: object, parents: Sequence[Parent], handled: BaseException | None
     ) -> Iterator[None]:
-        """Surround a call. `handled`: the exception in whose `except` block it is made."""
+        """Surround a call, and find out whether its branch undoes steps. `handled`: the exception in whose
+        `except` block the call is made.
+        """
         caught = self._caught_by_starter(task, parents)
         if any(map(is_failure, caught)):
             _fallback_pass.set(self._mark)
@@ -125,6 +139,9 @@ class Undoing:
             yield
 
     def _note_late_call(self, task: object, caught: list[BaseException]) -> None:
+        """Note a call after the first JobCancelled. `caught`: the cancellations in whose `except` blocks it
+        is made.
+        """
         if task in self._told:
             self._undoers[task] = self._told[task]
         if caught:
@@ -133,19 +150,27 @@ class Undoing:
         self.has_undone |= self.undoes
 
     def _is_new_thread_beside_undoing(self) -> bool:
-        """Nobody can tell where a thread was started, so this decides only whether a refusal is a doubt."""
+        """Whether this is a thread's first call, and the body may be undoing steps meanwhile.
+
+        Nobody can tell where a thread was started. So this does not let the call run. It only decides whether
+        refusing the call leaves a doubt.
+        """
         is_new = _calling_pass.get() is not self._mark
         if running_job.get() is not None:
             _calling_pass.set(self._mark)
         if self._body_task is not None:
             is_body_handling = bool(_errors_handled_by(self._body_task))
-        else:  # with a JobCancelled, it may only be at the end of a pool's block, which waits for its items
+        else:
+            # A JobCancelled does not count here. The body may only be leaving the `with` block of a pool
+            # because of it, and waiting there for the pool's items.
             handled = _error_handled_in(self._body_thread)
             is_body_handling = is_failure(handled) and handled is not self._outer_error
         return is_new and (self._open_blocks > 0 or is_body_handling)
 
     def _mark_branch(self, task: object) -> None:
-        # The thread of a pool keeps its own context for the next item, which has not been told.
+        """Note that the calling branch undoes steps from now on."""
+        # A thread of a pool keeps its own context for its next item, which has not got JobCancelled. So only
+        # a copy of the job's context is marked.
         has_context_of_job = task is not None or running_job.get() is not None
         if has_context_of_job:
             _undoing_pass.set(self._mark)
@@ -216,11 +241,13 @@ def _errors_handled_by(task: Any) -> list[BaseException]:
 
 
 def _error_handled_in(thread: int) -> BaseException | None:
+    """Return the exception in whose `except` block a thread is, if any."""
     handled: Any = sys._current_exceptions().get(thread)  # noqa: SLF001 - documented
-    error: BaseException | None = handled[1] if isinstance(handled, tuple) else handled  # one in Python 3.11
+    # Python 3.11 gives a tuple, as `sys.exc_info` does.
+    error: BaseException | None = handled[1] if isinstance(handled, tuple) else handled
     return error
 
 
 def _has_failed(task: Any) -> bool:
-    """`Task.exception` would count as a look at the exception."""
+    """Whether a task was cancelled or has raised. `Task.exception` would mark its exception as retrieved."""
     return bool(task.cancelled()) or getattr(task, "_exception", None) is not None

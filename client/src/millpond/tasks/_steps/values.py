@@ -3,6 +3,11 @@
 The function's return annotation says the types. Where there is none, or it says `Any`, JSON alone would turn
 a Decimal into a str and a tuple into a list. The value is then stored with a *shape*, which names the types
 of the parts that differ from their JSON form.
+
+To find the shape, the value is encoded and decoded again. Then what was *sent* is compared with what was
+*read*, part by part. Restoring never imports a module, since the names of classes come from stored data.
+
+`call` stores results, `results` restores them, and `errors` does both for the parts of an exception.
 """
 
 from __future__ import annotations
@@ -37,6 +42,7 @@ _FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, datetime, date, time, time
 _FROM_PLAIN: Final[tuple[type, ...]] = (tuple, set, frozenset, Counter, OrderedDict, Fraction, Path)
 """Calling these types makes them from their JSON form."""
 _BY_NAME: Final = {kind.__name__: kind for kind in (str, int, float, *_FROM_JSON, *_FROM_PLAIN)}
+"""The types that a shape names without a module."""
 _SCALARS: Final = (str, int, float, bool, type(None))
 
 
@@ -86,10 +92,10 @@ def _cached(annotation: Any) -> Json[Any]:
 
 
 def converter_of(annotation: Any) -> Json[Any]:
-    """Raises TypeError for an annotation that JSON cannot follow."""
+    """Return the converter for an annotation. Raises TypeError for one that JSON cannot follow."""
     try:
         hash(annotation)
-    except TypeError:
+    except TypeError:  # such an annotation cannot be cached
         return Json(annotation)
     return _cached(annotation)
 
@@ -104,6 +110,9 @@ def result_converter(function: Callable[..., Any]) -> Json[Any] | None:
 
 
 def _return_annotation(function: Callable[..., Any]) -> Any:
+    """Return the resolved return annotation of any callable, or `Any`. That of a class is the
+    class itself.
+    """
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, type):
@@ -114,7 +123,8 @@ def _return_annotation(function: Callable[..., Any]) -> Any:
     returned = _annotations_of(plain).get("return", Any)
     if isinstance(returned, type) or returned is Any:
         return returned
-    holder = SimpleNamespace(__annotations__={"return": returned})  # parameters may be for type checkers
+    # Resolve only this annotation, since those of the parameters may be defined only for type checkers.
+    holder = SimpleNamespace(__annotations__={"return": returned})
     hint = typing.get_type_hints(holder, getattr(plain, "__globals__", {}), include_extras=True)["return"]
     return None if hint in (typing.NoReturn, typing.Never) else hint
 
@@ -148,7 +158,9 @@ def _leaves_types_open(converter: Json[Any]) -> bool:
 
 
 def name_of_class(kind: type) -> str:
-    """Return the name under which `class_named` finds a class."""
+    """Return the name under which `class_named` finds a class. A script's classes have the same name in the
+    processes of a pool.
+    """
     module = "__main__" if kind.__module__ == "__mp_main__" else kind.__module__
     return f"{module}:{kind.__qualname__}"
 
@@ -171,7 +183,7 @@ def _is_described_by_class(kind: type) -> bool:
 
 
 def _type_name(value: object) -> str:
-    """Name the type as which a value comes back. Raises Unstorable."""
+    """Return the name of the type as which a value comes back, for its shape. Raises Unstorable."""
     kind = Path if isinstance(value, Path) else type(value)
     if _BY_NAME.get(kind.__name__) is kind:
         return kind.__name__
@@ -190,6 +202,7 @@ def _type_name(value: object) -> str:
 
 
 def _type_named(name: str) -> Any:
+    """Return the type that `_type_name` has named. Raises ClassMissing and TypeError."""
     if name in _BY_NAME:
         return _BY_NAME[name]
     kind = class_named(name)
@@ -213,7 +226,9 @@ _encode_any: Final = json.Encoder(enc_hook=_encode_other).encode
 
 
 def stored_value(value: object, converter: Json[Any] | None = None) -> StoredValue:
-    """Return what is stored about a value. Raises Unstorable."""
+    """Return the JSON and the shape of a value. `converter` is that of its annotation. A value that does not
+    fit its annotation is stored as if it had none. Raises Unstorable.
+    """
     if converter is None:
         return _stored_without_annotation(value, ignores_annotation=False)
     try:
@@ -256,6 +271,7 @@ def _shape_of(sent: Any, read: Any, *, is_open: bool) -> Shape | None:
             sent = list(sent)
         else:
             read = _converted(read, name)
+    # JSON keeps a time's offset, but not the name of its zone.
     if isinstance(sent, datetime) and isinstance(sent.tzinfo, ZoneInfo) and isinstance(read, datetime):
         return Shape(name, sent.tzinfo.key or "")
     if is_open and isinstance(read, set | frozenset) and read != set(sent):
@@ -266,7 +282,9 @@ def _shape_of(sent: Any, read: Any, *, is_open: bool) -> Shape | None:
 
 
 def _has_lost_type(sent: Any, read: Any) -> bool:
-    """A subclass of a JSON type comes back as that type, unless it is one that this module knows."""
+    """Whether a value was read as plain JSON, and its shape has to name its type. A subclass of a JSON type
+    comes back as that JSON type, unless this module knows how to make it.
+    """
     if type(sent) is type(read) or type(read) not in (*_SCALARS, list, dict):
         return False
     if type(sent) in _FROM_PLAIN or _is_described_by_class(type(sent)):
@@ -275,12 +293,13 @@ def _has_lost_type(sent: Any, read: Any) -> bool:
 
 
 def _shape_of_parts(sent: Any, read: Any, name: str, *, is_open: bool) -> Shape:
+    """Return the shape of a container or a model, from those of its parts. `name` is its `Shape.type`."""
     keys: tuple[str, ...] = ()
     read_parts = _parts_of(read)
     if isinstance(sent, Mapping) and isinstance(read, dict):
         if all(type(key) is str for key in sent):  # an annotation may have left some out
             sent_parts = dict(sent)
-        elif len(sent) == len(read):
+        elif len(sent) == len(read):  # JSON has changed the keys, so the items are paired by position
             sent_parts = dict(zip(read_parts, sent.values(), strict=True))
             keys = _types_of_keys(sent, read) if is_open else ()
         else:
@@ -301,6 +320,7 @@ def _shape_of_parts(sent: Any, read: Any, name: str, *, is_open: bool) -> Shape:
 
 
 def _types_of_keys(sent: Mapping[Any, Any], read: dict[Any, Any]) -> tuple[str, ...]:
+    """Return the `Shape.keys` of a dict whose keys are not all strings."""
     if not all(type(key) is str for key in read):  # the annotation says their type
         return ()
     names = tuple(map(_type_name, sent))
@@ -308,7 +328,7 @@ def _types_of_keys(sent: Mapping[Any, Any], read: dict[Any, Any]) -> tuple[str, 
 
 
 def _parts_of(value: Any) -> dict[str, Any]:
-    """Return the items or the fields of a value, by label."""
+    """Return the items or the fields of a value, each by its *label*: its key, index or name, as a text."""
     if isinstance(value, dict):
         return {key if type(key) is str else repr(key): part for key, part in value.items()}
     if isinstance(value, list | tuple):
@@ -336,6 +356,7 @@ def _converted(read: Any, name: str) -> Any:
 
 
 def _restored(read: Any, shape: Shape | None) -> Any:
+    """Give what was read from JSON the types that its shape names."""
     if shape is None:
         return read
     if shape.type == "float":
@@ -379,5 +400,6 @@ def _restored_key(key: Any, name: str) -> Any:
     kind = _type_named(name)
     if kind in _FROM_PLAIN:
         return kind(key)
+    # A key's JSON form differs from that of a value, so it is decoded as the key of a dict.
     (restored,) = converter_of(dict[kind, None]).decode(_encode_any({key: None}))  # type: ignore[valid-type] # made at run time
     return restored

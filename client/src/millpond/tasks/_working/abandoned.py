@@ -1,7 +1,10 @@
-"""An attempt that is past its time limit, and still runs when its worker stops.
+"""Handles an *abandoned* attempt: one that is past its time limit, and still runs when its worker stops.
 
-Its failure is stored, but its message is not settled, since that would free its slot. The message comes again
-when the body or its process has ended, and the next worker then does what the settlement would have.
+The worker stores the attempt's failure, but does not settle its message, since that would free the job's slot
+while the body runs. The message comes again when the body or its process has ended. The next worker then does
+what settling would have done: it lets the queue count the attempt, and wait before the retry.
+
+`dispatch` stores such a failure, and `handling` recognises it at the next delivery.
 """
 
 from __future__ import annotations
@@ -16,13 +19,15 @@ from millpond._core.worker.messages import LocalHolder, Message
 from millpond.wire.record import NO_HEADERS
 
 REMARK: Final = ", and still ran when its worker stopped"
-"""The end of the stored error's message. Workers of all versions have to agree on it."""
+"""The end of an abandoned attempt's error message, by which the next worker recognises it. Workers of all
+versions have to agree on this text.
+"""
 EARLY_SECONDS: Final = 1.0
 """How early a retry may begin, since the clocks of workers differ."""
 
 
 def detached_lease(lease: Lease) -> Lease:
-    """Return a lease of the same attempt whose outcome reaches no queue."""
+    """Return a lease with the same attempt number whose settling reaches no queue."""
     message: Message[None, None] = Message("", 0, 0, 0, None, None, NO_HEADERS)
     message.lease = LocalHolder(lease.attempt - 1)
     return message
@@ -35,8 +40,8 @@ def waits_for_retry(status: Status, lease: Lease, waits: Sequence[float], now_ms
     if (attempt := last.attempt - status.earlier_attempts) < 1:  # the job was retried by hand since
         return False
     left_s = max(0.0, (wait_after(waits, attempt) or 0.0) - (now_ms - last.at_ms) / 1000)
-    if lease.attempt == attempt:
+    if lease.attempt == attempt:  # the queue has not counted the attempt yet
         lease.nack(left_s, f"{last.type}: {last.message}")
-    elif left_s > EARLY_SECONDS:  # the queue has counted a lost worker
+    elif left_s > EARLY_SECONDS:  # the queue has counted it, as that of a lost worker
         lease.release(left_s)
     return lease.outcome is not None

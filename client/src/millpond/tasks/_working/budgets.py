@@ -1,7 +1,12 @@
-"""Lets a worker keep only the jobs that it can start: within one budget for a queue, and one for the pool.
+"""Lets a worker keep only the jobs that it can start soon, and leave the others to other workers.
 
-Several lanes share a budget. A job that would wait for long goes back to its queue. Its lane then waits for a
-place in its stead, so that a busy lane cannot keep a budget to itself.
+A running job has a *place* in the `Budget` of its queue, and another in the pool's budget if it needs a
+process. Several lanes share a budget, and each lane has a `Gate` that takes the places for its jobs.
+
+A job that would wait for long goes back to its queue. Its gate then waits for a place instead, and keeps that
+for the lane's next job. So a busy lane cannot keep a budget to itself.
+
+`worker` makes the budgets and gates, and `dispatch` calls `Gate.enter` and `Gate.leave` for each job.
 """
 
 from __future__ import annotations
@@ -22,23 +27,27 @@ from millpond.tasks.backends.base import LaneWorker
 SOON_SECONDS: Final = 0.5
 """The longest that a job waits in a worker for a place."""
 KEPT_SECONDS: Final = 1.0
-"""How long a place is kept for a lane. Another worker may have taken its jobs."""
+"""How long a place is kept for a lane's next job. None may come, if another worker has taken the jobs."""
 STARTING_AWAY_MAX: Final = 100
-"""While the pool starts, only this many jobs step aside at once. The rest of a backlog may well be quick."""
+"""While the pool starts, only this many jobs are sent away with a delay. Further ones wait for a place, since
+the jobs of a backlog may well be quick.
+"""
 SLOW_RATE: Final = 1.0
-"""Below this rate by key, a job does not give up its token to make way for others."""
+"""Below this rate by key, a job's token is rare, so the job does not give it up to make way for others."""
 QUICK_SECONDS: Final = 0.05
 """A lane prefetches only while its jobs take less than this, on average. A broker cannot tell which jobs of a
 dead worker had begun, and charges up to `concurrency` of them in each partition (rule Q6).
 """
 
 _UNLIMITED: Final = Limit(0, SLOTS_MAX)
+"""A limit that never blocks. It lets a job without a limit be parked, in a lane with a rate."""
 
 
 class Budget:
-    """The places for jobs that run at once. They are given in the order in which they were asked for.
+    """The places for jobs that run at once. They are given out in the order in which they were asked for.
 
-    A semaphore with a timeout for each wait costs quick jobs more than this one timer.
+    One timer ends all waits that are late. A semaphore with a timeout for each wait would cost quick jobs
+    more.
     """
 
     def __init__(self, size: int, is_starting: Callable[[], bool] | None = None) -> None:
@@ -55,11 +64,12 @@ class Budget:
 
     @property
     def gap_s(self) -> float:
-        """About the time between two free places, while all are in use."""
+        """About how many seconds pass until the next place becomes free, while all are in use."""
         return max(self._gap_s, self._loop.time() - self._freed_at)
 
     @property
     def has_pace(self) -> bool:
+        """Whether the run time of a job has been measured."""
         return self._gap_s > 0
 
     @property
@@ -68,7 +78,7 @@ class Budget:
         return not self.free and len(self._waiting) + 1 > self._waiting_max
 
     async def take(self, seconds: float) -> bool:
-        """Take a place, unless none is free within this time."""
+        """Take a place. Returns False if none has become free within this time."""
         if self.free:
             self.free -= 1
             return True
@@ -84,7 +94,9 @@ class Budget:
             raise
 
     def release(self, since: float | None = None) -> None:
-        """Free a place. `since`: when its job got it, if that has run and so shows the pace."""
+        """Free a place, for the first waiter if there is one. `since`: when the job got the place, if it has
+        run. Its run time then sets the budget's pace.
+        """
         if since is not None and self._waiting_max < math.inf:
             self._freed_at = self._loop.time()
             self._gap_s = max(1e-6, (self._freed_at - since) / self._size)
@@ -110,17 +122,18 @@ class Budget:
 
 
 class Gate:
-    """Admits the jobs of one lane. Call `close` at the end."""
+    """Admits the jobs of one lane, and decides whether the lane prefetches. Call `close` at the end."""
 
     def __init__(
         self, queue: Budget, pool: Budget, lane_worker: LaneWorker, *, is_mixed: bool, has_rate: bool
     ) -> None:
-        """`is_mixed`: some of the lane's jobs need no process."""
+        """`is_mixed`: some of the lane's jobs need no process. `has_rate`: the whole lane has a rate."""
         self._queue = queue
         self._pool = pool
         self._pause = lane_worker.pause
         self._look_ahead = lane_worker.look_ahead
         self._mean_s = QUICK_SECONDS
+        """A moving average of the time that the lane's jobs take. It begins at a value that is not quick."""
         lane_worker.look_ahead(False)
         self._is_mixed = is_mixed
         self._has_rate = has_rate
@@ -130,18 +143,22 @@ class Gate:
         self._wanted: set[Budget] = set()
         """The budgets in which the lane waits for a place, or has one kept."""
         self._kept: dict[Budget, asyncio.Event] = {}
+        """The budgets in which a place is kept for the lane's next job. That job sets the event."""
         self._inside: dict[int, tuple[list[Budget], float]] = {}
-        """By the `id` of a message: where it has places, and since when."""
+        """For each admitted message, by its `id`: the budgets in which it has places, and since when."""
         self._is_closed = False
 
     @property
     def has_jobs_away(self) -> bool:
-        """Whether jobs wait for a process, although their queue does not count them as ready."""
+        """Whether jobs that were sent away for a full pool are still to return. Their queue does not count
+        them as ready.
+        """
         return self._now() < self._overflow.until + KEPT_SECONDS
 
     async def enter(self, message: Message[Any, Any], call: TaskCall, needs_process: bool) -> bool:
         """Take the places of a job until `leave`, or else give its message back and return False."""
-        if self._queue.free and not (needs_process or self._kept or self._is_closed):  # the hot path
+        if self._queue.free and not (needs_process or self._kept or self._is_closed):
+            # The hot path: the job needs only a place of its queue, one is free, and none is kept for it.
             self._queue.free -= 1
             self._inside[id(message)] = [self._queue], self._now()
             return True
@@ -178,7 +195,9 @@ class Gate:
                     budget.release()
 
     def leave(self, message: Message[Any, Any], *, has_run: bool) -> None:
-        """Free the places of a job, if it has any."""
+        """Free the places of a job, if it has any, and let the lane prefetch only while its jobs
+        are quick.
+        """
         taken, since = self._inside.pop(id(message), ((), 0.0))
         for budget in taken:
             budget.release(since if has_run else None)
@@ -199,6 +218,9 @@ class Gate:
         return not budget.has_pace and budget.is_starting() and self._overflow.count >= STARTING_AWAY_MAX
 
     def _reserve(self, budgets: list[Budget], *, pauses: bool) -> None:
+        """Wait in the background for places for the lane's next job, unless the gate does so already.
+        `pauses`: the lane takes no messages until it has them.
+        """
         if not self._is_closed and budgets[0] not in self._wanted:
             self._wanted.add(budgets[0])
             if pauses:

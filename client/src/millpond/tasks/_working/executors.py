@@ -1,7 +1,10 @@
-"""Knows the calls that coroutines of jobs have passed to threads, as with `asyncio.to_thread`.
+"""Tracks the calls that the coroutines of jobs have passed to threads, as with `asyncio.to_thread`.
 
-Cancelling the coroutine does not stop such a call. asyncio has no hook for them, so a worker wraps its loop's
-`run_in_executor`. The program keeps its executors, and calls from outside a job pass unchanged.
+Cancelling a coroutine does not stop such a call, so its job is still at work until the call ends. asyncio has
+no hook for these calls, so a worker wraps its loop's `run_in_executor`. The program keeps its executors, and
+calls from outside a job pass unchanged.
+
+`worker` installs the wrapper. `dispatch` and `overruns` ask `is_at_work`.
 """
 
 from __future__ import annotations
@@ -17,11 +20,11 @@ from typing import Any, Final
 from millpond.tasks.context import Current, running
 
 _calls: Final[dict[object, Current]] = {}
-"""The job of each call that runs, or still may."""
+"""The job of each call that is running, or may still start. The key is the call's lock."""
 
 
 def is_at_work(job: Current) -> bool:
-    """Whether a job's body runs, or a call that it has passed to a thread. For any thread."""
+    """Whether a job's body is running, or a call that it has passed to a thread. Any thread may ask."""
     return job.is_running or job in _calls.copy().values()
 
 

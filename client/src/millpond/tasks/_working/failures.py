@@ -1,4 +1,10 @@
-"""Makes the events of failed attempts, and calls one listener with one event, in a worker or a test."""
+"""Makes a `FailedAttempt` for each failure of a job, and calls one hook with one such event.
+
+An event comes with the context variables that its job had, in which the log and error trackers get it.
+
+`dispatch` makes the events of a worker, and `listeners` calls the hooks. The fixture in
+`millpond.testing.tasks` does both itself.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +36,7 @@ _CAUSES: Final[dict[str, Cause]] = {
     "TimeoutError: the job took longer": "time_limit",
     "ChildProcessError: the handler's process": "crash",
 }
-"""By the beginning of a stored error."""
+"""The cause of a failure, by how its stored error begins. A status does not store the cause itself."""
 _log: Final = logging.getLogger("millpond")
 
 Hook = Callable[[FailedAttempt], Any]
@@ -83,13 +89,14 @@ def failure_of_batch(app: str, then: Status) -> tuple[FailedAttempt, Context]:
 def _event(
     app: str, call: TaskCall, outcome: AttemptOutcome, attempt: int, *, is_final: bool
 ) -> tuple[FailedAttempt, Context]:
+    """Make one event. An exception that was not raised in this process becomes a `RemoteFailure`."""
     name, message, trace = outcome.error
     exception, context = outcome.raised or (RemoteFailure(f"{name}: {message}"), Context())
     if outcome.raised is None and trace:
         exception.add_note(trace)
     try:
         arguments = json.decode(call.arguments)
-    except (ValueError, RecursionError):  # which may be why it has failed
+    except (ValueError, RecursionError):  # such arguments may be why the job has failed
         arguments = None
     return FailedAttempt(
         app=app,
@@ -140,7 +147,7 @@ async def call_async(hook: Hook, failure: FailedAttempt) -> None:
 def _logged(hook: Hook, failure: FailedAttempt) -> Iterator[None]:
     try:
         yield
-    except (Exception, SystemExit) as error:  # the program's own, which must not end the worker
+    except (Exception, SystemExit) as error:  # an error of the program, which must not end the worker
         if is_from_signal(error):
             raise
         _log.exception("the hook %s has failed on job %s", name_of(hook), failure.id)

@@ -1,6 +1,7 @@
-"""The fast path of a result: a job that runs alone stores it in its own thread (rule N6).
+"""The fast path of a result: a job that runs alone stores its result from its own thread (rule N6).
 
-That spares the event loop several turns.
+That saves several turns of the worker's event loop. The fast path accepts only plain success. After anything
+else, `dispatch`, its only caller, stores the outcome on the normal path.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ if TYPE_CHECKING:
     from millpond.tasks.backends._fast_path import FastPath
 
 PAUSE_SECONDS: Final = 0.0005
-"""A job that begins sooner after another has waited in a backlog. Its thread is needed, and must not wait."""
+"""A job that begins sooner than this after the last one has ended comes from a backlog. The next job then
+needs its thread, so that must not wait for a write.
+"""
 SPARE_SECONDS: Final = 2.0
-"""A job's time limit must be so far away, lest it end during the write."""
+"""The fast path needs this much time before the job's time limit, so that the write ends within it."""
 
 
 class FastJob(NamedTuple):
@@ -31,13 +34,16 @@ class FastJob(NamedTuple):
 
 
 class FastResults:
-    """Counts the attempts of a worker, on its event loop. `store` runs in the threads of bodies."""
+    """Knows whether an attempt is alone in its worker. `begin` and `end` run on the worker's event loop, and
+    `store` in the threads of bodies.
+    """
 
     def __init__(self, fast_path: FastPath | None, attempts: Attempts) -> None:
         self._fast_path = fast_path
         self._attempts = attempts
         self._running = 0
         self._ended_at = 0.0
+        """When the worker last became idle, by the monotonic clock."""
 
     def begin(self) -> bool:
         """Count an attempt, and return whether it is alone."""

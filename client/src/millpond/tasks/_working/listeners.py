@@ -1,5 +1,10 @@
-"""Passes a worker's failures to the log and to hooks. Each has its own backlog, and none runs in the thread
-that keeps the leases, so one that hangs holds up neither the others nor any job.
+"""Passes a worker's failures to its listeners: the log, error trackers, and the app's `on_failure` hooks.
+
+Each listener has its own backlog, and no hook runs in the thread that keeps the leases. So a hook that hangs
+holds up neither the other listeners nor any job. A hook misses the failures that do not fit its backlog. The
+log misses none.
+
+`dispatch` is the only caller.
 """
 
 from __future__ import annotations
@@ -25,7 +30,9 @@ HOOK_SECONDS: Final = 30.0
 CALLS_MAX: Final = 4
 """How many calls of one hook run at once."""
 BACKLOG_MAX: Final = 10_000
-"""How many failures wait for one hook. Those that are not final may use a tenth of it."""
+"""How many failures can wait for one hook. A failure that is not final needs a backlog below a
+tenth of it.
+"""
 END_SECONDS: Final = 5.0
 """How long a worker that stops waits for the backlogs."""
 
@@ -40,9 +47,12 @@ class Listeners:
         self._loop = loop
         self._unreported = unreported
         self._listeners: dict[int, _Listener] = {}
+        """By the `id` of the hook."""
 
     def tell(self, failure: FailedAttempt, context: Context) -> None:
-        """Pass on a failure, without waiting. `context`: the variables of its job."""
+        """Pass on a failure, without waiting. The log and the trackers get it in `context`, which has the
+        context variables of its job.
+        """
         self._listener(log_failure, 1).add(failure, context.copy())
         for tracker in trackers:
             self._listener(tracker.failed, 1).add(failure, context.copy())
@@ -55,6 +65,7 @@ class Listeners:
         return self._listeners[id(hook)]
 
     async def close(self) -> None:
+        """Give the listeners `END_SECONDS` to work off their backlogs, and then stop them."""
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(END_SECONDS):
@@ -76,6 +87,7 @@ class _Listener:
         self._threads = Runner(self._call_in_thread, concurrency=calls)
         self._tasks = Tasks("worker")
         for _ in range(calls):
+            # In an empty context, so that the task does not keep the variables of its first caller.
             Context().run(self._tasks.start, self._listen(), "failures")
 
     def add(self, failure: FailedAttempt, context: Context) -> None:
@@ -92,6 +104,7 @@ class _Listener:
             self._skip(self.backlog.get_nowait()[0], "the worker has stopped")
 
     def _skip(self, failure: FailedAttempt, why: object) -> None:
+        """Give up passing a failure to the hook, and log why."""
         if self._hook is log_failure:  # the log misses none, even if that slows the worker
             call_plain(log_failure, failure, self._loop)
         else:
@@ -106,6 +119,9 @@ class _Listener:
             self.backlog.task_done()
 
     async def _call(self, failure: FailedAttempt, context: Context) -> None:
+        """Call the hook with one failure: on the program's event loop if it is `async`, or else
+        in a thread.
+        """
         try:
             if is_asynchronous(self._hook):
                 async with asyncio.timeout(HOOK_SECONDS):

@@ -1,4 +1,7 @@
-"""A worker's figures by task. The session's thread counts, and any thread may read."""
+"""Counts a worker's attempts by task, and writes those figures in the text format of Prometheus.
+
+`dispatch` counts, in the session's thread. Any thread may read: `worker` and `cli/supervising.py` do.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,9 @@ class Figures:
         self.running = self.done = 0
         self.failures = dict.fromkeys(product(get_args(Cause), (False, True)), 0)
         self.waits = Times()
+        """The times from being due to the first attempt."""
         self.runs = Times()
+        """The times that attempts took."""
 
 
 class Metrics:
@@ -69,6 +74,7 @@ class Metrics:
         self.tasks = defaultdict(Figures, {name: Figures() for name in (*app.tasks, UNKNOWN)})
 
     def count_attempt(self, ended: Ended) -> None:
+        """Count an attempt that has ended, if its body has begun."""
         call = ended.call
         outcome = ended.outcome
         if outcome.started_ms is not None:

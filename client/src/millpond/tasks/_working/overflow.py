@@ -1,8 +1,11 @@
-"""When the jobs that a full pool has turned away are offered again.
+"""Chooses the delay after which a job that a full pool has turned away is offered again.
 
-They share their queue with jobs that need no process, so the worker cannot stop taking messages. Each goes
-back with a delay that grows with the number ahead of it. So they return at a steady pace, which grows only
-beyond some thousands. Times are seconds of the caller's clock.
+Such jobs share their queue with jobs that need no process, so the worker cannot stop taking messages.
+Instead, each goes back with a delay that grows with the number of jobs ahead of it. So they return at a
+steady rate. That rate rises only when some thousands are away, since the delay has a bound.
+
+A job is *away* until its delay is over. Times are seconds of the caller's clock. `budgets.Gate` is the
+caller.
 """
 
 from __future__ import annotations
@@ -16,15 +19,16 @@ from millpond.wire.companions import PRIORITIES, Priority
 OFFERS_MIN: Final = 20.0
 """How many jobs return each second to a pool that stands still. Other workers may have room for them."""
 DELAY_SECONDS_MIN: Final = 0.25
+"""The shortest delay, and the length of a tick. Returns are counted by ticks."""
 DELAY_SECONDS_MAX: Final = 300.0
-"""After this time, a worker that is added has seen all of a backlog."""
+"""The longest delay. A worker that is added has therefore seen all of a backlog after this time."""
 CALM_SECONDS: Final = 5.0
 """A congestion is over when no job has been away for this long."""
 TENANT_DIGITS: Final = 2
 """Tenants are told apart by this many digits of their digest, which bounds the counters."""
 
 _GOLDEN: Final = (math.sqrt(5) - 1) / 2
-"""Its multiples spread evenly between 0 and 1."""
+"""The golden ratio's fraction. Its multiples, modulo 1, spread evenly between 0 and 1."""
 
 
 class Overflow:
@@ -32,7 +36,7 @@ class Overflow:
 
     def __init__(self) -> None:
         self._away = {priority: Counter[str]() for priority in PRIORITIES}
-        """By priority and tenant."""
+        """How many jobs are away, by priority and tenant."""
         self._returns: defaultdict[int, Counter[tuple[Priority, str]]] = defaultdict(Counter)
         """The same, by the tick of their return."""
         self._tick = 0
@@ -46,7 +50,10 @@ class Overflow:
         return sum(tenants.total() for tenants in self._away.values())
 
     def delay(self, priority: Priority, fair: str, gap_s: float, now: float) -> float:
-        """Count a job as away, and return for how long. A process becomes free about every `gap_s`."""
+        """Count a job as away, and return its delay in seconds.
+
+        `fair` is the digest of the job's tenant. A process becomes free about every `gap_s`.
+        """
         self._forget_returned(now)
         if now > self.until + CALM_SECONDS:
             self._since = now
@@ -72,6 +79,7 @@ class Overflow:
             for tick in [each for each in self._returns if each <= self._tick]:
                 for (priority, tenant), count in self._returns.pop(tick).items():
                     self._away[priority][tenant] -= count
+            # The unary plus drops the tenants whose count is 0.
             self._away = {priority: +tenants for priority, tenants in self._away.items()}
 
 

@@ -1,6 +1,9 @@
-"""Bodies that go on after they were told to stop: threads, and coroutines that resist their cancellation.
+"""Waits for bodies that go on after they were told to stop: threads, and coroutines that resist cancellation.
 
-Their jobs keep their leases, and so their slots and unique keys, until they have really ended.
+The job of such a body keeps its lease, and so its slot and its unique key, until the body has really ended.
+That may be after its worker has stopped.
+
+`dispatch` calls `wait` and `keep`. `worker` keeps the lanes open while `release_when_ended` runs.
 """
 
 from __future__ import annotations
@@ -17,24 +20,25 @@ from millpond.tasks.context import Current
 STUCK_SECONDS_MIN: Final = 5.0
 """A body counts as stuck when it is past its time limit by the worker's `grace`, but at least by this."""
 LAST_SECONDS: Final = 2.0
-"""How long a body may take to end once `grace` is over. The SDK's worker takes its message after five."""
+"""How long a body may take to end once `grace` is over. The SDK's worker takes its message after 5 s."""
 POLL_SECONDS: Final = 0.02
 
 _log: Final = logging.getLogger("millpond")
 
 
 class Overruns:
-    """Waits for such bodies, in the session's thread."""
+    """The overrunning bodies of one worker. Its methods run in the session's thread."""
 
     def __init__(self, grace_s: float) -> None:
         self._grace_s = grace_s
         self._now = asyncio.get_running_loop().time
         self._ends_at = math.inf
+        """When a worker that stops gives up waiting for bodies."""
         self._is_stopping = False
         self.stuck: dict[Current, str] = {}
         """The bodies that seem never to end, each with its description."""
         self.kept: dict[Current, Message[Any, Any]] = {}
-        """Those whose leases outlast the worker."""
+        """The bodies that outlast the worker, each with the message whose lease it keeps."""
 
     def stop(self) -> None:
         """Note that the time of grace has begun."""
@@ -56,6 +60,7 @@ class Overruns:
             try:
                 await asyncio.sleep(POLL_SECONDS)
             except asyncio.CancelledError:  # raising it would release the message; the handler ends soon
+                # Unless somebody has just cancelled the job, this means that the grace period is over.
                 if message.is_cancelled == was_cancelled:
                     until = min(until, self._now() + LAST_SECONDS)
                 was_cancelled = message.is_cancelled
@@ -76,6 +81,6 @@ class Overruns:
                 for job in [each for each in self.kept if not is_at_work(each)]:
                     self.kept.pop(job).release()
                     self.stuck.pop(job, None)
-        finally:  # the app closes, and its process needs a moment to exit
+        finally:  # if bodies are left, the app is closing, and the delay gives its process time to exit
             for message in self.kept.values():
                 message.release(LAST_SECONDS)

@@ -1,4 +1,8 @@
-"""The span of an attempt: that of millpond's tracing, or else one of the program's OpenTelemetry SDK."""
+"""Puts an attempt into a span: that of millpond's own tracing, or else one of the program's OpenTelemetry
+SDK.
+
+`dispatch` is the only caller.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from millpond.wire.trace_context import TraceContext, context_in
 
 def trace_of(message: Message[Any, Any]) -> TraceContext | None:
     """Return the trace context of a message, which the job's later messages get too."""
-    return context_in(message[6])
+    return context_in(message[6])  # its headers
 
 
 def in_span(

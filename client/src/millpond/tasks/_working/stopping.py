@@ -1,4 +1,8 @@
-"""Tells the bodies of a worker that it is stopping, also those in the processes of its pool."""
+"""Tells the bodies of a worker that it is stopping, so that a job with steps goes back at its next step.
+
+Bodies in the worker's own process ask `is_set`. A process of the pool reads no message while its job runs, so
+it checks before each step whether a file exists. `dispatch` is the only caller.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from pathlib import Path
 
 
 class Stopping:
-    """A process of the pool reads no message while its job runs. So it looks for a file before each step."""
+    """A flag in memory, and also as a temporary file if the worker has a pool. Call `close` at the end."""
 
     def __init__(self) -> None:
         self._is_set = False
@@ -18,8 +22,9 @@ class Stopping:
 
     @cached_property
     def flag(self) -> str:
-        """The path of that file."""
-        directory = os.devnull  # without a place for it, the jobs of the pool go on until the grace is over
+        """The path of the file that exists once the worker is stopping."""
+        # Without a temporary directory there is no file, and the pool's jobs go on until the grace is over.
+        directory = os.devnull
         with suppress(OSError):
             directory = tempfile.gettempdir()
         return str(Path(directory, f"millpond-stopping-{os.urandom(12).hex()}"))

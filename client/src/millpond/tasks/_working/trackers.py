@@ -1,4 +1,7 @@
-"""The error trackers of this process. They watch all apps, also those that are made later."""
+"""The error trackers of this process. They watch all apps, also those that are made later.
+
+`millpond.sentry` adds a tracker. `body`, `listeners` and `cli/supervising.py` call them.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,12 @@ from millpond.tasks.context import Current
 
 
 class Tracker(NamedTuple):
-    """What a worker calls."""
+    """The functions of one error tracker that a worker calls."""
 
     around: Callable[[Current], AbstractContextManager[None]]
     """Surrounds each attempt and its hooks."""
     failed: Callable[[FailedAttempt], None]
-    """Called in a thread, with the context variables that the job has left."""
+    """Called for each failure, in a thread, with the context variables that the job has left."""
     flush: Callable[[], None]
     """Called before the process ends without its exit handlers."""
 

@@ -1,4 +1,9 @@
-"""Bounds how many failed attempts of a worker keep their local variables, which can have any size."""
+"""Bounds how many failed attempts of a worker keep their local variables, which can have any size.
+
+An exception's traceback keeps the variables of its frames alive, and error trackers show them. They are freed
+once the failure is stored and reported, or at once if too many failures wait. `dispatch` and `listeners` are
+the callers.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +17,16 @@ FRAMES_MAX: Final = 16
 
 
 class Unreported:
-    """Counts who still needs the variables of each exception: its status, the log and the hooks.
+    """Counts the *holders* of each exception: the writer of its status, the log, and each hook.
 
     Each `add` and each `share` is followed by one `release`.
     """
 
     def __init__(self) -> None:
         self._holders = Counter[int]()
-        """By the id of an exception, which its holders keep alive."""
+        """The number of holders by the `id` of an exception. The holders keep it alive, so no
+        `id` is reused.
+        """
 
     def add(self, error: BaseException | None) -> None:
         """Take the exception of an attempt that has just ended. Beyond the bound, it loses its variables."""

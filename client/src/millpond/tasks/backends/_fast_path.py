@@ -1,5 +1,9 @@
-"""The fast path of an app on a cluster: an `enqueue`, a `result` or the result of a job that is alone, in the
-thread that has it (rule N6).
+"""The fast path of an app on a cluster: one exchange with a broker, in the caller's own thread (rule N6).
+
+It serves an `enqueue`, a `result`, and the write of a result whose job ran alone. It accepts only plain
+success, and after anything else its caller takes the normal path.
+
+`cluster` makes one `FastPath` for each connection. `thread`, `job` and `_working.fast_results` use it.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ if TYPE_CHECKING:
     from millpond.tasks.backends.cluster import ClusterPort
 
 IN_TURN: Final = Preferred(lambda _key, _value, partitions: partition_in_turn(partitions))
+"""Chooses the partition of a single job, so that jobs of the same moment share an append."""
 
 
 class FastPath:
@@ -35,7 +40,9 @@ class FastPath:
 
     def __init__(self, connection: Connection, keys: KeyStreams, state_topic: str) -> None:
         self.lanes: Final[dict[tuple[str, Priority], BoundTopic[Any, Any]]] = {}
-        """The topics to which the normal path has sent a job, so that their queues exist."""
+        """The topic of each lane and priority to which the normal path has sent a job. Only for these is the
+        queue known to exist.
+        """
         self._connection = connection
         self._keys = keys
         self._state_topic = state_topic
@@ -75,7 +82,7 @@ class FastPath:
 
 async def finish_enqueueing(call: TaskCall, sent: FastSend, jobs: Jobs) -> Enqueued:
     """Continue on the normal path with a job whose message may be in its queue."""
-    port: ClusterPort = jobs.port  # type: ignore[assignment] # only that has a fast path
-    if not await port.adopt(sent):
+    port: ClusterPort = jobs.port  # type: ignore[assignment] # only a ClusterPort has a fast path
+    if not await port.adopt(sent):  # its topic is gone, so send it anew
         await jobs.send([call])
     return Enqueued(call.id, is_new=True)

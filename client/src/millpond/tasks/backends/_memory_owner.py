@@ -1,4 +1,8 @@
-"""The keys of an app in memory, and their owner. It does all effects of a command before it answers."""
+"""The keys of an app in memory, and the owner of its jobs, for tests.
+
+The owner's rules are the real ones, from `_core.tasks.owner`. Unlike a broker, this owner has no background
+work: it performs all effects of a command before it answers. `memory.MemoryPort` is the caller.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +28,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CHECK_MS: Final = 10_000
-"""By how much the clock has to move before all jobs are checked again."""
+"""By how much the test's clock has to move before the owner compares all jobs with their queues again."""
 ROUNDS_MAX: Final = 100
-"""How often a command is decided. No answer takes more than a few effects, and none needs time to pass."""
+"""How often a command is decided at most. No answer takes more than a few effects, or needs time to pass."""
 
 
 class MemoryKeys:
@@ -36,11 +40,12 @@ class MemoryKeys:
         self.index = JobIndex()
         self.home = ""
         self.version = 0
-        """That of the latest write."""
+        """The version of the latest write."""
         self._port = port
         self._values: dict[str, tuple[Stored, int]] = {}
+        """By key: its value and version, and when it expires."""
         self._keys: dict[int, str] = {}
-        """By version, in ascending order."""
+        """The key that has each version, in ascending order of versions."""
         self._versions = count(1)
 
     def names(self) -> Iterator[str]:
@@ -60,6 +65,7 @@ class MemoryKeys:
             self.write(Write(put.key, put.value, put.ttl_ms))
 
     def write(self, write: Write) -> None:
+        """Write or delete a key as the owner does, without any condition."""
         before, _ = self._values.get(write.key, (ABSENT, 0))
         self.index.remove(before.version)
         self._keys.pop(before.version, None)
@@ -117,12 +123,14 @@ class MemoryOwner:
         """The lanes of jobs that may not have had a message yet."""
         self._port = port
         self._is_at_work = False
+        """Whether `catch_up` is running. Its effects use the port, which calls `catch_up` again."""
         self._checked_ms = port.now_ms()
 
     def change(self) -> Change:
         return Change(self.keys, self._port.now_ms(), self._port.new_id)
 
     def decide(self, given: Input) -> Answer:
+        """Decide one command or event, and apply its writes."""
         change = self.change()
         answer = decide(change, given, lambda _right, call: self.lanes.add(call.lane))
         for write in change.writes():
@@ -143,12 +151,12 @@ class MemoryOwner:
         raise OperationTimeout(what=f"a command about job {command.job}", timeout=0.0)
 
     def next_timer(self) -> list[int]:
-        """Return when a record may be due next, if any may."""
+        """Return when the next record may be due, as a list with that time, or an empty one."""
         due_ms = self.keys.index.next_due_ms
         return [due_ms] if self._port.now_ms() < due_ms < NEVER_MS else []
 
     def catch_up(self) -> None:
-        """Do all that is due by the test's clock."""
+        """Fire the timers and perform the effects that are due by the test's clock, until no key changes."""
         now_ms = self._port.now_ms()
         keys = self.keys
         must_check = now_ms >= self._checked_ms + CHECK_MS
@@ -197,7 +205,7 @@ class MemoryOwner:
 
 
 def driven(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that never waits."""
+    """Run a coroutine that never waits, without an event loop, and return its result."""
     try:
         work.send(None)
     except StopIteration as end:

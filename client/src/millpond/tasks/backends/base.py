@@ -1,4 +1,8 @@
-"""What the backends with real queues share: the clock, concurrency, and converting the SDK's answers."""
+"""What the backends with real queues share: their interface for workers, the clock, and conversions.
+
+`cluster`, `directory` and `sharing` build on it. `worker` knows a backend only as a `Backend`, and its lanes
+as `LaneWorker`s.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,9 @@ from millpond.wire.trace_context import BAGGAGE, TRACEPARENT, TRACESTATE, TraceC
 T = TypeVar("T")
 
 LOST_WAITS: Final = (1.0,) * RETRIES_MAX
-"""The retries of the queue itself, which only a lost worker uses. Each task counts its own attempts."""
+"""The waits of the queue's own retries. Only an attempt whose worker was lost uses them, since each task
+counts its own attempts and chooses their waits.
+"""
 CONCURRENCY_MAX: Final = 1000
 CANCEL_SECONDS: Final = 2.0
 """How long `cancel` waits for a running body to stop."""
@@ -42,13 +48,17 @@ class LaneWorker(Protocol):
         """Handle messages until this call is cancelled, and then give handlers `grace` seconds."""
 
     def pause(self, is_paused: bool, /) -> None:
-        """Release the messages that no handler has and take no more, or take them again."""
+        """With True, release the messages that no handler has, and take no more. With False, take
+        them again.
+        """
 
     def look_ahead(self, is_wanted: bool, /) -> None:
         """Say whether to prefetch, although the worker's death may then cost waiting jobs an attempt."""
 
     async def flush(self) -> None:
-        """Wait a while for the outcomes so far to be durable, and keep the other leases."""
+        """Wait for a limited time until the outcomes so far are durable. Unsettled messages keep their
+        leases.
+        """
 
     def health_problems(self) -> list[str]:
         """What blocks the worker."""
@@ -98,7 +108,7 @@ class RealPort:
 
 
 def stored_of(entry: Any) -> Stored:
-    """Convert the entry of a lazy table, or None."""
+    """Convert the entry of a lazy table, which is None for an absent key."""
     return ABSENT if entry is None else Stored(entry.value, entry.version)
 
 
@@ -108,7 +118,7 @@ def writes_of(writes: Sequence[Put]) -> list[Write[bytes, bytes]]:
 
 
 def stored_after(writes: Sequence[Put], outcomes: Sequence[int | VersionConflict]) -> list[Stored]:
-    """Convert the outcomes of a lazy table's `set_many`."""
+    """Return what each key has after a lazy table's `set_many`: the new value, or the conflicting one."""
     return [
         Stored(write.value, outcome) if isinstance(outcome, int) else stored_of(outcome.current)
         for write, outcome in zip(writes, outcomes, strict=True)
@@ -116,8 +126,10 @@ def stored_after(writes: Sequence[Put], outcomes: Sequence[int | VersionConflict
 
 
 def found_of(message: Any) -> Found:
-    """Convert what `find_message` or `peek` has found. The latter tells neither prefetched from begun,
-    nor parked from ready.
+    """Convert a message that `find_message` or `peek` has found.
+
+    A message from `peek` does not say whether it is only prefetched, or parked at a limit. It then counts as
+    begun, and as ready.
     """
     value = message.record.value or b""
     has_begun = getattr(message, "has_begun", True)

@@ -1,4 +1,12 @@
-"""Jobs on a cluster: a topic and its queue for each lane, and a compacted topic with a key index."""
+"""The backend for a cluster: it keeps an app's jobs in topics, through the SDK's client.
+
+Each lane is a topic with a queue, whose group has the topic's name. The app's keys, such as the statuses of
+jobs, are in its *state topic*, which is compacted and has a key index.
+
+A write that finds its topic missing creates it, and tries again. A read of a missing topic finds nothing.
+
+`thread` opens a `ClusterPort` for an app, and `admin.TaskAdmin` one for programs without the app's code.
+"""
 
 from __future__ import annotations
 
@@ -78,9 +86,11 @@ PARKED_LEVEL: Final = 11
 BEHIND_SECONDS: Final = 0.01
 """The pause before a command is repeated whose owner has not heard of a new topic."""
 LETTER_PAUSES: Final = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0)
-"""The seconds between the looks at a rejected message whose dead letter is still being written."""
+"""The pauses, in seconds, between the searches for a rejected message whose dead letter is not
+written yet.
+"""
 QUEUE_CONDITIONS_SECONDS: Final = 5.0
-"""How long the reason for a wait may hold up the rest of a job's description."""
+"""How long finding out why a job waits may hold up the rest of its description."""
 
 
 class ClusterPort(RealPort):
@@ -97,8 +107,11 @@ class ClusterPort(RealPort):
         self._producer = producer
         self._owns_producer = producer is None
         self._creation = asyncio.Lock()
+        """Held while topics are created."""
         self._creations = Counter[str | None]()
-        self._half_made: set[str] = set()  # lanes whose topic exists, but perhaps not its queue
+        """How often `_creating` has created each lane's topics. None stands for the state topic alone."""
+        self._half_made: set[str] = set()
+        """The lanes whose topic exists, but whose queue may not, because creating that has failed."""
         self.fast_path: Final = FastPath(client.connection, self._table._streams, self._state)  # noqa: SLF001 - it is not for programs
 
     def _topic(self, lane: str) -> str:
@@ -113,6 +126,7 @@ class ClusterPort(RealPort):
         return current_trace()
 
     async def close_producer(self) -> None:
+        """Close the producer if this port has opened it, and leave the client open."""
         if self._owns_producer and self._producer is not None:
             producer = self._producer
             self._producer = None
@@ -124,7 +138,11 @@ class ClusterPort(RealPort):
     # --- topics -----------------------------------------------------------------------------------------
 
     async def _create(self, lane: str | None) -> None:
-        """Make the topics side by side, and the queue while the brokers still make its topic's files."""
+        """Create the state topic, and a lane's topic and queue if a lane is given.
+
+        To save time, the topics are created side by side, and the queue while the brokers still make its
+        topic's files.
+        """
         create = partial(self._client.admin.create_topic, exist_ok=True)
         state = create(self._state, partitions=STATE_PARTITIONS, config=STATE_CONFIG)
         if lane is None:
@@ -141,6 +159,7 @@ class ClusterPort(RealPort):
                 answered.set_result(None)
 
         async def create_queue_early() -> bool:
+            """Create the queue as soon as the metadata has its topic. Returns whether that has happened."""
             while not (answered.done() or connection.closed):
                 if topic in connection.view.topics:
                     with suppress(UnknownTopic):  # the view is older than a deletion
@@ -165,7 +184,11 @@ class ClusterPort(RealPort):
             raise
 
     async def _creating(self, lane: str | None, work: Callable[[], Awaitable[T]]) -> T:
-        """Do the work, and again after creating its topics. Of many calls at once, one creates them."""
+        """Do the work. If a topic is missing, create the topics of this lane, and do the work again.
+
+        Of many calls that miss a topic at once, only one creates it. A `lane` of None stands for the state
+        topic alone.
+        """
         before = self._creations[lane]
         try:
             if lane is not None and lane in self._half_made:
@@ -214,7 +237,7 @@ class ClusterPort(RealPort):
             self.fast_path.lanes[lane, priority] = bound
 
     async def adopt(self, sent: FastSend) -> bool:
-        """Deliver a message that the fast path has left in doubt. False: its topic is gone."""
+        """Deliver a message that the fast path has left in doubt. Returns False if its topic is gone."""
         producer = await self._opened_producer()
         try:
             await Delivery(producer.topic(sent.view.name).pipeline.adopt(sent), 0)
@@ -223,6 +246,7 @@ class ClusterPort(RealPort):
         return True
 
     async def _schedule(self, message: Outgoing, **when: Any) -> None:
+        """Schedule a message: to repeat as `when` says, or without that, once after its delay."""
         lane, key, value, priority, delay_ms = message
         trace = None if when else current_trace()  # the runs of a schedule belong to no caller
         when = when or {"delay": delay_ms / 1000}
@@ -249,7 +273,8 @@ class ClusterPort(RealPort):
         admin = self._client.admin
         topic = self._topic(lane)
         with suppress(UnknownTopic):
-            # Most messages were never scheduled. One that is produced meanwhile is found by the third call.
+            # Most messages were never scheduled, so the queue is asked first. A scheduled message may reach
+            # the queue between the two questions, so the queue is then asked again.
             message = await admin.find_message(topic, topic, key=key.encode())
             if message is None:
                 if (scheduled := await admin.find_scheduled(topic, key)) is not None:
@@ -380,7 +405,9 @@ class ClusterPort(RealPort):
             raise next(iter(error.failed.values())) from None
 
     async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
-        """An owner creates no topic. So if it lacks that of a lane, this creates it, and asks again."""
+        """Have commands decided by the owners of their jobs. An owner creates no topic. So if one refuses a
+        command because a lane's topic is missing, this creates the topic, and asks again.
+        """
         connection = self._client.connection
         if connection.view.feature_level < STEPS_LEVEL:
             await self._wait_for_level(STEPS_LEVEL)
@@ -402,7 +429,9 @@ class ClusterPort(RealPort):
             left = list(missing)
 
     async def _wait_for_level(self, level: int) -> None:
-        """The feature level rises some seconds after the last broker was upgraded."""
+        """Wait for a feature level, which rises some seconds after the last broker was upgraded. Raises
+        UnsupportedFormat if it does not.
+        """
         connection = self._client.connection
         try:
             await connection.until(lambda view: view.feature_level >= level, connection.deadline(None), "")
@@ -483,13 +512,15 @@ class ClusterPort(RealPort):
 
 
 async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[Any, Any]]) -> dict[str, bool]:
-    """Cancel the messages that nobody holds. Returns their keys, each with whether it may have run."""
+    """Cancel those of these messages that no worker holds. Returns their keys, each with whether the message
+    may have run.
+    """
     keys: dict[TopicPartition, dict[int, bytes]] = {}
     for record in records:
         keys.setdefault(TopicPartition(record.topic, record.partition), {})[record.offset] = record.key
     try:
         answers = await cancel_unheld(client.connection, group, keys, client.connection.deadline(None))
-    except InvalidRequest:  # an older broker: each is searched for by its key
+    except InvalidRequest:  # an older broker lacks this call, so the caller cancels each job by its key
         return {}
     return {
         keys[place][offset].decode(): not never_ran

@@ -1,6 +1,9 @@
-"""Jobs in a directory that this process holds: an embedded queue for each lane, and one for the keys.
+"""The backend for a directory that this process holds: an embedded queue for each lane, and one for the keys.
 
-The embedded queue blocks, so its calls run in threads, where they share their syncs.
+The embedded queue blocks, so its calls run in threads, where they share their syncs. There is no broker, so
+this process also runs the owner of all jobs.
+
+`sharing` opens a `DirectoryPort`, and passes it the calls of this process and of all others.
 """
 
 from __future__ import annotations
@@ -61,15 +64,20 @@ from millpond.wire.record import TopicPartition
 T = TypeVar("T")
 
 GROUP: Final = "tasks"
+"""The group of each lane's queue."""
 STATE: Final = "state"
+"""The subdirectory with the keys."""
 THREADS: Final = 16
 PAGE: Final = 5000
+"""The most messages, or writes of keys, in one page."""
 READINGS_MAX: Final = 16
-"""How many histories can be read at a time."""
+"""How many readings by `history` can be open at a time. Beyond that, the one that has waited longest ends."""
 LANE_CONFIG: Final = {"retention_ms": 86_400_000, "segment_ms": 86_400_000}
-"""Settled messages go within two days. Statuses stay for as long as their `keep` says."""
+"""Settled messages are deleted within two days. Statuses stay for as long as their `keep` says."""
 UNUSED_SECONDS: Final = 60.0
-"""After this long, the holder also opens the lanes that nobody has used, so that their old messages go."""
+"""This long after opening the directory, the holder also opens the lanes that nobody has used, so that
+retention deletes their old messages.
+"""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -101,16 +109,19 @@ class DirectoryPort(RealPort):
         self._reserve = reserve_of(self._state)
         self._table = self._state.table(lazy=True)
         self._queues: dict[str, Any] = {}
+        """The open embedded queues, by lane."""
         self._threads = Runner[Callable[[], Any], Any](lambda call: call(), concurrency=THREADS)
         self._waiting: dict[str, set[asyncio.Event]] = {}
+        """By key: an event for each call of `wait`, which a write of that key sets."""
         self._readings: dict[int, Iterator[Any]] = {}
+        """The open readings of `history`, by the numbers in their cursors."""
         self._numbers = count(1)
         self.owner = JobOwner(_OwnerHost(self, self._apply))
         self.owner.start_timers()
         self._opening = asyncio.get_running_loop().call_later(UNUSED_SECONDS, self._open_unused_lane, set())
 
     def _open_unused_lane(self, tried: set[str]) -> None:
-        """Open one at a time, since that blocks the event loop."""
+        """Open one unused lane, and plan the next for a later turn, since opening blocks the event loop."""
         unused = set(self._stored_lanes()) - self._queues.keys() - tried
         if not unused:
             return
@@ -126,11 +137,13 @@ class DirectoryPort(RealPort):
         return result
 
     def _queue(self, lane: str) -> Any:
+        """Return the embedded queue of a lane, which is opened or created at its first use."""
         if lane not in self._queues:
             queue = self._open(self._path / f"{LANE}{lane}", LANE_CONFIG)
             self._queues[lane] = self._stack.enter_context(queue)
-            # Retention spares what a known group has not settled. The terms of this first worker also decide
-            # which jobs count an attempt if the last process has died: all that had begun. It wants no jobs.
+            # A worker that takes no jobs is opened and closed, for two reasons. It makes the group known, and
+            # retention spares what a known group has not settled. And the first worker's options decide which
+            # jobs count an attempt if the last process has died: with this concurrency, all that had begun.
             queue.worker(GROUP, CONCURRENCY_MAX, LOST_WAITS, priorities="background").close()
         return self._queues[lane]
 
@@ -205,12 +218,14 @@ class DirectoryPort(RealPort):
         return Withdrawal(done is not None and done.state == "cancelled", done is None or done.may_have_run)
 
     async def redrive(self, lane: str, key: str) -> bool:
-        """Processes with a released SDK call this too."""
+        """Move a dead letter back to its queue. Processes with a released SDK call this through `sharing`."""
         queue = self._queue(lane)
         return await self._in_thread(lambda: bool(queue.redrive(GROUP, key=key.encode())))
 
     async def discard(self, lane: str, key: str) -> None:
-        """Cancel a message, or remove its dead letter. Only a redrive finds that by its key."""
+        """Cancel a message, or remove its dead letter. Only a redrive finds a dead letter by its key, so that
+        is redriven first.
+        """
         queue = self._queue(lane)
         await self.redrive(lane, key)
         await self._in_thread(lambda: queue.cancel_message(GROUP, key=key.encode(), wait=0))
@@ -289,7 +304,7 @@ class DirectoryPort(RealPort):
     async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
         decoded = [decode_client_command(command) for _, command in commands]
         for command in decoded:
-            if isinstance(command, Enqueue | Hold):  # so that lists know its lane
+            if isinstance(command, Enqueue | Hold):  # create the job's lane now, so that lists know it
                 self._queue(command.call.lane)
         answers = await self.owner.ask(decoded)
         until = asyncio.get_running_loop().time() + self._timeout
@@ -301,6 +316,7 @@ class DirectoryPort(RealPort):
         return [encode(answer) for answer in answers]
 
     async def _apply(self, change: Callable[[Partition], Sequence[Write]]) -> None:
+        """Store the writes that the owner decides on, and wake those who wait for their keys."""
         writes: list[Write] = []
 
         def noting(partition: Partition) -> Sequence[Write]:
@@ -330,7 +346,7 @@ class DirectoryPort(RealPort):
                 del self._waiting[key]
 
     async def owners(self) -> list[str]:
-        return ["any"]
+        return ["any"]  # a directory has one owner, so any id belongs to it
 
     async def history(self, cursor: list[int] | None) -> History:
         """Read the log from its beginning, for a released SDK. A cursor is the number of a reading."""
@@ -374,7 +390,9 @@ class _OwnerHost(RealPort):
         self._port = port
         self._apply = apply
         self._to_produce: list[Outgoing] = []
+        """The messages that the owner has asked for in this turn of the event loop."""
         self._produced: asyncio.Future[MillpondError | None] | None = None
+        """Ends when those are appended, with the error if there is one."""
 
     async def apply(self, change: Callable[[Partition], Sequence[Write]]) -> asyncio.Future[None]:
         await self._apply(change)
@@ -382,7 +400,7 @@ class _OwnerHost(RealPort):
         return committed
 
     async def preload(self, _version: int, _size_bytes: int) -> None:
-        pass  # its threads may wait for the disk
+        pass  # the directory is read in threads, which may wait for the disk
 
     async def produce(self, request: Produce) -> str:
         """The first request of a turn appends the messages of all, so that they share a batch."""

@@ -1,6 +1,9 @@
-"""Jobs in memory, for tests. Nothing runs by itself, and time passes only when the test says so.
+"""The backend in memory, for tests. Nothing runs by itself, and time passes only when the test says so.
 
 No method of the port ever waits, so the rules run in the caller's thread without an event loop.
+
+The fixture in `millpond.testing.tasks` makes a `MemoryPort` for each app, and acts as its worker.
+`_memory_owner` has the keys, and the owner of the jobs.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ class Clock:
 
 
 class _Done:
-    """An outcome that is durable at once."""
+    """What `reject` returns. Awaiting it ends at once, since there is nothing to make durable."""
 
     def __await__(self) -> Generator[None, None, None]:
         yield from ()
@@ -291,4 +294,4 @@ class MemoryPort:
             self.clock.now_ms = min(until_ms, self.next_timer_ms() or until_ms)
 
     async def owners(self) -> list[str]:
-        return ["any"]
+        return ["any"]  # there is one owner, so any id belongs to it

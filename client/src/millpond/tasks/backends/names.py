@@ -1,4 +1,8 @@
-"""The names of an app's topics. A queue's group has the name of its topic."""
+"""Makes and recognises the names of an app's topics, for the backends and for tools that list apps.
+
+The app `shop` has its keys in `tasks.shop.state`, and the lane `default` in `tasks.shop.queue-default`. A
+queue's group has the name of its topic.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,9 @@ from typing import Final
 from millpond.wire.errors import InvalidConfig
 
 LANE: Final = "queue-"
-"""The prefix of a lane's topic or directory. With it, no lane is taken for a priority or for dead letters."""
+"""The prefix of a lane's topic or directory. With it, no lane is taken for a priority topic or a dead-letter
+topic, whatever its name.
+"""
 
 _APP: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,49}"
 _STATE: Final = re.compile(rf"tasks\.({_APP})\.state")

@@ -1,7 +1,13 @@
-"""Lets several processes use one directory, although only one can hold its embedded queues.
+"""Lets several processes use one directory, although only one, the *holder*, can open its embedded queues.
 
-The holder answers the others' calls on a Unix socket. Whoever finds no holder becomes it. A worker has to be
-the holder, so a process without a worker hands the directory over when one asks.
+The holder answers the calls of the other processes on a Unix socket, with one connection for each call. A
+process that finds no holder becomes the holder. A worker has to be the holder, so a holder without a worker
+hands the directory over when a worker asks for it.
+
+The names of the calls, and the types of their arguments and results, are a protocol between processes, which
+may have different versions.
+
+`thread` opens a `SharedDirectory` as the backend of each app with a directory.
 """
 
 from __future__ import annotations
@@ -46,26 +52,33 @@ from millpond.wire.errors import (
 ADDRESS: Final = "holder"
 """The file with the path of the holder's socket."""
 SOCKET_PATH_BYTES_MAX: Final = 100
-"""Systems allow about this much. The socket of a directory with a longer path is in a temporary one."""
+"""About the longest path that systems allow for a socket. Beyond it, the socket is in a temporary
+directory.
+"""
 HAND_OVER_SECONDS: Final = 30.0
 """How long a worker tries to become the holder."""
 ABSTAIN_SECONDS: Final = 1.0
 """How long a process that has handed the directory over does not take it back."""
 POLL_SECONDS: Final = 0.02
 CALLS_MAX: Final = 64
-"""The most calls that a process has at the holder, waits aside. Each takes a descriptor."""
+"""The most calls that a process has open at the holder, not counting waits. Each takes a file descriptor."""
 
 _CALLS: Final = frozenset(
     "append repeat unschedule find withdraw redrive purge lanes peek peek_after count".split()
     + "get put ask wait owners history".split()
 )
+"""The methods of `DirectoryPort` that other processes can call."""
 _HAND_OVER: Final = "hand_over"
 _GREETING: Final = b"1"
-"""The holder's promise to answer. Until it has come, a caller knows that its call has had no effect."""
+"""The holder's promise to answer. A caller sends its call only after this, so without a greeting it knows
+that the call has had no effect.
+"""
 
 
 class _NoHolder(Exception):
-    """The call has had no effect, and can go to the next holder."""
+    """No holder has answered a call, which has had no effect or is safe to repeat. The next
+    holder gets it.
+    """
 
 
 class SharedDirectory(RealPort):
@@ -76,9 +89,12 @@ class SharedDirectory(RealPort):
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()
         self._holder: _Holder | None = None
+        """None unless this process holds the directory."""
         self._taking = asyncio.Lock()
+        """Held while this process opens or closes the directory."""
         self._turns = asyncio.Semaphore(CALLS_MAX)
         self._abstains_until = 0.0
+        """Until this time of the event loop, the process does not take the directory."""
         self._workers = 0
 
     def __getattr__(self, name: str) -> Any:
@@ -163,6 +179,7 @@ class SharedDirectory(RealPort):
     # --- workers ----------------------------------------------------------------------------------------
 
     async def begin_work(self) -> None:
+        """Become the holder, by asking the present one to hand the directory over. Raises DirectoryInUse."""
         deadline = self._loop.time() + HAND_OVER_SECONDS
         self._abstains_until = 0.0
         while not await self._take():
@@ -183,6 +200,9 @@ class SharedDirectory(RealPort):
         return self._holder.port.open_worker(lane, concurrency, rate, fair)
 
     async def _hand_over(self) -> None:
+        """Give up the directory for another process's worker. Raises DirectoryInUse if this one
+        has a worker.
+        """
         if self._workers:
             raise DirectoryInUse(path=str(self._path), holder=f"the worker in process {os.getpid()}")
         await self.close()
@@ -206,8 +226,11 @@ class _Holder:
         self._is_closed = False
         self._waits = Tasks("app")
         self._busy: set[tuple[object, object]] = set()
-        """The tasks whose calls have to end before the directory is closed."""
+        """The calls that have to end before the directory is closed: each one's asyncio task, and a mark that
+        tells the calls of one task apart.
+        """
         self._changed = asyncio.Event()
+        """Set whenever such a call ends."""
 
     @staticmethod
     async def opened(path: Path, hand_over: Callable[[], Awaitable[None]]) -> _Holder:
@@ -259,6 +282,9 @@ class _Holder:
         return waiting.result()
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Answer one call of another process. The answer is an error's code and facts, or else an empty code
+        and the result.
+        """
         with suppress(_NoHolder, OSError, ValueError), closing(writer), self._calling():
             async with asyncio.timeout(HAND_OVER_SECONDS):
                 writer.write(_GREETING)
@@ -283,6 +309,7 @@ class _Holder:
         self._is_closed = True
         self._stack.close()
         await self._waits.stop()
+        # A hand-over closes the directory from within its own call, which must not wait for itself.
         while any(task is not asyncio.current_task() for task, _ in self._busy):
             self._changed.clear()
             await self._changed.wait()

@@ -1,8 +1,13 @@
-"""The session of an app with a cluster or a directory, which lives in the thread of the synchronous clients.
+"""The session of an app with a cluster or a directory. It runs each call in the SDK's loop thread, which the
+synchronous clients use too.
 
 One connection serves all threads and event loops of a process, and its worker. A forked child opens its own.
-A session with a directory closes before a fork, lest the child share its files. So does one that is still
-opening, whose thread may hold the lock of a module that the child has to import.
+
+Two kinds of session close before a fork, unless a worker runs in the process. One with a directory does, so
+that the child does not share its files. So does one that is still opening, since its thread may hold the lock
+of a module that the child has to import.
+
+`App.session` makes a `ThreadSession`. `session.AppSession` describes its methods.
 """
 
 from __future__ import annotations
@@ -34,15 +39,16 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LAST_LOOK_SECONDS: Final = 0.5
-"""How long after its timeout a wait may take for its last look at the job."""
+"""How long after its timeout a wait may take to read the job for the last time."""
 
 _open: Final[dict[ThreadSession, None]] = {}
+"""The sessions that have a connection, as an ordered set."""
 _forking = threading.RLock()
-"""Held from before a fork until after it, and while a call begins."""
+"""Held from before a fork until after it, and while a call begins or a session closes."""
 
 
 class _Interrupted(Exception):
-    """The connection of a call that can be repeated was closed."""
+    """The connection was closed during a call."""
 
 
 class _Connection:
@@ -51,8 +57,9 @@ class _Connection:
     def __init__(self, app: App) -> None:
         self.thread = LoopThread.acquire()
         self.users = 0
-        """The calls that have begun and cannot be repeated."""
+        """How many calls are under way that cannot be repeated. `ThreadSession.close` waits for them."""
         self.is_idle = threading.Condition()
+        """Guards `users`, and is notified when a call ends."""
         self._app = app
         self.tasks = Tasks("app")
         self._opening: asyncio.Task[Jobs | Exception] | None = None
@@ -60,20 +67,27 @@ class _Connection:
         self._backend: Backend | None = None
         self.fast_path: FastPath | None = None
         self._running: set[asyncio.Task[Any]] = set()
+        """The asyncio task of each call that is under way."""
         self.is_closed = False
 
     @property
     def survives_fork(self) -> bool:
+        """Whether this is an open connection to a cluster. All others close before a fork."""
         return self._app.directory is None and self._jobs is not None
 
     def free_fast_path(self, workers: int) -> FastPath | None:
-        """In a caller's thread: return the fast path (rule N6), unless other calls are under way. Those share
-        messages, which is cheaper. Each of the `workers` is a call that lasts.
+        """In a caller's thread: return the fast path (rule N6), or None if other calls are under way.
+
+        Calls that run together share messages on the normal path, which is cheaper. Each of the `workers` is
+        one lasting call, and does not count.
         """
         is_alone = len(self._running) <= workers
         return self.fast_path if is_alone and not self.thread.is_current else None
 
     async def run(self, work: Work[T]) -> T:
+        """Run a work, after opening the backend if necessary. Raises _Interrupted if the
+        connection closes.
+        """
         task = asyncio.current_task()
         assert task is not None, "the thread runs it as one"
         self._running.add(task)
@@ -122,7 +136,7 @@ class _Connection:
                 client = await connect(**options | app.connect_options)
                 self._backend = port = ClusterPort(client, app.name, app.timeout)
                 self.fast_path = port.fast_path
-        except Exception as error:  # raised by each caller
+        except Exception as error:  # each caller that shares this attempt raises it
             return error
         self._jobs = Jobs(self._backend)
         return self._jobs
@@ -147,16 +161,21 @@ def _rest_of(call: TaskCall, fast: FastSend, normal_path: Work[Enqueued]) -> Wor
 
 
 class ThreadSession(AppSession):
-    """Opens the backend at the first call."""
+    """A session that opens its backend at the first call, and again at the next call after `close`."""
 
     def __init__(self, app: App) -> None:
         self._app = app
         self._connection: _Connection | None = None
         self.workers = 0
-        """How many workers use the session, which then stays open at a fork."""
+        """How many workers use the session. While any session has one, none closes before a fork."""
 
     @contextmanager
     def _used(self, *, repeats: bool) -> Iterator[_Connection]:
+        """Surround one try of a call, and yield the connection for it.
+
+        If the connection closes during a call that `repeats`, this swallows the error, so the caller's `while
+        True` tries again on a new connection.
+        """
         with _forking:
             if self._connection is None:
                 self._connection = _Connection(self._app)
@@ -234,6 +253,7 @@ class ThreadSession(AppSession):
         return None if connection is None else connection.tasks
 
     def prepare_fork(self) -> None:
+        """Close the connection, unless it can stay open during a fork."""
         if self._connection is not None and not self._connection.survives_fork:
             self.close()
 
