@@ -97,14 +97,14 @@ class _Builder:
 
     def definitions(self) -> dict[str, Schema]:
         """Describe the models of all annotations, and those in their fields."""
-        found: dict[str, Schema] = {}
+        definitions: dict[str, Schema] = {}
         while self._undefined:
             name, fields = self._undefined.popleft()
             try:
-                found[name] = Schema(properties=_without_open(fields()))
+                definitions[name] = Schema(properties=_without_open(fields()))
             except RecursionError:  # as above
-                found[name] = ANY
-        return found
+                definitions[name] = ANY
+        return definitions
 
     def _model(self, key: object, name: str, fields: _Fields) -> Schema:
         """Return a reference to a model's definition. Its `fields` are described later, since they may refer
@@ -122,7 +122,7 @@ class _Builder:
             case types.Metadata():
                 return self._of_msgspec(part.type)
             case types.UnionType():
-                return _union([self._of_msgspec(each) for each in part.types])
+                return _union([self._of_msgspec(choice) for choice in part.types])
             case types.LiteralType():
                 return _of_constants(part.values)
             case types.EnumType():
@@ -162,7 +162,7 @@ class _Builder:
 
         match node["type"]:
             case "definitions":
-                self._nodes |= {each["ref"]: each for each in node["definitions"]}
+                self._nodes |= {definition["ref"]: definition for definition in node["definitions"]}
                 return of_inner(node["schema"])
             case "definition-ref":
                 return self._of_reference(node["schema_ref"])
@@ -176,8 +176,9 @@ class _Builder:
                 return of_inner(node["schema"])
             case "nullable":
                 return _union([_NULL, of_inner(node["schema"])])
-            case "union":  # a choice may have a label
-                return _union([of_inner(it[0] if isinstance(it, tuple) else it) for it in node["choices"]])
+            case "union":  # a choice may be a pair of its schema and a label
+                choices = [choice[0] if isinstance(choice, tuple) else choice for choice in node["choices"]]
+                return _union([of_inner(choice) for choice in choices])
             case "list" | "set" | "frozenset" | "deque":
                 return replace(_ARRAY, items=of_inner(node.get("items_schema")))
             case "tuple" if "variadic_item_index" not in node:
@@ -214,8 +215,9 @@ class _Builder:
             return _OBJECT
 
         def fields() -> dict[str, Schema]:
-            given = inner["fields"]
-            by_name = given if isinstance(given, Mapping) else {field["name"]: field for field in given}
+            by_name = inner["fields"]
+            if not isinstance(by_name, Mapping):  # a dataclass has a list
+                by_name = {field["name"]: field for field in by_name}
             keyed = ((field.get("validation_alias", name), field) for name, field in by_name.items())
             return {
                 key: self._of_node(field["schema"], config)

@@ -66,7 +66,7 @@ async def demand_of_app(client: Client, port: Port, app: str, measured: Sequence
         tasks = await declarations(port)
     except Forbidden:
         tasks = []
-    queues = {each.topic: each for each in measured if each.group == each.topic}
+    queues = {queue.topic: queue for queue in measured if queue.group == queue.topic}
     rates = {lane_of(task): task.rate for task in tasks}
     jobs: dict[str, int | None] = {task.queue: 0 for task in tasks}
     for topic, lane in lanes.items():
@@ -74,15 +74,21 @@ async def demand_of_app(client: Client, port: Port, app: str, measured: Sequence
             count = _within_rate(queues[topic], rates.get(lane))
         else:
             count = await _count_unlisted(client, topic)
-        so_far = jobs.get(queue_of(lane), 0)
-        jobs[queue_of(lane)] = None if count is None or so_far is None else so_far + count
+        name = queue_of(lane)
+        so_far = jobs.get(name, 0)
+        if count is None or so_far is None:  # one uncounted lane makes its whole queue uncounted
+            jobs[name] = None
+        else:
+            jobs[name] = so_far + count
     keeps_worker = not tasks or any(task.has_outbox for task in tasks)
     return AppDemand(jobs=dict(sorted(jobs.items())), keeps_worker=keeps_worker)
 
 
 def _within_rate(queue: QueueDemand, rate: float | None) -> int | None:
     """Apply a task's declared rate to an idle lane. Brokers know that rate only while a worker is there."""
-    if queue.demand is None or rate is None or queue.running:
+    if queue.demand is None or rate is None:
+        return queue.demand
+    if queue.running:
         return queue.demand
     return min(queue.demand, math.ceil(rate))
 

@@ -22,9 +22,12 @@ _UNFINISHED_MS: Final = 86_400_000
 
 
 async def note_original(call: TaskCall, found: str, jobs: Jobs) -> None:
-    """Store that enqueueing the call has returned the job `found`."""
+    """Store that enqueueing an adapter's call has returned the job with the id `found`, if that is another
+    job.
+    """
     if call.notes and found != call.id:
-        ttl_ms = max((call.due_ms or 0) - jobs.port.now_ms(), 0) + _UNFINISHED_MS + call.keep_ms
+        until_due_ms = max((call.due_ms or 0) - jobs.port.now_ms(), 0)
+        ttl_ms = until_due_ms + _UNFINISHED_MS + call.keep_ms
         await jobs.port.put([Put(_SAME + call.id, found.encode(), None, ttl_ms)])
 
 

@@ -108,15 +108,15 @@ def _from_users_code(trace: TracebackType | None) -> TracebackType | None:
 
 
 def leaves_of(error: BaseException) -> list[BaseException]:
-    """Return an exception, or all that a group of them has."""
+    """Return a list with the exception itself, or for a group, with all its members that are no groups."""
     if isinstance(error, BaseExceptionGroup):
-        return [it for each in error.exceptions for it in leaves_of(each)]
+        return [leaf for member in error.exceptions for leaf in leaves_of(member)]
     return [error]
 
 
 def has_cancellation(error: BaseException | None) -> TypeGuard[BaseException]:
     """Whether an exception is a JobCancelled, or a group with one."""
-    return error is not None and any(isinstance(it, JobCancelled) for it in leaves_of(error))
+    return error is not None and any(isinstance(leaf, JobCancelled) for leaf in leaves_of(error))
 
 
 def is_failure(error: BaseException | None) -> bool:

@@ -16,23 +16,33 @@ from millpond.tasks.task import Prepared
 
 
 async def send_prepared(jobs: Jobs, prepared: Sequence[Prepared], *, is_stored: bool) -> list[Enqueued]:
-    """Return the job for each. Those that were stored may come twice, and without the rest of their batch."""
-    found: list[Enqueued] = []
-    for (record, then), group in groupby(prepared, lambda each: (each.batch, each.then)):
+    """Enqueue prepared jobs, and return the job that stands for each.
+
+    `is_stored`: the caller has kept them, so they may come twice, and without the rest of their batch.
+    """
+    enqueued: list[Enqueued] = []
+    for (record, then), group in groupby(prepared, lambda job: (job.batch, job.then)):
         part = list(group)
-        calls = [each.call for each in part]
-        if record is None and then is not None:
-            found += await enqueue_members(jobs, calls, then)
+        calls = [job.call for job in part]
+        if record is None and then is not None:  # a released SDK has prepared these members of a batch
+            enqueued += await enqueue_members(jobs, calls, then)
             continue
-        if record is None:
-            found += await jobs.enqueue_many(
-                calls, is_stored=is_stored, named={it.id for it in part if it.is_named}
-            )
+        if record is None:  # single jobs
+            named = {job.id for job in part if job.is_named}
+            enqueued += await jobs.enqueue_many(calls, is_stored=is_stored, named=named)
             continue
-        planned = Planned(record, calls, then) if record.size else Planned(record, [], calls[0])
-        sent = await relay_part(jobs, planned) if is_stored else (await enqueue_batch(jobs, planned))[1]
-        if record.name and not any(each.is_new for each in sent):
+
+        if record.size:
+            planned = Planned(record, calls, then)
+        else:  # a batch without members is prepared as its continuation alone
+            planned = Planned(record, [], calls[0])
+        if is_stored:
+            sent = await relay_part(jobs, planned)
+        else:
+            _, sent = await enqueue_batch(jobs, planned)
+        if record.name and not any(job.is_new for job in sent):
             warn_if_other(await read_record(jobs.port, record.id), record)
-        # The batch that has this name may have another size.
-        found += [*sent, *(Enqueued(it.id, not record.size) for it in calls[len(sent) :])][: len(calls)]
-    return found
+        # Each call needs one answer, although an earlier batch with this name may have another size.
+        unsent = [Enqueued(call.id, is_new=not record.size) for call in calls[len(sent) :]]
+        enqueued += [*sent, *unsent][: len(calls)]
+    return enqueued

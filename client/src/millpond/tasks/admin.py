@@ -58,7 +58,8 @@ Chooser = Callable[[JobInfo], bool]
 
 async def list_apps(client: Client) -> list[str]:
     """Return the names of the apps that have used this cluster."""
-    return [app for topic in await client.admin.list_topics() if (app := app_in(topic.name)) is not None]
+    apps = [app_in(topic.name) for topic in await client.admin.list_topics()]
+    return [app for app in apps if app is not None]
 
 
 def _names_of(task: str | None) -> tuple[str, ...]:
@@ -168,7 +169,10 @@ class JobCalls:
             return True
 
         async def change_all_in(*listed: State) -> int:
-            return sum([await self._change_in(it, action, wanted.queue, chooses, dry_run) for it in listed])
+            counts = [
+                await self._change_in(state, action, wanted.queue, chooses, dry_run) for state in listed
+            ]
+            return sum(counts)
 
         if "queued" not in states and "retrying" not in states:
             return await change_all_in(*states)
@@ -189,11 +193,14 @@ class JobCalls:
     async def _change_in(
         self, state: State, action: Action, queue: str | None, chooses: Chooser, dry_run: bool
     ) -> int:
+        """Apply an action to the chosen jobs in one state, and return how many it has changed."""
+
         async def change(job: str) -> bool:
             with suppress(UnknownJob, InvalidRequest):  # it is forgotten or done, or another job has its key
                 if action == "retry":
                     await self.retry(job)
-                return action == "retry" or await self.cancel(job) not in ("done", "failed", "expired")
+                    return True
+                return await self.cancel(job) not in ("done", "failed", "expired")
             return False
 
         ids = list[str]()
@@ -202,8 +209,11 @@ class JobCalls:
             page = await self.jobs(state=state, queue=queue, limit=LIST_MAX, before=before)
             ids += [info.id for info in page if chooses(info)]
             if len(page) < LIST_MAX:
-                return len(ids) if dry_run else sum(await for_each(self._jobs.port, ids, change))
+                break
             before = page[-1].id
+        if dry_run:
+            return len(ids)
+        return sum(await for_each(self._jobs.port, ids, change))
 
     async def purge_failed(self, *, queue: str | None = None) -> int:
         """Discard the dead letters of failed jobs, in all queues or in one, and return how many there were.
@@ -337,8 +347,12 @@ class TaskAdmin(JobCalls):
         while True:
             step = await self.scan(state=state, queue=queue, after=cursor, each=CHANGE_EACH)
             jobs = [job for job in step.items if job is not None and chooses(job.info)]
-            count += len(jobs) if dry_run else await self.change(jobs, action)
-            if (cursor := step.rest(len(step.items))) is None:
+            if dry_run:
+                count += len(jobs)
+            else:
+                count += await self.change(jobs, action)
+            cursor = step.rest(len(step.items))
+            if cursor is None:
                 return count
 
     async def close(self) -> None:

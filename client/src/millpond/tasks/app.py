@@ -184,15 +184,18 @@ class App:
 
         def register(function: Callable[..., Any]) -> Task[Any, Any]:
             task = Task[Any, Any](self, function, options)
-            for name in (task.name, *task.settings.info.aliases):
+            names = (task.name, *task.settings.info.aliases)
+            for name in names:
                 other = self._by_any_name.get(name)
                 if other is not None and _origin(other) != _origin(task):
                     raise InvalidConfig(key="name", reason=f"app {self.name} already has a task {name!r}")
             self.tasks[task.name] = task
-            self._by_any_name |= dict.fromkeys((task.name, *task.settings.info.aliases), task)
+            self._by_any_name |= dict.fromkeys(names, task)
             return task
 
-        return register if function is None else register(function)
+        if function is None:  # called with options, so the function comes next
+            return register
+        return register(function)
 
     def find_task(self, name: str) -> Task[Any, Any] | None:
         """Return the task with this name or alias, or None."""
@@ -203,7 +206,8 @@ class App:
 
     def find_info(self, name: str) -> TaskInfo | None:
         # For the rules in `_core`, which know tasks only by their descriptions.
-        return None if (task := self.find_task(name)) is None else task.info
+        task = self.find_task(name)
+        return None if task is None else task.info
 
     def lifespan(self, hook: F) -> F:
         """Run a hook in each process that runs jobs: up to its `yield` before the first job, and the rest at
@@ -279,8 +283,10 @@ class App:
         known = self.find_task(task) if isinstance(task, str) else task
         if known is not None:
             names = (known.name, *known.settings.info.aliases)
+        elif isinstance(task, str):  # a task that this program lacks
+            names = (task,)
         else:
-            names = (task,) if isinstance(task, str) else ()
+            names = ()
         return self.session.call(
             lambda jobs: list_jobs(jobs, names, state, queue, limit=limit, before=before, waiting=waiting),
             repeats=True,
@@ -308,18 +314,16 @@ class App:
     def sending(
         self, prepared: Sequence[Prepared], *, is_stored: bool = True, is_named: bool = True
     ) -> Work[list[Job[Any]]]:
-        # The work of `send_many`. Without `is_stored` it is faster, and removes no repeats.
-        # `is_named` is another released name of the same option.
-        for each in prepared:
-            if each.app_name != self.name:
-                raise InvalidConfig(
-                    key="app", reason=f"job {each.id} is for {each.app_name}, not {self.name}"
-                )
+        # The work of `send_many`. With `is_stored=False` it is faster, but does not recognise a job that was
+        # sent before. `is_named=False` means the same: released versions have both names.
+        for job in prepared:
+            if job.app_name != self.name:
+                raise InvalidConfig(key="app", reason=f"job {job.id} is for {job.app_name}, not {self.name}")
 
         async def send(jobs: Jobs) -> list[Job[Any]]:
-            found = await send_prepared(jobs, prepared, is_stored=is_stored and is_named)
-            pairs = zip(found, prepared, strict=True)
-            return [job_of(self, each.call, job) for job, each in pairs]
+            answers = await send_prepared(jobs, prepared, is_stored=is_stored and is_named)
+            pairs = zip(answers, prepared, strict=True)
+            return [job_of(self, sent.call, enqueued) for enqueued, sent in pairs]
 
         return send
 
@@ -346,9 +350,13 @@ class App:
 
 
 def _origin(task: Task[Any, Any]) -> object:
-    """Where a task is defined. A script that is also imported defines its tasks twice."""
+    """Return what identifies a task's definition. A script that is also imported defines its tasks twice, and
+    that is no clash of names.
+    """
     function = task.function
-    return function if function.__name__ == "<lambda>" else (default_name(function), function.__qualname__)
+    if function.__name__ == "<lambda>":  # different lambdas have the same name
+        return function
+    return default_name(function), function.__qualname__
 
 
 def _checked_hook(hook: F) -> F:

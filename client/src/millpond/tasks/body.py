@@ -54,19 +54,24 @@ _pool: tuple[App, LoopUser] | None = None
 
 def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser) -> AttemptOutcome:
     """Run an attempt in this thread, in a context of its own. Asynchronous hooks run on `loop`."""
-    job.is_running, started_ms, forks = True, None, process.forks  # before `cancelled` is read
+    # `is_running` is set before `cancelled` is read. The worker does the reverse: it sets `is_stopped`, and
+    # then reads `is_running`. So either the body does not begin, or the worker waits for it.
+    job.is_running = True
+    started_ms = None
+    forks = process.forks  # this count differs in a process that the body forks
     try:
         if job.cancelled:
             return _CANCELLED
         running.set(job)
-        args, kwargs = task.signature.decode(
-            arguments, is_strict=job.message.is_strict and task.settings.is_strict
-        )
+        is_strict = job.message.is_strict and task.settings.is_strict
+        args, kwargs = task.signature.decode(arguments, is_strict=is_strict)
 
         def call(_job: object) -> Any:
             with _Passing(job):
                 result = task.function(*args, **kwargs)
-                return loop.run(finished(result)) if result is not None and needs_awaiting(result) else result
+                if result is not None and needs_awaiting(result):  # as from a decorated `async def`
+                    return loop.run(finished(result))
+                return result
 
         started_ms = task.app.session.now_ms()
         if not (trackers or task.app.arounds):
@@ -87,7 +92,10 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
 
 
 def _arounds(app: App) -> list[Callable[..., Any]]:
-    return [*(each.around for each in trackers), *app.arounds] if trackers else app.arounds
+    """Return the hooks around an attempt, from the outermost: those of error trackers, then the app's."""
+    if not trackers:
+        return app.arounds
+    return [*(tracker.around for tracker in trackers), *app.arounds]
 
 
 def _synchronous_hook(loop: LoopUser, hook: Callable[..., Any], job: object) -> Any:
@@ -96,14 +104,15 @@ def _synchronous_hook(loop: LoopUser, hook: Callable[..., Any], job: object) -> 
 
 async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> AttemptOutcome:
     """Run an attempt of an `async` task, in an asyncio task of its own."""
-    job.is_running, started_ms, forks = True, None, process.forks  # before `cancelled` is read
+    job.is_running = True  # before `cancelled` is read, as in `run_plain`
+    started_ms = None
+    forks = process.forks
     try:
         if job.cancelled:
             return _CANCELLED
         running.set(job)
-        args, kwargs = task.signature.decode(
-            arguments, is_strict=job.message.is_strict and task.settings.is_strict
-        )
+        is_strict = job.message.is_strict and task.settings.is_strict
+        args, kwargs = task.signature.decode(arguments, is_strict=is_strict)
         started_ms = task.app.session.now_ms()
         hooks = [partial(manager_of, hook) for hook in _arounds(task.app)]
 
@@ -111,7 +120,8 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Attem
             async with _Passing(job):
                 return await task.function(*args, **kwargs)
 
-        outcome = _done(task, await (surrounded(call, hooks) if hooks else call)(job))  # type: ignore[arg-type] # only passed on
+        call_in_hooks: Callable[[Any], Any] = surrounded(call, hooks) if hooks else call
+        outcome = _done(task, await call_in_hooks(job))
     except GeneratorExit:
         raise
     except BaseException as error:  # the job's failure; also a cancellation, since its caller no longer waits
@@ -146,7 +156,8 @@ class _Passing:
         self._job._begin_body()  # noqa: SLF001 - not for users
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
-        if (steps := self._job.stepper) is None or _is_interrupt(error):
+        steps = self._job.stepper
+        if steps is None or _is_interrupt(error):
             return False
         steps.leave(error)
         steps.activity.block_until_idle()  # steps that other threads have begun still store their results
@@ -163,14 +174,16 @@ class _Passing:
                 await steps.aask(steps.rules.load)
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
-        if (steps := self._job.stepper) is None:
+        steps = self._job.stepper
+        if steps is None:
             return False
-        failure = None
+        failure = None  # of another branch, while that undoes its steps
         try:
             if steps.is_undone_by(error):
                 failure = await let_branches_undo(steps)
         finally:
-            steps.leave(error := failure or error)
+            error = failure or error
+            steps.leave(error)
         if isinstance(error, GeneratorExit) or _is_interrupt(error):
             return False
         is_cancelled = isinstance(error, asyncio.CancelledError) and _is_being_cancelled()
@@ -185,29 +198,40 @@ class _Passing:
 
 
 def _is_interrupt(error: BaseException | None) -> bool:
-    return error is not None and not isinstance(error, Suspended) and is_from_signal(error)
+    """Whether a body has ended because a signal, such as Ctrl-C, has hit it."""
+    if error is None or isinstance(error, Suspended):
+        return False
+    return is_from_signal(error)
 
 
-def _conclude(job: Current, of_body: AttemptOutcome, *, is_awaited: bool) -> AttemptOutcome:
-    """Return how the attempt has ended, and free the variables of all exceptions that nobody will report."""
-    outcome = _after_steps(job, of_body)
+def _conclude(job: Current, body_outcome: AttemptOutcome, *, is_awaited: bool) -> AttemptOutcome:
+    """Return the attempt's outcome, and free the local variables of all exceptions that nobody will report.
+
+    `is_awaited`: the worker still waits for this outcome, and will report its exception.
+    """
+    outcome = _after_steps(job, body_outcome)
     errors = [] if job.stepper is None else job.stepper.failures.errors()
-    if of_body.exception is not None:
-        errors.append(of_body.exception)
+    if body_outcome.exception is not None:
+        errors.append(body_outcome.exception)
     if errors:
-        free_variables(*errors, sparing=outcome.exception if is_awaited else None)
+        to_report = outcome.exception if is_awaited else None
+        free_variables(*errors, sparing=to_report)
     return outcome
 
 
 def _after_steps(job: Current, outcome: AttemptOutcome) -> AttemptOutcome:
-    """A pass that its steps have stopped ends as they say, whatever its body did then."""
-    if (steps := job.stepper) is None:
+    """Correct a body's outcome by what its steps know. If they have stopped the pass, their reason counts,
+    whatever the body has returned or raised afterwards.
+    """
+    steps = job.stepper
+    if steps is None:
         return outcome
-    if (stop := steps.stop) is None:
-        is_decided = outcome.raised is not None and steps.failures.is_final(outcome.raised[0])
-        return outcome._replace(
-            kind="fail" if is_decided else outcome.kind, has_steps=True, entries=steps.rest()
-        )
+    stop = steps.stop
+    if stop is None:
+        kind = outcome.kind
+        if outcome.exception is not None and steps.failures.is_final(outcome.exception):
+            kind = "fail"  # another attempt would get the same stored failure
+        return outcome._replace(kind=kind, has_steps=True, entries=steps.rest())
     if stop.error is None:
         return AttemptOutcome(
             stop.kind,
@@ -233,9 +257,8 @@ def _done(task: Task[Any, Any], result: object) -> AttemptOutcome:
     except InvalidRecord as error:
         return outcome_of_error("fail", InvalidRecord(reason=f"the result cannot be encoded: {error}"))
     if len(data) > VALUE_BYTES_MAX:
-        reason = (
-            f"the result is too large: {RecordTooLarge(size_bytes=len(data), limit_bytes=VALUE_BYTES_MAX)}"
-        )
+        too_large = RecordTooLarge(size_bytes=len(data), limit_bytes=VALUE_BYTES_MAX)
+        reason = f"the result is too large: {too_large}"
         return AttemptOutcome("fail", error=(RecordTooLarge.__name__, reason, ""))
     return AttemptOutcome("done", data)
 
@@ -248,7 +271,9 @@ def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> A
         return outcome_of_error("unfit", error)
     if isinstance(error, Snooze):
         return AttemptOutcome("snooze", seconds=error.seconds)
-    return outcome_of_error("fail" if isinstance(error, (Fail, *task.settings.fail_on)) else "error", error)
+    if isinstance(error, (Fail, *task.settings.fail_on)):  # these are not retried
+        return outcome_of_error("fail", error)
+    return outcome_of_error("error", error)
 
 
 def outcome_of_error(kind: Any, error: BaseException) -> AttemptOutcome:
@@ -283,23 +308,31 @@ class Called:
 
 
 def importable(task: Task[Any, Any]) -> object:
-    """Return what makes another process import a task's module when it is unpickled. Raises InvalidConfig."""
-    found: Any = sys.modules.get(task.function.__module__)
+    """Return a value that, when another process unpickles it, imports the task's module there.
+
+    Raises InvalidConfig if importing that module would not define the task.
+    """
+    exported: Any = sys.modules.get(task.function.__module__)  # becomes what the module has under its name
     for name in task.function.__qualname__.split("."):
-        found = getattr(found, name, None)
-    if getattr(found, "func", None) is getattr(task.function, "__wrapped__", task):  # as in `django.tasks`
+        exported = getattr(exported, name, None)
+    # With `django.tasks`, the module has Django's own task object, whose `func` our function wraps.
+    if getattr(exported, "func", None) is getattr(task.function, "__wrapped__", task):
         return Called(partial(import_module, task.function.__module__))
-    if found is not task and found is not task.function:
+    if exported is not task and exported is not task.function:
         raise InvalidConfig(key="run_in", reason=f"{task.name} is not a function at the top of a module")
-    return found
+    return exported
 
 
 def starter_of(app: App, tasks: list[Task[Any, Any]]) -> Callable[[], None]:
-    """Return what makes a process ready for these tasks. It connects as this one does, which may have its
-    cluster from the command line. Callbacks and tracing stay here.
+    """Return the function that prepares a new process of the pool for these tasks.
+
+    The new process gets this one's connection options, since those may come from the command line. The
+    options `on_stats` and `tracing` stay in this process.
     """
     imported = [*map(Called, app.initializers), *map(importable, tasks)]
-    options = {name: it for name, it in app.connect_options.items() if name not in ("on_stats", "tracing")}
+    options = {
+        name: value for name, value in app.connect_options.items() if name not in ("on_stats", "tracing")
+    }
     return partial(_start_process, app.name, tasks[0].name, options, app.timeout, imported)
 
 
@@ -310,14 +343,15 @@ def _start_process(
     imported the modules of the tasks.
     """
     global _pool  # noqa: PLW0603 - one per process
-    app = next(each for each in apps if each.name == app_name and task_name in each.tasks)
+    app = next(known for known in apps if known.name == app_name and task_name in known.tasks)
     app.connect_options = app.connect_options | options
     app.timeout = timeout
     app._only_works = True  # noqa: SLF001 - it is not for programs
-    _pool = app, LoopUser(asyncio.new_event_loop())
-    _pool[1].loop.set_default_executor(ThreadPoolExecutor(THREADS_PER_JOB))
-    atexit.register(_pool[1].loop.close)
-    atexit.register(enter_lifespans(*_pool).close)
+    loop_user = LoopUser(asyncio.new_event_loop())
+    _pool = app, loop_user
+    loop_user.loop.set_default_executor(ThreadPoolExecutor(THREADS_PER_JOB))
+    atexit.register(loop_user.loop.close)
+    atexit.register(enter_lifespans(app, loop_user).close)  # exit handlers run in reverse: the loop ends last
 
 
 class InProcess(NamedTuple):
@@ -338,7 +372,8 @@ def run_in_process(given: InProcess) -> AttemptOutcome:
     from millpond.runner import Runner  # noqa: PLC0415 - tests in memory do not need it
 
     assert _pool is not None, "the process has started"
-    (app, loop), delivery = _pool, json.decode(given.delivery, type=Delivery)
+    app, loop = _pool
+    delivery = json.decode(given.delivery, type=Delivery)
     call = delivery.call
     task = app.find_task(call.task)
     assert task is not None, "its module was imported at the start"

@@ -97,7 +97,8 @@ class Current(Steps):
         self._lease = lease
         self._report = report
         self._was_last_attempt = is_last_attempt
-        self.is_running = self.is_stopped = False
+        self.is_running = False  # whether the body is running
+        self.is_stopped = False  # whether the worker has told the body to stop
         self.limit_at = math.inf  # when the time limit is over, on the monotonic clock
         self.last_progress: Progress | None = None
 
@@ -146,7 +147,9 @@ class Current(Steps):
 
     def _is_lasting(self, error: BaseException) -> bool:
         task = self._app.find_task(self.task)
-        return isinstance(error, Fail) or (task is not None and isinstance(error, task.settings.fail_on))
+        if isinstance(error, Fail):
+            return True
+        return task is not None and isinstance(error, task.settings.fail_on)
 
     def _place(self, is_worker_stopping: Callable[[], bool], threads: Executor | None) -> None:
         """Connect the job to its worker: how to ask whether that stops, and where `astep` runs plain
@@ -163,22 +166,23 @@ class Current(Steps):
         self._body_task = task
         self._outer_error = sys.exception()
         status = None if self._admission is None else self._admission.status
-        return self._stepper() if self._call.is_resumed or (status is not None and status.has_steps) else None
+        has_steps = self._call.is_resumed or (status is not None and status.has_steps)
+        return self._stepper() if has_steps else None
 
     def _stepper(self) -> Stepper:
         if self.stepper is not None:
             return self.stepper
         task = self._app.find_task(self.task)
         environment = BodyEnvironment(
-            self._must_stop,
-            self._is_worker_stopping,
-            (task and task.settings.time_limit) or math.inf,
-            "" if task is None else task.function.__module__.partition(".")[0],
-            self._body_thread or threading.get_ident(),
-            self._body_task,
-            self._threads,
-            task is not None and task.settings.is_graceful,
-            self._outer_error,
+            is_cancelled=self._must_stop,
+            is_worker_stopping=self._is_worker_stopping,
+            limit_s=(task and task.settings.time_limit) or math.inf,
+            package="" if task is None else task.function.__module__.partition(".")[0],
+            body_thread=self._body_thread or threading.get_ident(),
+            body_task=self._body_task,
+            threads=self._threads,
+            is_graceful=task is not None and task.settings.is_graceful,
+            outer_error=self._outer_error,
         )
         admission = self._admission or Admission(Delivery(new_id(), self._call, self.attempt))
         stepper = Stepper(self._app.session, admission, self.attempt, self.delivery, environment)
@@ -188,7 +192,8 @@ class Current(Steps):
 
     def progress(self, done: float, *, of: float | None = None, note: str = "") -> None:
         """Report how far the job is, for `job.info().progress`. It does not wait, and can be called often."""
-        if not (is_number(done) and (of is None or is_number(of)) and isinstance(note, str)):
+        are_numbers = is_number(done) and (of is None or is_number(of))
+        if not (are_numbers and isinstance(note, str)):
             raise TypeError(f"progress takes finite numbers and a str, not {done!r}, {of!r} and {note!r}")
         self.last_progress = progress = Progress(done, of, safe_text(note[:NOTE_CHARACTERS_MAX]))
         self._report(self, progress)
@@ -201,7 +206,8 @@ class Current(Steps):
         if size is None:
             raise InvalidRequest(reason=f"job {call.id} does not continue a batch")
         ids = app.session.call(lambda jobs: member_ids(jobs.port, call), repeats=True)
-        return Batch(app, [Job(app, each) for each in ids], Job(app, call.id), collects=True, since_ms=0)
+        members: list[Job[Any]] = [Job(app, member_id) for member_id in ids]
+        return Batch(app, members, Job(app, call.id), collects=True, since_ms=0)
 
 
 def current() -> Current:

@@ -28,18 +28,18 @@ class Deferred:
         """`is_coming`: the jobs go into an outbox, so their handles also wait for the relay."""
         self._app = app
         self.prepared = prepared
-        self.jobs = [
-            job_of(app, each.call, Enqueued(each.id, is_new=True), is_sent=False) for each in prepared
-        ]
+        self.jobs = [job_of(app, job.call, Enqueued(job.id, is_new=True), is_sent=False) for job in prepared]
         for job in self.jobs:
             job.is_coming = is_coming
 
     def send(self) -> None:
-        """Enqueue the jobs. If `unique=` or `debounce=` finds another job, the handle stands for that."""
+        """Enqueue the jobs. If `unique=` or `debounce=` finds another job, the handle then stands for that
+        job.
+        """
         sent = self._app.session.call(self._app.sending(self.prepared, is_stored=False))
-        for job, found in zip(self.jobs, sent, strict=True):
-            job.id = found.id
-            job.is_new = found.is_new
+        for job, enqueued in zip(self.jobs, sent, strict=True):
+            job.id = enqueued.id
+            job.is_new = enqueued.is_new
 
 
 class Deferral(Protocol):
@@ -55,24 +55,26 @@ class Deferral(Protocol):
 
 
 def deferral_of(app: App, after_commit: object, outbox: object) -> Deferral | None:
-    """Check these options of `using`. Raises InvalidConfig."""
-    found: Deferral | None = None
+    """Return the deferral for these options of `using`, or None if they ask for none. Raises
+    InvalidConfig.
+    """
+    deferral: Deferral | None = None
     if outbox is None:
         if after_commit is True or _is_of_django(after_commit):
-            found = import_module(_DJANGO).AfterCommit(after_commit)
+            deferral = import_module(_DJANGO).AfterCommit(after_commit)
         elif after_commit is not None and after_commit is not False:
             reason = "must be True, False or a connection of Django; with SQLAlchemy, use outbox="
             raise InvalidConfig(key="after_commit", reason=reason)
     elif after_commit:
         raise InvalidConfig(key="outbox", reason="cannot be combined with after_commit=")
     elif _is_of_django(outbox):
-        found = import_module(_DJANGO).InOutbox(app, outbox)
+        deferral = import_module(_DJANGO).InOutbox(app, outbox)
     elif _is_of(outbox, "sqlalchemy"):
-        found = import_module("millpond.sqlalchemy").InOutbox(app, outbox)
+        deferral = import_module("millpond.sqlalchemy").InOutbox(app, outbox)
     else:
         reason = f"must be a connection of Django, or a session or connection of SQLAlchemy, not {outbox!r}"
         raise InvalidConfig(key="outbox", reason=reason)
-    return found
+    return deferral
 
 
 def _is_of_django(connection: object) -> bool:

@@ -144,10 +144,16 @@ class Dispatch:
         self._threads: Runner[Any, AttemptOutcome]
         self._pool: Runner[Any, AttemptOutcome] | None = None
         self._ended: deque[Ended] = deque()
-        self._unstored = self._unstored_bytes = 0
+        """The attempts whose outcomes no writer has taken yet."""
+        self._unstored = 0
+        """How many outcomes wait for a writer, or are being written."""
+        self._unstored_bytes = 0
         self._has_ended = asyncio.Event()
+        """Wakes the writers of outcomes."""
         self._has_stored = asyncio.Event()
+        """Wakes those who wait for `_unstored` to fall."""
         self._progress: dict[str, Progress] = {}
+        """The latest unstored progress of each attempt, by its key. The threads of bodies add to it."""
         self._has_progress = asyncio.Event()
         self._begun: dict[Current, tuple[int, float | None]] = {}
         """The start and the time limit of each running attempt whose start is not stored."""
@@ -202,8 +208,13 @@ class Dispatch:
         return self._pool is not None and self._pool.has_waiting
 
     def health_problems(self) -> list[str]:
-        unstored = [f"the statuses of jobs cannot be stored: {self._last_error}"] if self._last_error else []
-        return [*unstored, *self.overruns.stuck.copy().values()]
+        """Return what blocks the worker: a backend that stores no statuses, and stuck bodies. Any thread may
+        call it.
+        """
+        problems = []
+        if self._last_error:
+            problems.append(f"the statuses of jobs cannot be stored: {self._last_error}")
+        return [*problems, *self.overruns.stuck.copy().values()]
 
     # --- messages ---------------------------------------------------------------------------------------
 
@@ -278,14 +289,15 @@ class Dispatch:
         return has_too_many or self._lacks_space
 
     def _log_outcome(self, ended: Ended) -> None:
+        """Log the attempt if `log_jobs` is on, and in any case a job that this release cannot run."""
         call, lease, _, outcome, _, now_ms = ended
         if self._logs_jobs:
             seconds = (now_ms - (outcome.started_ms or now_ms)) / 1000
-            what = "job %s of %s: %s after %.3f s, at attempt %d"
-            JOBS_LOG.info(what, call.id, call.task, outcome.kind, seconds, lease.attempt)
-        kind, message, trace = outcome.error
+            template = "job %s of %s: %s after %.3f s, at attempt %d"
+            JOBS_LOG.info(template, call.id, call.task, outcome.kind, seconds, lease.attempt)
+        error_type, message, trace = outcome.error
         if outcome.kind == "unfit":  # an unrunnable job has not failed yet, and comes again and again
-            error = DescribedError((kind, call.task, 0), trace or f"{kind}: {message}")
+            error = DescribedError((error_type, call.task, 0), trace or f"{error_type}: {message}")
             self._unrunnable.log_remote_failure(f"{call.id} of {call.task}", lease.attempt, error)
 
     # --- bodies -----------------------------------------------------------------------------------------
@@ -323,23 +335,27 @@ class Dispatch:
                 if self._pool is None:
                     reason = f"{task.name} was defined after the worker's start, so there is no pool for it"
                     return body.outcome_of_error("unfit", InvalidConfig(key="run_in", reason=reason))
-                given = body.InProcess(
+                request = body.InProcess(
                     encode(admission.delivery),
                     job.attempt,
                     job.is_last_attempt,
                     job.delivery,
                     self._stopping.flag,
                 )
-                return await self._pool.call(given, time_limit=limit_s, on_note=partial(self._note, job))
+                return await self._pool.call(request, time_limit=limit_s, on_note=partial(self._note, job))
             if not task.is_async:
                 fast = FastJob(message, admission) if is_alone else None
                 return await self._threads.call((task, job, call, fast), time_limit=limit_s)
             async with asyncio.timeout(limit_s):
-                running = body.run_async(task, job, call.arguments)
-                begun = asyncio.run_coroutine_threadsafe(running, self._user.loop)
-                outcome = await asyncio.wrap_future(begun)
-            # As after its own `wait_for(to_thread(…))`: the retry must not run beside that thread.
-            if not (outcome.error[0] and (message.granted is not None or call.key) and is_at_work(job)):
+                coroutine = body.run_async(task, job, call.arguments)
+                future = asyncio.run_coroutine_threadsafe(coroutine, self._user.loop)
+                outcome = await asyncio.wrap_future(future)
+            error_type, _, _ = outcome.error
+            if not error_type:
+                return outcome
+            # A coroutine that has failed may have left a thread running, as `wait_for(to_thread(…))` does. If
+            # the job has a slot or a key, its retry must not run beside that thread.
+            if not (_is_exclusive(message, call) and is_at_work(job)):
                 return outcome
         except TimeoutError:
             outcome = body.time_limit_outcome(task)
@@ -351,14 +367,17 @@ class Dispatch:
             self._begun.pop(job, None)
             self._fast_results.end()
             figures.running -= 1
+
+        # The body may still run. Tell it to stop, and wait until it has, or until the worker must end.
         job.is_stopped = True
         figures.running += 1
         await self.overruns.wait(job, message, is_last=outcome is None)
         figures.running -= 1
-        if is_at_work(job) and outcome is not None and not message.is_cancelled:
+        has_failed = outcome is not None and not message.is_cancelled
+        if has_failed and is_at_work(job):
             self.overruns.keep(job, message)
             outcome = body.time_limit_outcome(task, REMARK)
-        elif is_at_work(job) and (message.granted is not None or call.key):
+        elif _is_exclusive(message, call) and is_at_work(job):
             self.overruns.keep(job, message)
             raise _StillRunning
         if outcome is None:  # the worker stops, and the job goes back to its queue
@@ -367,11 +386,13 @@ class Dispatch:
         return outcome._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
 
     def _run_in_thread(
-        self, given: tuple[Task[Any, Any], Current, TaskCall, FastJob | None]
+        self, request: tuple[Task[Any, Any], Current, TaskCall, FastJob | None]
     ) -> AttemptOutcome:
-        task, job, call, fast = given
+        task, job, call, fast = request
         outcome = body.run_plain(task, job, call.arguments, self._user)
-        return outcome if fast is None else self._fast_results.store(fast, job, outcome)
+        if fast is None:
+            return outcome
+        return self._fast_results.store(fast, job, outcome)
 
     # --- statuses ---------------------------------------------------------------------------------------
 
@@ -381,25 +402,26 @@ class Dispatch:
             while not self._ended:
                 self._has_ended.clear()
                 await self._has_ended.wait()
-            await self._store([self._ended.popleft() for _ in range(min(len(self._ended), BATCH_MAX))])
+            size = min(len(self._ended), BATCH_MAX)
+            await self._store([self._ended.popleft() for _ in range(size)])
 
     async def _store(self, batch: list[Ended]) -> None:
-        left = batch
-        while left:
+        """Store outcomes and settle their messages, trying again until that has worked for all of them."""
+        unsettled = batch
+        while unsettled:
             try:
-                await self._finish(left)
+                await self._finish(unsettled)
             except Exception as error:  # the results exist only here, so no error may drop them
                 self._note_error(error)
-                self._lacks_space |= isinstance(error, StorageFull) or isinstance(
-                    error.__cause__, StorageFull
-                )
+                if isinstance(error, StorageFull) or isinstance(error.__cause__, StorageFull):
+                    self._lacks_space = True
                 await asyncio.sleep(AGAIN_SECONDS)
-                left = [each for each in left if each.lease.outcome is None]
+                unsettled = [ended for ended in unsettled if ended.lease.outcome is None]
             else:
-                left = []
+                unsettled = []
                 self._last_error = ""
-        for each in batch:
-            self._unreported.release(each.outcome.exception)
+        for ended in batch:
+            self._unreported.release(ended.outcome.exception)
         self._unstored -= len(batch)
         self._unstored_bytes -= sum(map(_size_of, batch))
         if not self._unstored:
@@ -407,25 +429,34 @@ class Dispatch:
         self._has_stored.set()
 
     async def _finish(self, batch: list[Ended]) -> None:
+        """Try once to store outcomes and settle their messages, and report the failures of settled ones."""
         try:
             await self._attempts.finish(batch)
-        finally:  # some may be settled, whatever has become of the others
-            for each in batch:
-                lease = each.lease
-                if (each.outcome.error[0] or lease.attempt > 1) and lease.outcome not in (None, "reject"):
-                    for event in failures_of(self._app.name, each, lease.attempt):
-                        self._tell(*event)
+        finally:  # some messages may be settled even after an error
+            for ended in batch:
+                lease = ended.lease
+                # Either this attempt has an error, or an earlier one may have been lost with its worker.
+                may_have_failures = ended.outcome.error[0] or lease.attempt > 1
+                # An unsettled message comes here again, and `_failing` reports a rejected one.
+                if may_have_failures and lease.outcome not in (None, "reject"):
+                    for failure, context in failures_of(self._app.name, ended, lease.attempt):
+                        self._tell(failure, context)
 
     @asynccontextmanager
     async def _failing(self, status: Status, ended: Ended | None) -> AsyncIterator[None]:
-        is_first = True  # in doubt, twice is better than never
+        """Surround the last step of a job that has failed for good, and report that failure afterwards.
+
+        Several workers may take this step for one job. Only the first reports the failure.
+        """
+        is_first = True  # if the backend cannot say, two reports are better than none
         try:
             with suppress(MillpondError):
                 is_first = await claim_telling(self._port, status)
             yield
         finally:
-            for event in final_failures(self._app.name, status, ended) if is_first else ():
-                self._tell(*event)
+            if is_first:
+                for failure, context in final_failures(self._app.name, status, ended):
+                    self._tell(failure, context)
 
     def _tell(self, failure: FailedAttempt, context: Context) -> None:
         self._metrics.count_failure(failure)
@@ -440,10 +471,11 @@ class Dispatch:
                     await self._has_stored.wait()
 
     def _note_error(self, error: Exception) -> None:
+        """Remember an error of the backend for health checks. Only the first of a series is logged."""
         if not self._last_error:
-            trace = None if isinstance(error, MillpondError) else error
-            what = "app %s cannot reach the statuses of its jobs; trying again: %s"
-            _log.warning(what, self._app.name, error, exc_info=trace)
+            unexpected = None if isinstance(error, MillpondError) else error
+            template = "app %s cannot reach the statuses of its jobs; trying again: %s"
+            _log.warning(template, self._app.name, error, exc_info=unexpected)
         self._last_error = str(error)
 
     # --- progress and starts ----------------------------------------------------------------------------
@@ -454,10 +486,11 @@ class Dispatch:
         self._report(job, progress)
 
     def _report(self, job: Current, progress: Progress) -> None:
-        """Note a job's progress, in any thread."""
-        is_first = (key := progress_key(job.id, job.attempt)) not in self._progress
+        """Pass a job's progress to its writer, in place of an earlier report. Any thread may call it."""
+        key = progress_key(job.id, job.attempt)
+        is_first = key not in self._progress
         self._progress[key] = progress
-        if is_first:
+        if is_first:  # otherwise the earlier report has woken the writer
             with suppress(RuntimeError):  # a thread has outlived its worker
                 self._loop.call_soon_threadsafe(self._has_progress.set)
 
@@ -486,14 +519,26 @@ class Dispatch:
             if not self._progress:
                 await self._has_progress.wait()
             self._has_progress.clear()
+            # Threads add reports meanwhile, so each is taken out by itself.
             latest = {key: self._progress.pop(key) for key in list(self._progress)}
             with suppress(MillpondError):  # the next report replaces it, and the status has the last one
-                await self._port.put([Put(key, encode(it), None, PROGRESS_MS) for key, it in latest.items()])
+                writes = [Put(key, encode(progress), None, PROGRESS_MS) for key, progress in latest.items()]
+                await self._port.put(writes)
             await asyncio.sleep(PROGRESS_SECONDS)
 
 
+def _is_exclusive(message: Message[Any, Any], call: TaskCall) -> bool:
+    """Whether a job keeps others from running: it has a slot or token of a limit, or a unique or debounce
+    key.
+    """
+    return message.granted is not None or bool(call.key)
+
+
 def _start_ttl_ms(limit_s: float | None) -> int:
-    return FAILED_MS if limit_s is None else round(1000 * (limit_s + OVERRUN_SECONDS))
+    """Return the time to live of the key with an attempt's start, given the task's time limit."""
+    if limit_s is None:
+        return FAILED_MS
+    return round(1000 * (limit_s + OVERRUN_SECONDS))
 
 
 def _size_of(ended: Ended) -> int:

@@ -55,8 +55,13 @@ def _take(lease: Lease, slot: KeyLimit) -> bool:
 
 
 def _with_snooze_as_pause(outcome: AttemptOutcome, now_ms: int) -> AttemptOutcome:
-    """A graceful cancellation can wake a job that its owner has put to sleep, but not one in its queue."""
-    if outcome.kind != "snooze" or outcome.pause is not None or outcome.seconds <= SHORT_SNOOZE_SECONDS:
+    """For a task with `graceful_cancel`: turn a long snooze into a sleep at the job's owner.
+
+    A graceful cancellation can wake a job that its owner has put to sleep, but not one that waits in its
+    queue.
+    """
+    is_plain_snooze = outcome.kind == "snooze" and outcome.pause is None
+    if not is_plain_snooze or outcome.seconds <= SHORT_SNOOZE_SECONDS:
         return outcome
     until_ms = now_ms + round(1000 * outcome.seconds)
     timers = ((now_ms, until_ms - now_ms),)
@@ -84,6 +89,12 @@ class _Tries:
             return 1
         return await self._attempts.count_of(self._call, self.of_message, self.attempt)
 
+    async def count_or(self, known: int) -> int:
+        """Return `count()`, or the `known` count if the backend fails."""
+        with suppress(MillpondError):
+            return await self.count()
+        return known
+
 
 async def attempt(
     app: App,
@@ -97,17 +108,23 @@ async def attempt(
     enter: Callable[[bool], Awaitable[bool]] | None = None,
     trace: TraceContext | None = None,
 ) -> Ended | None:
-    """Run a job if it is to run. Returns what is to be stored, or None if its message is settled.
+    """Run a job, unless it has to wait or is over. Returns what is to be stored, or None if the message is
+    settled already.
 
-    `enter` is told whether the job needs a process. It returns False if it has given the message back.
+    run: runs the body.
+    report: gets the body's progress.
+    enter: waits for the job's places in the worker, given whether it needs a process. It returns False if it
+    has given the message back instead.
     """
-    if purpose_of(call):
+    if purpose_of(call):  # a control message in the form of a job
         await attempts.handle_other(call, lease, call.due_ms or 0)
         return None
-    may_have_run = lease.may_have_run
+    may_have_run = lease.may_have_run  # read first, since the worker is sure only for some seconds
+
+    # Find the task, and take what its job needs: a slot of its limit, and places in this worker.
     task = app.find_task(call.task)
     slot = None
-    outcome = None
+    outcome = None  # set early if this release cannot run the job
     try:
         if task is None:
             raise UnknownTask(task=call.task)
@@ -116,14 +133,19 @@ async def attempt(
         outcome = outcome_of_error("unfit", error)
     if slot is not None and not _take(lease, slot):
         return None
-    if enter is not None and task is not None and not await enter(task.settings.is_in_process):
+    may_enter = enter is None or task is None or await enter(task.settings.is_in_process)
+    if not may_enter:
         return None
+
+    # Ask whether the job is still to run. The first delivery of a plain job with retries needs no question.
     can_run = task is not None and outcome is None
     waits = () if task is None else task.settings.waits_of(call)
     lacks_retries = can_run and not waits
     is_graceful = task is not None and task.settings.is_graceful
-    admission: Admission | None = Admission(delivery := attempts.delivery_of(call, lease, trace))
-    if lacks_retries or is_graceful or needs_status(call, lease):
+    stores_start = lacks_retries or is_graceful
+    delivery = attempts.delivery_of(call, lease, trace)
+    admission: Admission | None = Admission(delivery)
+    if stores_start or needs_status(call, lease):
         admission = await attempts.admit(
             delivery, lease, lacks_retries=lacks_retries, is_graceful=is_graceful
         )
@@ -139,16 +161,21 @@ async def attempt(
         if status is not None and waits_for_retry(status, lease, waits, now_ms()):
             return None
         tries = _Tries(attempts, call, lease, status)
-        count = await tries.count() if status is not None and status.has_steps else tries.of_message
-        deliveries = lease.attempt if lease.attempt > 1 or may_have_run else 0
+        had_steps = status is not None and status.has_steps
+        count = await tries.count() if had_steps else tries.of_message
+        is_redelivery = lease.attempt > 1 or may_have_run
+        deliveries = lease.attempt if is_redelivery else 0
         is_last = wait_after(waits, count) is None
         job = Current(
             app, call, tries.attempt, is_last, deliveries, lease=lease, report=report, admission=admission
         )
         outcome = lost_outcome(waits, count) or await run(task, job, admission)
-        if count > 1 and outcome.kind == "error" and (outcome.has_steps or outcome.cause != "error"):
-            with suppress(MillpondError):  # the failure is stored all the same
-                count = await tries.count()
+        # A new result of a step starts the count again. After a crash or a time limit, the outcome may not
+        # tell whether the body had steps.
+        has_failed_again = count > 1 and outcome.kind == "error"
+        may_have_steps = outcome.has_steps or outcome.cause != "error"
+        if has_failed_again and may_have_steps:
+            count = await tries.count_or(count)  # the failure is stored in any case
         wait_s = wait_after(waits, count)
         if outcome.pause is not None and outcome.is_retrying:
             outcome = outcome._replace(pause=replace(outcome.pause, failures=count - 1))

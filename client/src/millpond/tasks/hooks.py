@@ -39,7 +39,9 @@ def manager_of(hook: Callable[..., Any], argument: object) -> Manager:
         return asynccontextmanager(lambda: made)()
     if isinstance(made, AbstractContextManager | AbstractAsyncContextManager):
         return made
-    return _after(made) if inspect.isawaitable(made) else nullcontext()
+    if inspect.isawaitable(made):
+        return _after(made)
+    return nullcontext()  # a plain function, which has run already
 
 
 @lru_cache(maxsize=256)
@@ -76,7 +78,9 @@ class LoopUser:
 
     def synchronous(self, manager: Manager) -> AbstractContextManager[Any]:
         """Return a context manager that a `with` statement can enter."""
-        return manager if isinstance(manager, AbstractContextManager) else self._held_open(manager)
+        if isinstance(manager, AbstractContextManager):
+            return manager
+        return self._held_open(manager)
 
     @contextmanager
     def _held_open(self, manager: AbstractAsyncContextManager[Any]) -> Iterator[None]:

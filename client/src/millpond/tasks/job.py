@@ -87,7 +87,8 @@ class Job(Generic[R]):
         waiting = self._waiting(timeout)
         view = None
         spent_s = 0.0
-        if (fast := self._fast_read(timeout)) is not None:
+        fast = self._fast_read(timeout)
+        if fast is not None:
             fast.run()
             view = self._view_if_done(fast)
             spent_s = fast.spent_s
@@ -97,34 +98,41 @@ class Job(Generic[R]):
         waiting = self._waiting(timeout)
         view = None
         spent_s = 0.0
-        if (fast := self._fast_read(timeout)) is not None:
+        fast = self._fast_read(timeout)
+        if fast is not None:
             await fast.arun()
             view = self._view_if_done(fast)
             spent_s = fast.spent_s
         return self._result_of(view or await self._app.session.await_(waiting, timeout, spent_s), timeout)
 
     def _fast_read(self, timeout: Duration | None) -> FastRead | None:
-        """Prepare the fast path for a job that this process has just sent (rule N6)."""
+        """Prepare a wait on the fast path (rule N6). Only a job that this process has sent can take it."""
         session = self._app.session
         if self._sent is None or (fast_path := session.fast_path) is None:
             return None
         seconds = session.seconds_of(timeout)
-        return None if seconds == 0 else fast_path.waiting(self.id, seconds or math.inf)
+        if seconds == 0:
+            return None
+        return fast_path.waiting(self.id, seconds or math.inf)
 
     def _view_if_done(self, fast: FastRead) -> View | None:
-        found = fast.finish()
-        if found is None or not found.version:
+        """Return the job if the fast path has found it done. Anything else is left to the normal path."""
+        entry = fast.finish()
+        if entry is None or not entry.version:
             return None
-        return view_if_done(Stored(found.value, found.version), self._app.session.now_ms())
+        return view_if_done(Stored(entry.value, entry.version), self._app.session.now_ms())
 
     def _waiting(self, timeout: Duration | None) -> Work[View]:
         """Return the work that waits for the job's end on the normal path. Its timeout counts from now."""
         planned_ms = self._app.session.until_ms(timeout)
 
         async def waiting(jobs: Jobs) -> View:
-            until_ms = planned_ms if timeout is not None else await self._app.session.skip_sleeps([self.id])
-            if self._edits and not self.is_new:
-                if (job := await job_of_edit(jobs, self.id, until_ms)) is None:
+            until_ms = planned_ms
+            if timeout is None:
+                until_ms = await self._app.session.skip_sleeps([self.id])
+            if self._edits and not self.is_new:  # wait for the job that runs with this call's arguments
+                job = await job_of_edit(jobs, self.id, until_ms)
+                if job is None:
                     raise OperationTimeout(
                         what=f"job {self.id}", timeout=self._app.session.seconds_of(timeout) or 0.0
                     )
@@ -137,13 +145,16 @@ class Job(Generic[R]):
         result: R = result_of(self._app, view.status, timeout)
         return result
 
-    def _doing(self, step: Callable[[Jobs, str, str | None], Awaitable[T]]) -> Work[T]:
+    def _doing(self, rule: Callable[[Jobs, str, str | None], Awaitable[T]]) -> Work[T]:
+        """Return the work that applies a method of `Jobs` to this job's id and lane."""
+
         async def work(jobs: Jobs) -> T:
             job = self.id
-            if self._edits and not self.is_new:  # the call may have got a job of its own by now
+            if self._edits and not self.is_new:  # the debounced call may have got a job of its own by now
                 status = await jobs.read(job)
-                job = job if status is None or status.owned is None else status.owned.successor or job
-            return await step(jobs, job, self._lane)
+                if status is not None and status.owned is not None:
+                    job = status.owned.successor or job
+            return await rule(jobs, job, self._lane)
 
         return work
 
@@ -227,9 +238,14 @@ class Job(Generic[R]):
 
 
 def job_of(app: App, call: TaskCall, job: Enqueued, *, is_sent: bool = True) -> Job[Any]:
-    """Return the handle of the job that stands for a call."""
-    edits = call.key or call.id if call.is_debounced else ""
-    sent = call if is_sent and job.is_new and not call.key else None
+    """Return the handle of the job that stands for a call. `is_sent`: the call is not held back
+    for a commit.
+    """
+    edits = ""
+    if call.is_debounced:
+        edits = call.key or call.id
+    is_own_message = is_sent and job.is_new and not call.key
+    sent = call if is_own_message else None
     return Job(app, job.id, call.lane, is_new=job.is_new, edits=edits, sent=sent)
 
 
@@ -249,7 +265,13 @@ class Batch(Generic[R]):
         is_new: bool = False,
     ) -> None:
         self._record = record
-        self.id = record.name or record.id if record else then.id if then else ""
+        if record is not None:
+            batch_id = record.name or record.id
+        elif then is not None:  # a batch has the id of its continuation
+            batch_id = then.id
+        else:
+            batch_id = ""
+        self.id = batch_id
         """The id, with which `app.batch` finds the batch in any process."""
         self.is_new = is_new
         """Whether `enqueue_many` has made this batch, and has not found it by `id=`."""
@@ -310,37 +332,42 @@ class Batch(Generic[R]):
 
     def _waiting(self, timeout: Duration | None) -> Work[list[Status]]:
         ids = [job.id for job in self.jobs]
-        until_ms = self._app.session.until_ms(timeout)
+        planned_ms = self._app.session.until_ms(timeout)
         options = {"collects": self._collects, "is_coming": bool(ids) and self.jobs[0].is_coming}
 
         async def waiting(jobs: Jobs) -> list[Status]:
             since_ms = jobs.port.now_ms() if self._since_ms is None else self._since_ms
-            end_ms = until_ms if timeout is not None else await self._app.session.skip_sleeps(ids)
-            return await wait_for_all(jobs, ids, self._lane, end_ms, since_ms=since_ms, **options)
+            until_ms = planned_ms
+            if timeout is None:
+                until_ms = await self._app.session.skip_sleeps(ids)
+            return await wait_for_all(jobs, ids, self._lane, until_ms, since_ms=since_ms, **options)
 
         return waiting
 
     def _results_of(self, statuses: list[Status], timeout: Duration | None) -> list[Any]:
-        return [
-            failure_of(status)
-            if self._collects and status.is_final and status.phase != "done"
-            else result_of(self._app, status, timeout)
-            for status in statuses
-        ]
+        results: list[Any] = []
+        for status in statuses:
+            if self._collects and status.is_final and status.phase != "done":
+                results.append(failure_of(status))
+            else:
+                results.append(result_of(self._app, status, timeout))
+        return results
 
 
 def batch_of(
     app: App, record: Record, jobs: Sequence[Job[R]], then: Job[Any] | None = None, *, is_new: bool = False
 ) -> Batch[R]:
     """Return the handle of a batch with these jobs."""
-    then = then or (Job(app, record.id, record.lane, is_new=is_new) if record.has_then else None)
+    if then is None and record.has_then:
+        then = Job(app, record.id, record.lane, is_new=is_new)
     return Batch(app, jobs, then, collects=record.collects, lane=record.lane, record=record, is_new=is_new)
 
 
 async def look_up_batch(app: App, batch: str, jobs: Jobs) -> Batch[Any]:
     """Return the handle of the batch with this id. Raises UnknownJob."""
     record = await find_batch(jobs.port, batch)
-    members = [Job[Any](app, it, record.lane) for it in await jobs_in(jobs.port, record, range(record.size))]
+    ids = await jobs_in(jobs.port, record, range(record.size))
+    members = [Job[Any](app, member_id, record.lane) for member_id in ids]
     for job in members:
         job.is_coming = not (record.is_sent or record.is_cancelled)
     return batch_of(app, record, members)
@@ -359,11 +386,15 @@ def result_of(app: App, status: Status, timeout: Duration | None) -> Any:
             error.add_note(error.traceback)
         raise error
     task = app.find_task(status.call.task)
-    return json.decode(status.result) if task is None else task.signature.result.decode(bytes(status.result))
+    if task is None:
+        return json.decode(status.result)
+    return task.signature.result.decode(bytes(status.result))
 
 
 def warn_if_other(stored: Record | None, own: Record) -> None:
-    """Log that a batch's id was taken. It is no error: a caller that runs again may compute other jobs."""
+    """Warn if the `stored` batch with this id has other jobs than the caller's `own`. That is no error, since
+    a caller that runs again may compute other jobs.
+    """
     if stored is not None and not stored.has_same_jobs(own):
-        what = "batch %s exists with other jobs, so these of %s are not sent"
-        logging.getLogger("millpond").warning(what, own.name, own.task)
+        template = "batch %s exists with other jobs, so these of %s are not sent"
+        logging.getLogger("millpond").warning(template, own.name, own.task)

@@ -106,22 +106,24 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
     if run_in not in (None, "process"):
         raise InvalidConfig(key="run_in", reason=f"{run_in!r} is not 'process' or None")
     waits = checked_waits(options.get("retries", RETRIES))
-    if not isinstance(is_graceful := options.get("graceful_cancel", False), bool):
+    is_graceful = options.get("graceful_cancel", False)
+    if not isinstance(is_graceful, bool):
         raise InvalidConfig(key="graceful_cancel", reason=f"{is_graceful!r} is not True or False")
     fail_on = options.get("fail_on", ())
     kinds = tuple(fail_on) if isinstance(fail_on, tuple | list) else (fail_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
         raise InvalidConfig(key="fail_on", reason=f"must be classes of exceptions, not {fail_on!r}")
-    if (unknown := options.get("unknown_fields", "refuse")) not in ("refuse", "ignore"):
-        raise InvalidConfig(key="unknown_fields", reason=f"{unknown!r} is not 'refuse' or 'ignore'")
+    unknown_fields = options.get("unknown_fields", "refuse")
+    if unknown_fields not in ("refuse", "ignore"):
+        raise InvalidConfig(key="unknown_fields", reason=f"{unknown_fields!r} is not 'refuse' or 'ignore'")
     return Settings(
-        _info_of(signature, options.get("name", default_name), options),
-        run_in == "process",
-        None if time_limit is None else checked_ms(time_limit, "time_limit") / 1000,
-        waits,
-        kinds,
-        _with_rate(signature, _limit_of(signature, options.get("limit")), options.get("rate")),
-        is_strict=unknown == "refuse",
+        info=_info_of(signature, options.get("name", default_name), options),
+        is_in_process=run_in == "process",
+        time_limit=None if time_limit is None else checked_ms(time_limit, "time_limit") / 1000,
+        waits=waits,
+        fail_on=kinds,
+        limit=_with_rate(signature, _limit_of(signature, options.get("limit")), options.get("rate")),
+        is_strict=unknown_fields == "refuse",
         is_graceful=is_graceful,
     )
 
@@ -140,18 +142,24 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
     unique = options.get("unique")
     rate = options.get("rate")
     aliases = (aliases,) if isinstance(aliases, str) else tuple(aliases)
-    for each in (name, *aliases):
-        if not (isinstance(each, str) and 0 < len(each) <= NAME_CHARACTERS_MAX and each.isprintable()):
-            raise InvalidConfig(key="name", reason=f"{each!r} is not 1 to {NAME_CHARACTERS_MAX} characters")
-    check_queue_name(queue := options.get("queue", "default"))
-    companion("", priority := options.get("priority", "normal"))
+    for any_name in (name, *aliases):
+        has_valid_length = isinstance(any_name, str) and 0 < len(any_name) <= NAME_CHARACTERS_MAX
+        if not (has_valid_length and any_name.isprintable()):
+            raise InvalidConfig(
+                key="name", reason=f"{any_name!r} is not 1 to {NAME_CHARACTERS_MAX} characters"
+            )
+    queue = options.get("queue", "default")
+    check_queue_name(queue)
+    priority = options.get("priority", "normal")
+    companion("", priority)  # raises for an unknown priority
     if isinstance(rate, tuple | list):
-        rate = None  # it is by key
+        rate = None  # a rate by key is part of the task's limit: see `_with_rate`
     if rate is not None and not (is_number(rate) and rate > 0):
         raise InvalidConfig(key="rate", reason=f"must be a number of jobs a second above 0, not {rate!r}")
     if unique not in (None, True, False):
         _check_template("unique", signature, unique)
-    if (fair := options.get("fair")) is not None:
+    fair = options.get("fair")
+    if fair is not None:
         _check_template("fair", signature, fair)
         if not fields_of(fair):
             raise InvalidConfig(key="fair", reason=f'{fair!r} names no parameter, as "{{tenant}}" does')
@@ -202,7 +210,8 @@ def _times_of(options: ScheduleOptions) -> Repeated:
     every = options.get("every")
     if cron is not None and every is not None:
         raise InvalidConfig(key="every", reason="cannot be combined with cron=")
-    if (overlap := options.get("overlap", "allow")) not in ("allow", "skip"):
+    overlap = options.get("overlap", "allow")
+    if overlap not in ("allow", "skip"):
         raise InvalidConfig(key="overlap", reason=f"{overlap!r} is not 'allow' or 'skip'")
     when = when_of(
         delay=None, at=None, cron=cron, every=every, timezone=options.get("timezone", "UTC"), ttl=None
@@ -228,15 +237,19 @@ def _limit_of(signature: inspect.Signature, limit: object) -> KeyLimit | None:
 
 
 def _with_rate(signature: inspect.Signature, limit: KeyLimit | None, rate: object) -> KeyLimit | None:
+    """Add the option `rate` to a task's limit, if it is a rate by key. Both then need the same template."""
     if not isinstance(rate, tuple | list):
         return limit
     if len(rate) != 2 or not (is_number(rate[0]) and RATE_MIN <= rate[0] <= RATE_MAX):
         reason = f'{rate!r} is not such as (5, "{{tenant}}"), with a number from {RATE_MIN} to {RATE_MAX}'
         raise InvalidConfig(key="rate", reason=reason)
-    _check_template("rate", signature, rate[1])
-    if limit is not None and limit.key != rate[1]:
-        raise InvalidConfig(key="limit", reason=f"must have the same key as the rate, {rate[1]!r}")
-    return KeyLimit(None if limit is None else limit.slots, rate[1], rate[0])
+    per_second, template = rate
+    _check_template("rate", signature, template)
+    if limit is None:
+        return KeyLimit(None, template, per_second)
+    if limit.key != template:
+        raise InvalidConfig(key="limit", reason=f"must have the same key as the rate, {template!r}")
+    return KeyLimit(limit.slots, template, per_second)
 
 
 def _check_template(option: str, signature: inspect.Signature, template: object) -> None:

@@ -141,7 +141,8 @@ class _Relay:
                     lambda: self._outbox.take(now_ms(), now_ms() + TAKEN_MS, ROWS_MAX)
                 )
                 if rows:
-                    self._sending.add(batch := tasks.start(self._send(rows), "outbox"))
+                    batch = tasks.start(self._send(rows), "outbox")
+                    self._sending.add(batch)
                     batch.add_done_callback(self._sending.discard)
                 self._outbox.is_busy = bool(self._sending)
                 if len(self._sending) >= BATCHES_MAX:
@@ -156,14 +157,14 @@ class _Relay:
             failures = await app.session.acall(partial(send_rows, app, rows))
         except MillpondError as error:  # it could not connect
             failures = dict.fromkeys(rows, error)
-        passing = [error for error in failures.values() if _may_pass(error)]
-        if passing and not self._is_away:
-            _log.warning("the jobs in the outbox of app %s have to wait: %s", app.name, passing[0])
-        self._is_away = bool(passing)
+        transient = [error for error in failures.values() if _may_pass(error)]
+        if transient and not self._is_away:
+            _log.warning("the jobs in the outbox of app %s have to wait: %s", app.name, transient[0])
+        self._is_away = bool(transient)
         for row, failure in failures.items():
             if not _may_pass(failure):
-                what = "row %d of the outbox of app %s in %s cannot be sent, and stays there: %s"
-                _log.error(what, row.id, app.name, self._outbox.name, reason_of(failure))
+                template = "row %d of the outbox of app %s in %s cannot be sent, and stays there: %s"
+                _log.error(template, row.id, app.name, self._outbox.name, reason_of(failure))
         await self._in_database(partial(settle_rows, self._outbox, rows, failures))
 
     async def _in_database(self, work: Callable[[], T]) -> T | None:
@@ -172,8 +173,8 @@ class _Relay:
             result: T = await self._call(work)
         except Exception as error:  # each driver has errors of its own, and the rows are safe
             if not self._errors:
-                what = "app %s cannot use its outbox in %s; trying again: %s"
-                _log.warning(what, self._outbox.app.name, self._outbox.name, reason_of(error))
+                template = "app %s cannot use its outbox in %s; trying again: %s"
+                _log.warning(template, self._outbox.app.name, self._outbox.name, reason_of(error))
             self._errors += 1
             await self._close()
             return None
@@ -209,15 +210,15 @@ async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exce
     async def send(sequence: list[tuple[Row, Prepared]]) -> None:
         for index, (row, job) in enumerate(sequence):
             try:
-                (found,) = await app.sending([job])(jobs)
-                await note_original(job.call, found.id, jobs)
+                (enqueued,) = await app.sending([job])(jobs)
+                await note_original(job.call, enqueued.id, jobs)
             except Exception as error:  # no row may hold up the others, whatever it has
                 failures[row] = error
                 if _may_pass(error):  # the row is sent again soon, and later ones must not overtake it
                     failures.update((later, error) for later, _ in sequence[index:])
                     return
 
-    await jobs.port.together([send(each) for each in sequences.values()])
+    await jobs.port.together([send(sequence) for sequence in sequences.values()])
     return failures
 
 
@@ -225,19 +226,21 @@ def settle_rows(outbox: Outbox, rows: Sequence[Row], failures: dict[Row, Excepti
     """Delete the rows that were sent, and postpone the others, for longer after each failure."""
     postponed = []
     for row, error in failures.items():
-        seconds = _pause(1.0, row.failures, AGAIN_SECONDS_MAX if _may_pass(error) else REFUSED_SECONDS_MAX)
+        seconds_max = AGAIN_SECONDS_MAX if _may_pass(error) else REFUSED_SECONDS_MAX
+        seconds = _pause(1.0, row.failures, seconds_max)
         text = reason_of(error).replace("\0", " ")  # PostgreSQL refuses that character
         postponed.append(Postponed(row.id, now_ms() + round(seconds * 1000), row.failures + 1, text))
     outbox.settle([row.id for row in rows if row not in failures], postponed)
 
 
 def for_statements(ids: Sequence[int], *, is_mysql: bool) -> list[Sequence[int]]:
-    """Split the ids of rows into those that one statement may change.
+    """Split the ids of rows into groups, each of which one statement may change.
 
-    For several ids, MySQL may scan the table, and then waits for the row of each open transaction.
+    MySQL gets one id at a time. For several, it may scan the table, and then waits for the row of each open
+    transaction.
     """
     if is_mysql:
-        return [[each] for each in sorted(ids)]
+        return [[row_id] for row_id in sorted(ids)]
     return [ids] if ids else []
 
 

@@ -99,7 +99,7 @@ async def for_each(
     """Do the work for all items, for a bounded number at a time."""
     results = []
     for start in range(0, len(items), AT_ONCE):
-        results += await port.together([work(each) for each in items[start : start + AT_ONCE]])
+        results += await port.together([work(item) for item in items[start : start + AT_ONCE]])
     return results
 
 
@@ -144,6 +144,11 @@ class JobScans:
             self._lanes = await self._jobs.port.lanes()
         lanes = [lane for lane in self._lanes if queue in (None, queue_of(lane))]
         parts = [f"{place} {lane}" for place in _PLACES[state] if place != _STATUSES for lane in lanes]
+        if _STATUSES in _PLACES[state]:
+            parts.append(_STATUSES)
+
+        def is_wanted(job: ScannedJob | None) -> bool:
+            return job is not None and waiting in (None, job.info.is_waiting)
 
         async def scan_part(part: str, cursor: Cursor | None) -> Scan[ScannedJob | None]:
             place, _, lane = part.partition(" ")
@@ -151,11 +156,11 @@ class JobScans:
                 if place == _STATUSES:
                     return await self._scan_statuses(state, queue, cursor, each, waiting)
                 step = await self._scan_lane(lane, place, state, cursor, each)
-                jobs = [it if it and waiting in (None, it.info.is_waiting) else None for it in step.items]
+                jobs = [job if is_wanted(job) else None for job in step.items]
                 return Scan(jobs, step.rest)
             return Scan([], lambda _: None)
 
-        return await in_turn([*parts, _STATUSES] if _STATUSES in _PLACES[state] else parts, after, scan_part)
+        return await in_turn(parts, after, scan_part)
 
     async def _scan_lane(
         self, lane: str, place: str, state: State | None, cursor: Cursor | None, each: int
@@ -164,29 +169,43 @@ class JobScans:
         topic = self._topic(lane)
         if place == "scheduled":
             scheduled = await self._admin.scan_scheduled(topic, after=cursor, each=each, values=True)
-            views = await self._views([Found("scheduled", it.value or b"") for it in scheduled.items])
+            views = await self._views(
+                [Found("scheduled", message.value or b"") for message in scheduled.items]
+            )
             return Scan([*map(self._as_waiting, await self._described(views, state), views)], scheduled.rest)
         step = await self._admin.scan_queue(
             topic,
             topic,
-            state=next(it for it in _QUEUE_STATES if it == place),
+            state=next(queue_state for queue_state in _QUEUE_STATES if queue_state == place),
             after=cursor and cursor._replace(part=place),
             each=each,
         )
-        found = [
-            Found(it.state, it.record.value or b"", it.attempts, it.reason, it.due, it.worker, has_begun=True)
-            for it in step.items
+        messages = [
+            Found(
+                message.state,
+                message.record.value or b"",
+                message.attempts,
+                message.reason,
+                message.due,
+                message.worker,
+                has_begun=True,
+            )
+            for message in step.items
         ]
-        views = await self._views(found)
+        views = await self._views(messages)
         pairs = zip(await self._described(views, state), step.items, strict=True)
-        jobs = [job and ScannedJob(job.info, topic, it.record, it.id) for job, it in pairs]
+        jobs = [job and ScannedJob(job.info, topic, message.record, message.id) for job, message in pairs]
         return Scan([*map(self._as_waiting, jobs, views)], step.rest)
 
     def _as_waiting(self, job: ScannedJob | None, view: View | None) -> ScannedJob | None:
-        if job is None or view is None or job.info.state not in ("scheduled", "queued", "retrying"):
+        """Return a job that waits as a `WaitingJob`, and any other unchanged."""
+        if job is None or view is None:
+            return job
+        if job.info.state not in ("scheduled", "queued", "retrying"):
             return job
         waiting = WaitingJob(*job)
-        waiting.call, waiting.seen_ms = view.status.call, self._jobs.port.now_ms()
+        waiting.call = view.status.call
+        waiting.seen_ms = self._jobs.port.now_ms()
         return waiting
 
     async def _views(self, messages: Sequence[Found]) -> list[View | None]:
@@ -229,26 +248,30 @@ class JobScans:
         return jobs
 
     async def locate(self, job: str) -> ScannedJob:
+        """Return one job as a scan would. Raises UnknownJob."""
         view = await self._jobs.inspect(job)
-        (info,), call = await described(self._jobs.port, [view]), view.status.call
+        (info,) = await described(self._jobs.port, [view])
+        call = view.status.call
         topic = self._topic(call.lane)
         with suppress(UnknownTopic):
             if message := await self._admin.find_message(topic, topic, key=call.message_key.encode()):
-                return ScannedJob(
-                    info, topic, None if message.state == "settled" else message.record, message.id
-                )
+                record = None if message.state == "settled" else message.record
+                return ScannedJob(info, topic, record, message.id)
         return ScannedJob(info, topic)
 
     async def change(self, jobs: Sequence[ScannedJob], action: Action) -> int:
         """Apply an action to the jobs whose states allow it, and return how many were changed."""
         if action not in ("retry", "cancel", "purge"):
             raise InvalidConfig(key="action", reason=f"{action!r} is not retry, cancel or purge")
+        # Failed jobs are changed through their dead letters, many in one call. After a redrive, the worker
+        # that gets the message opens the job again.
         letters: dict[str, list[Stored]] = {}
         others = []
         for job in jobs:
-            if action != "cancel" and job.info.state == "failed" and job.record is not None:
-                letters.setdefault(job.topic, []).append(job.record)  # the worker opens the job again
-            elif action != "purge" and job.info.is_final == (action == "retry"):
+            is_failed = job.info.state == "failed"
+            if action != "cancel" and is_failed and job.record is not None:
+                letters.setdefault(job.topic, []).append(job.record)
+            elif action == ("retry" if job.info.is_final else "cancel"):  # the one that its state allows
                 others.append(job)
         count = 0
         for topic, records in letters.items():
@@ -257,11 +280,12 @@ class JobScans:
             )
         for start in range(0, len(others), TOGETHER):
             part = others[start : start + TOGETHER]
-            ended = await self._cancel_waiting(part) if action == "cancel" else set()
-            left = [job for job in part if job.info.id not in ended]
-            count += len(ended) + sum(
-                await for_each(self._jobs.port, left, partial(self._change_one, action=action))
-            )
+            cancelled: set[str] = set()
+            if action == "cancel":
+                cancelled = await self._cancel_waiting(part)
+            remaining = [job for job in part if job.info.id not in cancelled]
+            changed = await for_each(self._jobs.port, remaining, partial(self._change_one, action=action))
+            count += len(cancelled) + sum(changed)
         return count
 
     async def _cancel_waiting(self, jobs: Sequence[ScannedJob]) -> set[str]:

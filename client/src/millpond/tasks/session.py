@@ -123,11 +123,14 @@ class AppSession:
 
     def seconds_of(self, timeout: Duration | None) -> float | None:
         """Convert the timeout of a wait; None if it has no end. Raises TypeError and ValueError."""
-        if timeout is None or (found := seconds(timeout, "timeout")) == math.inf:
+        if timeout is None:
             return None
-        if not found >= 0:
+        timeout_s = seconds(timeout, "timeout")
+        if timeout_s == math.inf:
+            return None
+        if not timeout_s >= 0:  # also refuses NaN
             raise ValueError(f"timeout must be at least 0, not {timeout}")
-        return found
+        return timeout_s
 
     async def skip_sleeps(self, _jobs: Sequence[str]) -> int | None:
         """Return when a wait without a timeout ends; None for never. In tests, first move the clock past the
@@ -136,6 +139,8 @@ class AppSession:
         return None
 
     def until_ms(self, timeout: Duration | None) -> int | None:
-        """Return when a wait that begins now ends."""
-        found = self.seconds_of(timeout)
-        return None if found is None else self.now_ms() + math.ceil(found * 1000)
+        """Return when a wait with this timeout ends if it begins now; None for never."""
+        timeout_s = self.seconds_of(timeout)
+        if timeout_s is None:
+            return None
+        return self.now_ms() + math.ceil(timeout_s * 1000)

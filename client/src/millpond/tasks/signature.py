@@ -43,24 +43,26 @@ class Signature:
             reason = f"{error}; define or import it at the top of the module, and not only for type checkers"
             raise TypeError(f"an annotation of task {task} cannot be resolved: {reason}") from None
         self._hints: dict[str, Any] = {}
-        for name, each in self._signature.parameters.items():
+        """The type of each parameter's stored value."""
+        for name, parameter in self._signature.parameters.items():
             hint = hints.get(name, Any)
-            if each.kind is each.VAR_POSITIONAL:
+            if parameter.kind is parameter.VAR_POSITIONAL:
                 hint = list[hint]  # type: ignore[valid-type] # made at run time
-            elif each.kind is each.VAR_KEYWORD:
+            elif parameter.kind is parameter.VAR_KEYWORD:
                 hint = dict[str, hint]  # type: ignore[valid-type] # as above
             self._hints[name] = hint
         self._untyped = {name for name in self._hints if hints.get(name, Any) in (Any, object)}
+        """The parameters without a type, which take only plain JSON."""
         self._converters = {
-            name: self._converter(f"parameter {name!r}", it) for name, it in self._hints.items()
+            name: self._converter(f"parameter {name!r}", hint) for name, hint in self._hints.items()
         }
         returned = hints.get("return", Any)
-        self.result = self._converter(
-            "the result", None if returned in (typing.NoReturn, typing.Never) else returned
-        )
-        self.parameters = tuple(self._described(each) for each in self._signature.parameters.values())
-        self._required = frozenset(each.name for each in self.parameters if each.is_required)
-        kinds = {each.kind for each in self._signature.parameters.values()}
+        if returned in (typing.NoReturn, typing.Never):
+            returned = None
+        self.result = self._converter("the result", returned)
+        self.parameters = tuple(map(self._described, self._signature.parameters.values()))
+        self._required = frozenset(parameter.name for parameter in self.parameters if parameter.is_required)
+        kinds = {parameter.kind for parameter in self._signature.parameters.values()}
         named = {inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY}
         self._are_all_positional = kinds <= {inspect.Parameter.POSITIONAL_OR_KEYWORD}
         self._takes_names = kinds <= named and not hasattr(function, "__wrapped__")
@@ -102,8 +104,12 @@ class Signature:
         return encode({name: Raw(self._encode_one(name, value)) for name, value in given.items()})
 
     def has_extra_fields(self, arguments: bytes) -> bool:
-        """Whether even a worker of this release would find an unknown field in them. It warns once."""
-        if not self._is_strict or (b":{" not in arguments and b":[" not in arguments):
+        """Whether encoded arguments have a field that their annotation lacks, as an instance of a subclass
+        may. Even a worker of this release would refuse that. It warns once for each parameter.
+        """
+        if not self._is_strict:
+            return False
+        if b":{" not in arguments and b":[" not in arguments:  # only scalars, which have no fields
             return False
         for name, raw in _decode_object(arguments).items():
             try:
@@ -112,8 +118,8 @@ class Signature:
             except ValueError as error:
                 if name not in self._warned:
                     self._warned.add(name)
-                    what = "argument %r of task %s has more than its annotation, which workers drop: %s"
-                    logging.getLogger("millpond").warning(what, name, self._task, error)
+                    template = "argument %r of task %s has more than its annotation, which workers drop: %s"
+                    logging.getLogger("millpond").warning(template, name, self._task, error)
                 return True
         return False
 
@@ -123,13 +129,12 @@ class Signature:
             if name in self._untyped:
                 check_plain(value)
             data = converter.encode(value)
-            # Bytes are a string in JSON, so the converter takes either for the other.
-            is_doubtful = isinstance(value, _BINARY) or (
-                isinstance(value, str) and self._hints[name] in _BINARY
-            )
-            if is_doubtful and not (
-                isinstance(value, _BINARY) and isinstance(converter.decode(data), _BINARY)
-            ):
+            # Bytes are a string in JSON, so the converter takes either for the other. Refuse both mix-ups.
+            if isinstance(value, _BINARY):
+                is_mixed_up = not isinstance(converter.decode(data), _BINARY)
+            else:
+                is_mixed_up = isinstance(value, str) and self._hints[name] in _BINARY
+            if is_mixed_up:
                 raise TypeError(
                     f"{type(value).__name__} is not {inspect.formatannotation(self._hints[name])}"
                 )
@@ -170,11 +175,11 @@ def check_plain(value: Any) -> None:
     if isinstance(value, dict) and all(type(key) is str for key in value):
         value = list(value.values())
     if isinstance(value, list | tuple):
-        for each in value:
-            check_plain(each)
-    elif not (
-        value is None or type(value) in (str, int, bool) or (type(value) is float and math.isfinite(value))
-    ):
-        raise TypeError(
-            f"this {type(value).__name__} is not plain JSON; annotate the parameter with its type"
-        )
+        for item in value:
+            check_plain(item)
+        return
+    if value is None or type(value) in (str, int, bool):
+        return
+    if type(value) is float and math.isfinite(value):
+        return
+    raise TypeError(f"this {type(value).__name__} is not plain JSON; annotate the parameter with its type")

@@ -115,9 +115,16 @@ class Bound(Generic[P, R]):
         deferral = self._deferral
         if after_commit is not None or outbox is not None:
             deferral = deferral_of(self._task.app, after_commit, outbox)
-        given = {"delay": delay, "at": at, "ttl": ttl, "priority": priority, "queue": queue, "id": id}
-        changes: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
-        changes |= {} if debounce is None else {"debounce": debounce}
+        options = {
+            "delay": delay,
+            "at": at,
+            "ttl": ttl,
+            "priority": priority,
+            "queue": queue,
+            "id": id,
+            "debounce": debounce,
+        }
+        changes: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
         return Bound(self._task, replace(self._options, **changes), deferral)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
@@ -130,7 +137,8 @@ class Bound(Generic[P, R]):
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         call = self._call(args, kwargs)
         if self._deferral is not None:
-            await self._deferral.aadd(deferred := self._deferred([call]))
+            deferred = self._deferred([call])
+            await self._deferral.aadd(deferred)
             return deferred.jobs[0]
         session = self._task.app.session
         if self._options.id is not None:  # as in `submit`
@@ -140,7 +148,8 @@ class Bound(Generic[P, R]):
     def submit(self, call: TaskCall) -> Job[R]:
         # Adapters call this with the call of a prepared job.
         if self._deferral is not None:
-            self._deferral.add(deferred := self._deferred([call]))
+            deferred = self._deferred([call])
+            self._deferral.add(deferred)
             return deferred.jobs[0]
         session = self._task.app.session
         if self._options.id is not None:  # another job may have this id, so the fast path cannot send it
@@ -159,7 +168,9 @@ class Bound(Generic[P, R]):
         """Return the call to give to `current().call`, to `current().continue_as`, or as `then=` to
         `enqueue_many`. For `then=`, a delay counts from the end of the batch.
         """
-        if (self._options.id, self._options.debounce, self._options.at) != (None,) * 3:
+        options = self._options
+        has_time_of_its_own = options.at is not None or options.debounce is not None
+        if options.id is not None or has_time_of_its_own:
             reason = "another job or a batch starts it, so it cannot have id=, at= or debounce="
             raise InvalidConfig(key="then", reason=reason)
         return self.prepare(*args, **kwargs)
@@ -196,16 +207,24 @@ class Bound(Generic[P, R]):
             await self._deferral.aadd(deferred)
         return batch
 
-    def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], job: str = "") -> TaskCall:
+    def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], job_id: str = "") -> TaskCall:
+        """Check the arguments, and return the message of a job. Raises InvalidArguments.
+
+        The job's id is the one from `using(id=…)`, or else `job_id`, or else a new one.
+        """
         task = self._task
         arguments = task.signature.encode(args, kwargs)
-        call = call_of(task.info, arguments, self._options, job or new_id(), task.app.session.now_ms())
-        if call.key and not (job or self._options.id):
+        call = call_of(task.info, arguments, self._options, job_id or new_id(), task.app.session.now_ms())
+        has_new_id = not (job_id or self._options.id)
+        if call.key and has_new_id:
             call = structs.replace(call, id=beside_key(call.id, call.key))
+        # What a job or a worker's process enqueues continues accepted work, and may use a disk's reserve.
         if running_job.get() is not None or task.app._only_works:  # noqa: SLF001 - it is not for programs
             call = structs.replace(call, is_follow_up=True)
-        task.slot_of(call)  # a template that does not fit is refused here, and not by the worker
-        return structs.replace(call, is_strict=False) if task.signature.has_extra_fields(arguments) else call
+        task.slot_of(call)  # arguments that do not fit a limit's template raise here, and not in the worker
+        if task.signature.has_extra_fields(arguments):  # no worker would take the job if it were strict
+            return structs.replace(call, is_strict=False)
+        return call
 
     def _submit(self, call: TaskCall) -> Work[Enqueued]:
         """Return the work that enqueues one job on the normal path."""
@@ -221,27 +240,39 @@ class Bound(Generic[P, R]):
         app = self._task.app
         is_named = self._options.id is not None and batch is None
         prepared = [Prepared(app.name, call, then, is_named, batch) for call in calls]
-        return Deferred(app, prepared, is_coming=self._deferral is not None and self._deferral.is_outbox)
+        is_in_outbox = self._deferral is not None and self._deferral.is_outbox
+        return Deferred(app, prepared, is_coming=is_in_outbox)
 
     def _deferred_many(self, planned: Planned) -> tuple[Deferred, Batch[R]]:
+        """Return the jobs of a batch for the deferral to hold back, and the batch's handle."""
         record, calls, then = planned
-        alone = self._deferred([then] if then else [], None, record)  # what is sent if there are no members
-        deferred = self._deferred(calls, then, record) if calls else alone
-        last = alone.jobs[0] if then else None
-        return deferred, batch_of(self._task.app, record, deferred.jobs[: len(calls)], last, is_new=True)
+        if then is None:
+            continuation = self._deferred([], None, record)
+            then_job = None
+        else:
+            continuation = self._deferred([then], None, record)
+            then_job = continuation.jobs[0]
+        if calls:  # each member carries the continuation
+            deferred = self._deferred(calls, then, record)
+        else:
+            deferred = continuation
+        members = deferred.jobs[: len(calls)]
+        return deferred, batch_of(self._task.app, record, members, then_job, is_new=True)
 
-    def _planned(self, given: Iterable[Arguments], then: Prepared | None, errors: Errors) -> Planned:
+    def _planned(self, items: Iterable[Arguments], then: Prepared | None, errors: Errors) -> Planned:
+        """Check all that `enqueue_many` was given, and return the batch with its messages."""
         app = self._task.app
         if errors not in ("wait", "collect"):
             raise InvalidConfig(key="errors", reason=f"{errors!r} is not 'wait' or 'collect'")
         if self._options.debounce is not None:
             raise InvalidConfig(key="using", reason="debounce= is for single jobs")
-        if then is not None and not (
-            isinstance(then, Prepared) and then.app_name == app.name and not then.call.key
-        ):
-            reason = f"must be `task.later(…)` of a task of app {app.name} that is not unique"
-            raise InvalidConfig(key="then", reason=reason)
-        calls = [self._call(*self._split(each, index), "member") for index, each in enumerate(given)]
+        if then is not None:
+            is_of_this_app = isinstance(then, Prepared) and then.app_name == app.name
+            if not is_of_this_app or then.call.key:
+                reason = f"must be `task.later(…)` of a task of app {app.name} that is not unique"
+                raise InvalidConfig(key="then", reason=reason)
+        # "member" only saves making an id for each call, since `plan` gives the members their ids.
+        calls = [self._call(*self._split(item, index), "member") for index, item in enumerate(items)]
         return plan(
             calls,
             then.call if then else None,
@@ -252,23 +283,29 @@ class Bound(Generic[P, R]):
         )
 
     def _submit_many(self, planned: Planned) -> Work[Batch[R]]:
+        """Return the work that enqueues a batch, or finds the earlier batch with the same id."""
+
         async def submit(jobs: Jobs) -> Batch[R]:
-            app, (record, found) = self._task.app, await enqueue_batch(jobs, planned)
-            if record.task not in ("", planned.record.task) and app.find_task(record.task) is not self._task:
+            app = self._task.app
+            record, enqueued = await enqueue_batch(jobs, planned)
+            # An earlier batch may name this task by an alias. One without members names no task.
+            has_other_name = record.task not in ("", planned.record.task)
+            if has_other_name and app.find_task(record.task) is not self._task:
                 raise InvalidRequest(reason=f"batch {record.name} exists, with jobs of {record.task}")
             warn_if_other(record, planned.record)
-            members = [Job[R](app, each.id, record.lane, is_new=each.is_new) for each in found]
+            members = [Job[R](app, job.id, record.lane, is_new=job.is_new) for job in enqueued]
             return batch_of(app, record, members, is_new=record.token == planned.record.token)
 
         return submit
 
-    def _split(self, given: Arguments, index: int) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        if isinstance(given, Mapping):
-            return (), given
-        if not isinstance(given, tuple | list):
-            reason = f"item {index} is {type(given).__name__}, not a tuple such as (value,) or a dict"
+    def _split(self, item: Arguments, index: int) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return the positional and the keyword arguments in one item of `enqueue_many`."""
+        if isinstance(item, Mapping):
+            return (), item
+        if not isinstance(item, tuple | list):
+            reason = f"item {index} is {type(item).__name__}, not a tuple such as (value,) or a dict"
             raise InvalidArguments(task=self._task.name, reason=reason)
-        return given, {}
+        return item, {}
 
 
 class Task(Bound[P, R]):
@@ -310,10 +347,12 @@ class Task(Bound[P, R]):
         return structs.replace(self.settings.info, parameters=self.signature.parameters)
 
     def slot_of(self, call: TaskCall) -> KeyLimit | None:
-        """Return the limit of a job, and its key for that. Raises InvalidArguments."""
-        if (limit := self.settings.limit) is None:
+        """Return the task's limit with this job's key in it, or None. Raises InvalidArguments."""
+        limit = self.settings.limit
+        if limit is None:
             return None
-        first_name = (*self.info.aliases, self.name)[0]  # which the release before a renaming uses too
+        # The key has the task's oldest name, so that releases before and after a renaming share the limit.
+        first_name = (*self.info.aliases, self.name)[0]
         return limit._replace(key=key_of(self.info, limit.key, bytes(call.arguments), first_name))
 
 
@@ -338,5 +377,12 @@ def default_name(function: Callable[..., Any]) -> str:
         main = sys.modules.get(module)
         spec = getattr(main, "__spec__", None)
         path = function.__globals__.get("__file__")
-        module = spec.name if spec is not None else Path(path).stem if path else "main"
-    return f"{module}.{function.__name__ if '<locals>' in function.__qualname__ else function.__qualname__}"
+        if spec is not None:  # started with `python -m`
+            module = spec.name
+        elif path:
+            module = Path(path).stem
+        else:
+            module = "main"
+    if "<locals>" in function.__qualname__:
+        return f"{module}.{function.__name__}"
+    return f"{module}.{function.__qualname__}"

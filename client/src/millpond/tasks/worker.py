@@ -93,13 +93,22 @@ class Worker:
                 "each process imports the main module: start the worker under `if __name__ == '__main__':`"
             )
             raise InvalidConfig(key="run_in", reason=reason)
-        numbers = {"processes": processes, "max_jobs": max_jobs, "max_memory": max_memory}
-        for name, number in (numbers | {"concurrency": concurrency}).items():
-            if number is not None and (type(number) is not int or number < 1):
+        numbers = {
+            "processes": processes,
+            "max_jobs": max_jobs,
+            "max_memory": max_memory,
+            "concurrency": concurrency,
+        }
+        for name, number in numbers.items():
+            is_valid = number is None or (type(number) is int and number >= 1)
+            if not is_valid:
                 raise InvalidConfig(key=name, reason=f"must be a whole number of at least 1, not {number!r}")
         if max(concurrency or 0, processes or 0) > CONCURRENCY_MAX:
             raise InvalidConfig(key="concurrency", reason=f"must be at most {CONCURRENCY_MAX}")
-        self._queues = None if queues is None else [queues] if isinstance(queues, str) else list(queues)
+        if isinstance(queues, str):
+            queues = [queues]
+        self._queues = None if queues is None else list(queues)
+        """The queues to work on. None stands for all."""
         if self._queues == []:
             raise InvalidConfig(key="queues", reason="must not be empty")
         for queue in self._queues or ():
@@ -144,8 +153,9 @@ class Worker:
                 await self.wait()
 
         self.waits_for_cluster = False
-        is_all = threading.current_thread() is threading.main_thread()
-        with suppress(KeyboardInterrupt), self._as_whole_process() if is_all else nullcontext():
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        scope = self._as_whole_process() if is_main_thread else nullcontext()
+        with suppress(KeyboardInterrupt), scope:
             asyncio.run(run())
 
     @contextmanager
@@ -183,8 +193,9 @@ class Worker:
             services = Tasks("worker")
             stack.push_async_callback(services.stop)
             relays = [outbox.relay for outbox in app.outboxes]
-            for service in (*app.services, *relays) if isinstance(session, ThreadSession) else ():
-                services.start(_keep_running(service), "service")
+            if isinstance(session, ThreadSession):
+                for service in (*app.services, *relays):
+                    services.start(_keep_running(service), "service")
             self._stack = stack.pop_all()
         return self
 
@@ -210,7 +221,8 @@ class Worker:
     async def _serve_or_fail(self, loop: asyncio.AbstractEventLoop) -> Exception | None:
         """Serve until the worker stops. Returns the error that has stopped it, for `wait` to raise."""
         try:
-            if isinstance(session := self._app.session, ThreadSession):
+            session = self._app.session
+            if isinstance(session, ThreadSession):
                 await self._serve_until_stopped(session, loop)
             else:  # in tests, where the worker runs no jobs
                 self._obstacle = ""
@@ -234,9 +246,12 @@ class Worker:
         try:
             stopping = tasks.start(_reached(self._stopping), "stop")
             await asyncio.wait([serving, stopping], return_when=asyncio.FIRST_COMPLETED)
-            if (serving.done() or self._dispatch is not None) and (failure := await serving) is not None:
-                raise failure
-        finally:  # a stop does not wait for a connection
+            # A worker that has begun ends its jobs first. One that is still connecting is cancelled.
+            if serving.done() or self._dispatch is not None:
+                failure = await serving
+                if failure is not None:
+                    raise failure
+        finally:
             await tasks.stop()
 
     async def _serve_when_possible(
@@ -249,8 +264,9 @@ class Worker:
         while not self._stopping.done():
             try:
                 await session.acall(lambda jobs: self._serve(jobs, loop))
-            except Exception as error:  # raised by the caller, unless it may pass
-                if not (self.waits_for_cluster and self._obstacle and _may_pass(error)):
+            except Exception as error:  # the caller raises it, unless the start is tried again
+                may_start_again = self.waits_for_cluster and bool(self._obstacle)
+                if not (may_start_again and _may_pass(error)):
                     return error
                 if not has_warned:
                     _log.warning("the worker of app %s cannot start; trying again: %s", self._app.name, error)
@@ -284,12 +300,15 @@ class Worker:
         """Return what blocks the worker, for health checks. It can be called in any thread."""
         if obstacle := self._obstacle:
             return [f"the worker of app {self._app.name} takes no jobs: {obstacle}"]
-        found = [
+        of_lanes = [
             problem
             for lane_worker in list(self._lane_workers.values())
             for problem in lane_worker.health_problems()
         ]
-        return [*dict.fromkeys(found), *([] if self._dispatch is None else self._dispatch.health_problems())]
+        problems = list(dict.fromkeys(of_lanes))  # several lanes may have the same problem
+        if self._dispatch is not None:
+            problems += self._dispatch.health_problems()
+        return problems
 
     def prometheus(self) -> str:
         """Return the metrics by task in the text format of Prometheus. It can be called in any thread."""
@@ -300,7 +319,10 @@ class Worker:
     @property
     def is_stuck(self) -> bool:
         dispatch = self._dispatch
-        return dispatch is not None and bool(dispatch.overruns.stuck) and not self._stopping.done()
+        # Whether a body seems never to end, and the worker is not stopping yet.
+        if dispatch is None or not dispatch.overruns.stuck:
+            return False
+        return not self._stopping.done()
 
     def block_until_drained(self) -> None:
         self._drained.wait(min(self._grace + DRAIN_SECONDS, threading.TIMEOUT_MAX))
@@ -325,7 +347,7 @@ class Worker:
             stack.push_async_callback(self._close_gates)
             stack.callback(dispatch.stop)
             failures: list[Exception] = []
-            queues = cache(self._budget_of)
+            budget_of_queue = cache(self._budget_of)  # the lanes of a queue share one budget
             pool = Budget(self._pool.processes, dispatch.is_pool_starting)
 
             async def take(lane_worker: LaneWorker, gate: Gate) -> None:
@@ -340,8 +362,9 @@ class Worker:
             async def open_new_lanes() -> None:
                 for lane in await self._lanes(backend):
                     if lane not in self._lane_workers:
-                        opening = self._opened(backend, lane, queues(queue_of(lane)), pool)
-                        lanes.start(take(*await leases.enter_async_context(opening)), "lane")
+                        opening = self._opened(backend, lane, budget_of_queue(queue_of(lane)), pool)
+                        lane_worker, gate = await leases.enter_async_context(opening)
+                        lanes.start(take(lane_worker, gate), "lane")
 
             # This comes after the lifespans, which may complete the models of arguments.
             declare = partial(declaration_of, has_outbox=bool(self._app.outboxes))
@@ -352,10 +375,11 @@ class Worker:
             await open_new_lanes()
             self._obstacle = ""
             _reach(self._started)
-            upkeep = [lanes.start(self._beat(release, open_new_lanes), "release")]
-            upkeep += [lanes.start(self._stop_when_empty(backend), "burst")] if self._is_burst else []
+            periodic = [lanes.start(self._beat(release, open_new_lanes), "release")]
+            if self._is_burst:
+                periodic.append(lanes.start(self._stop_when_empty(backend), "burst"))
             await _reached(self._stopping)
-            await end(*upkeep)
+            await end(*periodic)
             leases.push_async_callback(_leave, release)
         if failures:
             raise failures[0]
@@ -369,11 +393,13 @@ class Worker:
             async with kept:
                 await overruns.release_when_ended()
 
-        if overruns.kept:
-            for lane_worker in self._lane_workers.values():
-                await lane_worker.flush()
-            if isinstance(session := self._app.session, ThreadSession) and (tasks := session.tasks):
-                tasks.start(keep(leases.pop_all()), "leases")
+        if not overruns.kept:
+            return
+        for lane_worker in self._lane_workers.values():
+            await lane_worker.flush()
+        session = self._app.session
+        if isinstance(session, ThreadSession) and (tasks := session.tasks):
+            tasks.start(keep(leases.pop_all()), "leases")
 
     def _takes(self, queue: str) -> bool:
         return self._queues is None or queue in self._queues
@@ -387,9 +413,13 @@ class Worker:
         return [lane for lane in lanes if self._takes(queue_of(lane))]
 
     def _budget_of(self, queue: str) -> Budget:
-        """Without a `concurrency`, a queue that is only for the pool may use all processes."""
-        own = [task.settings.is_in_process for task in self._app.tasks.values() if task.info.queue == queue]
-        return Budget(max(self._concurrency, self._pool_concurrency if own and all(own) else 0))
+        """Make the budget of a queue. Without a `concurrency`, a queue whose tasks all run in the pool may
+        use all processes.
+        """
+        own_tasks = [task for task in self._app.tasks.values() if task.info.queue == queue]
+        if own_tasks and all(task.settings.is_in_process for task in own_tasks):
+            return Budget(max(self._concurrency, self._pool_concurrency))
+        return Budget(self._concurrency)
 
     async def _close_gates(self) -> None:
         for lane, lane_worker in list(self._lane_workers.items()):
@@ -406,13 +436,16 @@ class Worker:
         tasks = [task for task in self._app.tasks.values() if lane in _lanes_of(task.info, queue_of(lane))]
         rate = min((task.info.rate for task in tasks if task.info.rate is not None), default=None)
         # A queue that is no task's own gets its jobs by `using(queue=…)`, which may be those of any task.
-        own = [task for task in tasks if task.info.queue == queue_of(lane)] or tasks
-        is_mixed = not (own and all(task.settings.is_in_process for task in own))
+        own_tasks = [task for task in tasks if task.info.queue == queue_of(lane)] or tasks
+        is_mixed = not (own_tasks and all(task.settings.is_in_process for task in own_tasks))
         concurrency = self._concurrency if is_mixed else self._pool_concurrency
-        fair = BY_HEADER + FAIR if any(task.info.fair for task in own) else None
+        fair = None
+        if any(task.info.fair for task in own_tasks):
+            fair = BY_HEADER + FAIR
         async with backend.open_worker(lane, concurrency, rate, fair) as lane_worker:
             gate = Gate(queue, pool, lane_worker, is_mixed=is_mixed, has_rate=rate is not None)
-            self._lane_workers[lane], self._gates[lane] = lane_worker, gate
+            self._lane_workers[lane] = lane_worker
+            self._gates[lane] = gate
             yield lane_worker, gate
 
     async def _beat(self, release: Declarer, open_lanes: Callable[[], Awaitable[None]]) -> None:
@@ -438,8 +471,9 @@ class Worker:
             with suppress(MillpondError):
                 is_relaying = any(outbox.is_busy for outbox in self._app.outboxes)
                 counts = [await backend.count(lane) for lane in list(self._lane_workers)]
-                is_away = any(gate.has_jobs_away for gate in self._gates.values())
-                is_busy = is_relaying or is_away or any(it["ready"] or it["leased"] for it in counts)
+                has_jobs_away = any(gate.has_jobs_away for gate in self._gates.values())
+                has_messages = any(count["ready"] or count["leased"] for count in counts)
+                is_busy = is_relaying or has_jobs_away or has_messages
                 empty_rounds = 0 if is_busy else empty_rounds + 1
         self.stop()
 
@@ -499,5 +533,6 @@ def _release_of(app: App, declared: bytes) -> str:
     digest = hashlib.blake2b(declared, digest_size=8)
     for module in sorted({task.function.__module__ for task in app.tasks.values()}):
         with suppress(OSError):
-            digest.update(Path(getattr(sys.modules.get(module), "__file__", None) or "").read_bytes())
+            path = getattr(sys.modules.get(module), "__file__", None) or ""
+            digest.update(Path(path).read_bytes())
     return digest.hexdigest()

@@ -108,9 +108,9 @@ class StepCalls:
         `astep` is the twin for coroutines; it runs a plain function in a thread.
         """
         call = self._job._in_thread(name, "step")
-        given = self._function(function, args, kwargs)
-        outcome = blocking(call.outcome(partial(call.compute, given)))
-        result: T = results.of_function(call, outcome, given.converter)
+        step_function = self._function(function, args, kwargs)
+        outcome = blocking(call.outcome(partial(call.compute, step_function)))
+        result: T = results.of_function(call, outcome, step_function.converter)
         return result
 
     @overload
@@ -123,20 +123,21 @@ class StepCalls:
 
     async def astep(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         call = self._job._in_task(name, "step")
-        given = self._function(function, args, kwargs)
-        return results.of_function(call, await call.outcome(partial(call.compute, given)), given.converter)
+        step_function = self._function(function, args, kwargs)
+        outcome = await call.outcome(partial(call.compute, step_function))
+        return results.of_function(call, outcome, step_function.converter)
 
     def _function(
         self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Function:
         waits, timeout_ms = self._options
         return Function(
-            partial(function, *args, **kwargs),
-            inspect.iscoroutinefunction(function),
-            result_converter(function),
-            waits or (),
-            None if timeout_ms is None else timeout_ms / 1000,
-            self._job._is_lasting,
+            run=partial(function, *args, **kwargs),
+            is_coroutine=inspect.iscoroutinefunction(function),
+            converter=result_converter(function),
+            waits=waits or (),
+            timeout_s=None if timeout_ms is None else timeout_ms / 1000,
+            is_lasting=self._job._is_lasting,
         )
 
     # --- children ---------------------------------------------------------------------------------------
@@ -156,32 +157,36 @@ class StepCalls:
         It raises JobFailed for the first that has no result. With `errors="collect"`, the list has that error
         in the result's place. `acall_many` is the twin for coroutines.
         """
-        given = list(jobs)
+        prepared = list(jobs)
         call = self._job._in_thread(name, "jobs")
-        children = self._children(call, given, errors)
+        children = self._children(call, prepared, errors)
         outcome = blocking(call.outcome(children.wait, children.match))
         return results.of_children(call, outcome, children, self._job._app.find_task, errors == "collect")
 
     async def acall_many(
         self, name: str, jobs: Iterable[Prepared], /, *, errors: Errors = "raise"
     ) -> list[Any]:
-        given = list(jobs)
+        prepared = list(jobs)
         call = self._job._in_task(name, "jobs")
-        children = self._children(call, given, errors)
+        children = self._children(call, prepared, errors)
         outcome = await call.outcome(children.wait, children.match)
         return results.of_children(call, outcome, children, self._job._app.find_task, errors == "collect")
 
     def _children(self, call: StepCall, jobs: list[Prepared], errors: Errors) -> Children:
-        app, (waits, timeout_ms) = self._job._app, self._options
+        """Check the jobs and options of a call with children. Wrong ones fail the job."""
+        app = self._job._app
+        waits, timeout_ms = self._options
         if errors not in ("raise", "collect"):
             error = InvalidConfig(key="errors", reason=f"{errors!r} is not 'raise' or 'collect'")
             call.stepper.end(Stop("fail", error))
-        if not all(_is_call_of(app, it) and not it.call.key for it in jobs):
+        if not all(_is_call_of(app, job) and not job.call.key for job in jobs):
             reason = (
                 f"the step {call.name!r} takes `task.later(…)` of tasks of app {app.name} that are not unique"
             )
             call.stepper.end(Stop("fail", InvalidRequest(reason=reason)))
-        calls = [it.call if waits is None else replace(it.call, retries=waits) for it in jobs]
+        calls = [job.call for job in jobs]
+        if waits is not None:
+            calls = [replace(child, retries=waits) for child in calls]
         return Children(call, calls, app.find_task, timeout_ms=timeout_ms, collects=errors == "collect")
 
 
@@ -206,10 +211,12 @@ class Steps(StepCalls):
         raise NotImplementedError
 
     def _begin(self) -> Stepper:
+        """Return the state of the pass, if a call may begin here. Raises Suspended otherwise."""
         stepper = self._stepper()
         stepper.check()
-        if (running := running_step.get()) is not None and running.job is self:
-            reason = f"steps do not nest, and the function of {running.name!r} begins one"
+        step = running_step.get()
+        if step is not None and step.job is self:
+            reason = f"steps do not nest, and the function of {step.name!r} begins one"
             stepper.end(Stop("fail", InvalidRequest(reason=reason)))
         return stepper
 
@@ -227,9 +234,10 @@ class Steps(StepCalls):
     @property
     def step_id(self) -> str:
         """In a step's function: an id that is the same each time that the step runs, for idempotency keys."""
-        if (running := running_step.get()) is None or running.job is not self:
+        step = running_step.get()
+        if step is None or step.job is not self:
             raise InvalidRequest(reason="step_id is only known in the function of a step")
-        return self._stepper().rules.step_id(running.name)
+        return self._stepper().rules.step_id(step.name)
 
     def undoing(self) -> AbstractContextManager[None]:
         """Return a context manager for steps that undo others. Its calls do not raise JobCancelled, and
@@ -367,7 +375,9 @@ def _until_ms(call: StepCall, until: Until | None, waiting: Entry | None) -> int
         return milliseconds(until, "until")
     seconds = in_seconds(until) if isinstance(until, timedelta) else until
     is_past = is_number(seconds) and -math.inf < seconds < 0
-    return call.stepper.now_ms() + (0 if is_past else delay_ms(until))
+    if is_past:
+        return call.stepper.now_ms()
+    return call.stepper.now_ms() + delay_ms(until)
 
 
 def _sleep(call: StepCall, until: Until) -> Coroutine[Any, Any, Outcome]:
@@ -399,11 +409,13 @@ def _receive(call: StepCall, channel: str, kind: Any, timeout: Until | None) -> 
     except InvalidRequest as error:
         call.stepper.end(Stop("fail", error))
 
-    async def look(until_ms: int | None, jobs: Jobs) -> Entry | None:
+    async def rule(until_ms: int | None, jobs: Jobs) -> Entry | None:
         ended = await call.stepper.rules.receive(jobs, call.name, channel, until_ms)
-        return ended if ended is None else results.checked_message(ended, kind)
+        if ended is None:
+            return None
+        return results.checked_message(ended, kind)
 
     def anew(waiting: Entry | None) -> Awaitable[Outcome]:
-        return call.wait(partial(look, _until_ms(call, timeout, waiting)))
+        return call.wait(partial(rule, _until_ms(call, timeout, waiting)))
 
     return call.outcome(anew)

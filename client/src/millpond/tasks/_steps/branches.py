@@ -91,7 +91,8 @@ def busy_branches(job: object, package: str) -> asyncio.Future[Busy]:
     search = _searches.setdefault(loop, _Search())
     if not search.asked:
         loop.call_at(search.rests_until, search.answer, loop)
-    search.asked.append((job, package, answer := loop.create_future()))
+    answer = loop.create_future()
+    search.asked.append((job, package, answer))
     return answer
 
 
@@ -103,15 +104,22 @@ def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
         places = {frame.f_code.co_qualname for frame in frames}
         waiter = getattr(task, "_fut_waiter", None)
         is_blocked = waiter is not None and not waiter.done()
-        if is_blocked and (places & _JOINS or all(it.done() or it in branches for it in awaited_by(task))):
-            continue
+        if is_blocked:
+            waits_for_own_job = places & _JOINS or all(
+                future.done() or future in branches for future in awaited_by(task)
+            )
+            if waits_for_own_job:
+                continue
 
-        own = [frame for frame in frames if is_of_program(frame, package)]
-        name = f"{own[0].f_code.co_qualname} (line {own[0].f_lineno})" if own else task.get_name()
+        own_frames = [frame for frame in frames if is_of_program(frame, package)]
+        if own_frames:
+            name = f"{own_frames[0].f_code.co_qualname} (line {own_frames[0].f_lineno})"
+        else:
+            name = task.get_name()
         busy = busy._replace(any=name)
         if not (is_blocked and places & _LOCKS):
             busy = busy._replace(beside_locks=name)
-            if own or task in awaited:
+            if own_frames or task in awaited:
                 return busy._replace(of_program=name)
     return busy
 
@@ -124,7 +132,9 @@ def package_of(frame: FrameType) -> str:
 def is_of_program(frame: FrameType, package: str) -> bool:
     """Whether a frame runs the program's own code, and not that of a library."""
     module = package_of(frame)
-    return module == package or not (module == "millpond" or frame.f_code.co_filename.startswith(_LIBRARIES))
+    if module == package:
+        return True
+    return not (module == "millpond" or frame.f_code.co_filename.startswith(_LIBRARIES))
 
 
 def is_at_lock(task: asyncio.Task[Any]) -> bool:
@@ -139,10 +149,14 @@ def has_unseen_error(future: asyncio.Future[Any]) -> bool:
 
 
 def unseen_errors(job: object, failed: Iterable[asyncio.Task[Any]]) -> list[BaseException]:
-    """Return the exceptions of ended branches that nobody has got yet, as in a `gather` that returns them."""
-    futures = [*failed, *(it for task in tasks_of(job) for it in awaited_by(task))]
-    unseen = [it for it in futures if has_unseen_error(it)]
-    return [error for it in unseen if (error := getattr(it, "_exception", None)) is not None]
+    """Return the exceptions of ended branches that nobody has got yet, as in a
+    `gather(return_exceptions=True)` that still waits for other branches. `failed`: the tasks in which steps
+    have failed.
+    """
+    futures = [*failed, *(future for task in tasks_of(job) for future in awaited_by(task))]
+    # `exception()` would mark the exception as retrieved.
+    errors = [getattr(future, "_exception", None) for future in futures if has_unseen_error(future)]
+    return [error for error in errors if error is not None]
 
 
 def tasks_of(job: object) -> set[asyncio.Task[Any]]:
@@ -151,17 +165,22 @@ def tasks_of(job: object) -> set[asyncio.Task[Any]]:
 
 
 def _branches_of(jobs: Iterable[object]) -> dict[int, set[asyncio.Task[Any]]]:
-    """By the `id` of each job. What a step's function has started, such as a connection's reader, is none."""
-    found = {id(job): set[asyncio.Task[Any]]() for job in jobs}
+    """Return the branches of each job, by the job's `id`: the tasks whose context has that job.
+
+    A task that a step's function has started, such as the reader of a connection, is no branch.
+    """
+    branches = {id(job): set[asyncio.Task[Any]]() for job in jobs}
     for task in asyncio.all_tasks():
-        # Python 3.11 lacks `get_context`.
-        contexts = [task.get_context()] if hasattr(task, "get_context") else gc.get_referents(task)
-        context = next((it for it in contexts if isinstance(it, Context)), Context())
+        if hasattr(task, "get_context"):
+            candidates = [task.get_context()]
+        else:  # Python 3.11
+            candidates = gc.get_referents(task)
+        context = next((candidate for candidate in candidates if isinstance(candidate, Context)), Context())
         step = context.get(running_step)
-        for job in found.keys() & map(id, context.values()):
-            if step is None or id(step.job) != job:
-                found[job].add(task)
-    return found
+        for job_id in branches.keys() & map(id, context.values()):
+            if step is None or id(step.job) != job_id:
+                branches[job_id].add(task)
+    return branches
 
 
 def frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
@@ -175,59 +194,72 @@ def frames_of(task: asyncio.Task[Any]) -> list[FrameType]:
 
 
 def awaited_by(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
-    """Yield the futures behind the `gather`, `wait` or `wait_for` at which a task is."""
-    left = [getattr(task, "_fut_waiter", None)]
-    for frame in frames_of(task)[-1:]:
-        if frame.f_globals.get("__name__") == "asyncio.tasks":
-            given = frame.f_locals
-            left = {"_wait": list(given.get("fs", ())), "wait_for": [given.get("fut")]}.get(
-                frame.f_code.co_name, left
-            )
-    while left:
-        if children := getattr(future := left.pop(), "_children", None):
-            left += children
+    """Yield the futures for which a task waits. For a `gather`, `wait` or `wait_for`, those are the futures
+    that it was given.
+    """
+    to_visit = [getattr(task, "_fut_waiter", None)]
+    frames = frames_of(task)
+    if frames and frames[-1].f_globals.get("__name__") == "asyncio.tasks":
+        variables = frames[-1].f_locals
+        by_function = {"_wait": list(variables.get("fs", ())), "wait_for": [variables.get("fut")]}
+        to_visit = by_function.get(frames[-1].f_code.co_name, to_visit)
+    while to_visit:
+        future = to_visit.pop()
+        if children := getattr(future, "_children", None):  # the future of a `gather`
+            to_visit += children
         elif future is not None:
             yield future
 
 
 class Waiter(NamedTuple):
-    """A task that waits for its child, or only has that in this TaskGroup."""
+    """A task above another: it waits for that child, or has started it in a task group."""
 
     task: asyncio.Task[Any]
     group: object | None
+    """None if the task waits for its child. Otherwise the task group in whose block it still does
+    other work.
+    """
     level: int
-    """1 if its child is the task that was asked about, 2 if it is the waiter of that one, and so on."""
+    """1 if its child is the task that was asked about, 2 if its child is the waiter of that one,
+    and so on.
+    """
 
 
 def waiters_of(task: asyncio.Task[Any], body_task: object) -> list[Waiter]:
-    """Return the tasks up to the body's that wait for this one, also through others, the nearest first."""
-    found = [Waiter(task, None, 0)]
-    for below in found:  # which grows meanwhile
+    """Return the tasks that wait for this one, directly or through others, up to the body's. The nearest come
+    first.
+    """
+    waiters = [Waiter(task, None, 0)]
+    for below in waiters:  # a breadth-first search: the list grows meanwhile
         if below.task is body_task:
             continue
         for above, group in _direct_waiters_of(below.task).items():
-            if all(it.task is not above for it in found):
-                found.append(Waiter(above, group, below.level + 1))
-    return found[1:]
+            if all(waiter.task is not above for waiter in waiters):
+                waiters.append(Waiter(above, group, below.level + 1))
+    return waiters[1:]
 
 
 def _direct_waiters_of(task: asyncio.Task[Any]) -> dict[asyncio.Task[Any], object | None]:
-    """Follow the callbacks by which the end of a task wakes others."""
-    found: dict[asyncio.Task[Any], object | None] = {}
+    """Return the tasks directly above a task, each with its `Waiter.group`. This follows the callbacks by
+    which the end of a task wakes others.
+    """
+    waiters: dict[asyncio.Task[Any], object | None] = {}
     futures: list[asyncio.Future[Any]] = [task]
-    for future in futures:  # which grows meanwhile
+    for future in futures:  # the list grows meanwhile, by the futures that the end of these would end
         for callback, _context in getattr(future, "_callbacks", None) or ():
             owner = getattr(callback, "__self__", None)
             if isinstance(owner, asyncio.Task):
-                found[owner] = None
+                waiters[owner] = None
             elif isinstance(owner, asyncio.TaskGroup) and (parent := getattr(owner, "_parent_task", None)):
-                found.setdefault(parent, None if getattr(owner, "_exiting", False) else owner)
+                is_exiting = getattr(owner, "_exiting", False)
+                waiters.setdefault(parent, None if is_exiting else owner)
             else:
-                futures += [it for it in _ended_by(callback) if it not in futures]
-    if (group := _scope_of_anyio_group(task)) is not None:
-        is_exiting = any(it.f_code.co_qualname == "TaskGroup.__aexit__" for it in frames_of(group.host))
-        found.setdefault(group.host, None if is_exiting else group.scope)
-    return found
+                futures += [ended for ended in _ended_by(callback) if ended not in futures]
+    group = _scope_of_anyio_group(task)
+    if group is not None:
+        is_exiting = any(frame.f_code.co_qualname == "TaskGroup.__aexit__" for frame in frames_of(group.host))
+        waiters.setdefault(group.host, None if is_exiting else group.scope)
+    return waiters
 
 
 class _GroupScope(NamedTuple):
@@ -238,9 +270,10 @@ class _GroupScope(NamedTuple):
 
 
 def _scope_of_anyio_group(task: asyncio.Task[Any]) -> _GroupScope | None:
-    """Return the cancel scope of the task group of anyio that has started a task."""
+    """If a task group of anyio has started this task, return that group's scope."""
     for scope in anyio_scopes_of(task):
-        if isinstance(host := getattr(scope, "_host_task", None), asyncio.Task) and host is not task:
+        host = getattr(scope, "_host_task", None)
+        if isinstance(host, asyncio.Task) and host is not task:
             return _GroupScope(scope, host)
     return None
 
@@ -259,11 +292,12 @@ def _ended_by(callback: Any) -> Iterator[asyncio.Future[Any]]:
     function = getattr(callback, "func", callback)
     if getattr(function, "__module__", None) != "asyncio.tasks":
         return
+    # The callback has those futures as arguments of a partial, in its closure, or as getters of a queue.
     cells = getattr(function, "__closure__", None) or ()
     held = [*getattr(callback, "args", ()), *gc.get_referents(*cells)]
     held.append(getattr(getattr(function, "__self__", None), "_done", None))
-    for it in held:
-        if isinstance(it, asyncio.Queue):
-            yield from getattr(it, "_getters", ())
-        elif isinstance(it, asyncio.Future) and not isinstance(it, asyncio.Task):
-            yield it
+    for value in held:
+        if isinstance(value, asyncio.Queue):
+            yield from getattr(value, "_getters", ())
+        elif isinstance(value, asyncio.Future) and not isinstance(value, asyncio.Task):
+            yield value

@@ -112,7 +112,8 @@ class Branch(Protocol):
     def raise_cancellation(self) -> None:
         """Raise the cancellation that was kept, if any."""
 
-    def is_cancellation(self, error: BaseException) -> bool: ...
+    def is_cancellation(self, error: BaseException) -> bool:
+        """Whether an exception is the cancellation of an asyncio task."""
 
     async def let_failures_spread(self) -> None:
         """Give the failure of another branch time to end the body. Only after that does a new call show that
@@ -257,13 +258,20 @@ class StepCall:
         stepper.check()
         if not known.has_result:
             stepper.end_unrunnable(self.name, "the step was cancelled, and now nothing cancels it")
-        self._rules.add(result := result_of(known))
+        result = result_of(known)
+        self._rules.add(result)
         return Outcome(result)
 
     async def _after_cancelled_repeat(self, known: Entry) -> None:
-        # The body gets a wait's outcome before that is stored, and a function's result after.
+        """Handle a call that is cancelled although it has a stored outcome.
+
+        If no earlier pass can have gone on from that outcome, the cancellation replaces it. Otherwise this
+        pass has diverged from the earlier one.
+        """
+        # The body gets a wait's outcome before that is stored, and a function's result only after.
         may_be_unseen = known.state in ("held", "timed_out") or known.kind == "step"
-        if may_be_unseen and known.state != "failed" and known.turn > self.stepper.order.confirmed:
+        is_replaceable = may_be_unseen and known.state != "failed"
+        if is_replaceable and known.turn > self.stepper.order.confirmed:
             await self._note_cancellation()
         elif not self.stepper.has_ended:
             self.stepper.divergence = (
@@ -386,7 +394,9 @@ class StepCall:
             self.branch.raise_cancellation()
         known = self._rules.history.steps.get(self.name)
         was_refused = known is not None and _is_repeated(known)
-        if self.undoes_steps or not (self.stepper.is_job_cancelled or was_refused):
+        if self.undoes_steps:
+            return None
+        if not (self.stepper.is_job_cancelled or was_refused):
             return None
         return await self.outcome(lambda _: self._raise_job_cancelled())
 
@@ -400,7 +410,8 @@ class StepCall:
             async with self.branch.new_turn(ended.at_ms, overlaps=self._overlaps) as turn:
                 self._turn = turn
                 self.stepper.check()  # a pass that has ended takes no message
-                if (outcome := await self._settle(self._stamped(ended, turn))) is not None:
+                outcome = await self._settle(self._stamped(ended, turn))
+                if outcome is not None:
                     self.stepper.order.deliver(turn)
                     return outcome
                 self.stepper.order.skip(turn)  # another branch has taken the message, so the wait goes on
@@ -433,10 +444,12 @@ class StepCall:
         return None
 
     async def _settle(self, entry: Entry) -> Outcome | None:
-        """Make the end of a wait its outcome. None: another branch has taken its message."""
-        if entry.kind == "message" and entry.state == "done" and not self._rules.is_unread(entry):
+        """Make the end of a wait its outcome. Returns None if another branch has taken its message."""
+        has_message = entry.kind == "message" and entry.state == "done"
+        if has_message and not self._rules.is_unread(entry):
             return None
         if entry.kind == "signal" and entry.state == "timed_out":
+            # The timeout counts only once the owner has stored it, since a signal may still come first.
             entry = await self.branch.ask(partial(self._rules.time_out, timeout=entry))
             self.branch.raise_cancellation()
             if entry.state == "timed_out":
@@ -457,31 +470,35 @@ class StepCall:
             await self._prepare()
             if self._must_raise_job_cancelled:
                 return await self._raise_job_cancelled()
-            if (known := self._rules.history.steps.get(self.name)) is not None and known.is_outcome:
+            known = self._rules.history.steps.get(self.name)
+            if known is not None and known.is_outcome:
                 return await self._repeat(known)  # an earlier delivery has stored it meanwhile
 
             self._started_ms = self.stepper.now_ms()
             step = RunningStep(self._job, self.name)
             result, error = await self.branch.run(function, step)
-            if error is not None and (not isinstance(error, Exception) or isinstance(error, Snooze)):
+            is_no_failure = not isinstance(error, Exception) or isinstance(error, Snooze)
+            if error is not None and is_no_failure:  # such as Suspended or SystemExit, which are not stored
                 raise error
-            kept: dict[str, Any] = {}
+            late_result: dict[str, Any] = {}  # the fields of an entry that keep a result beside its timeout
             if error is None:
                 stored = self._stored(result, function)
                 if not step.is_late:
                     return await self._succeed(stored)
                 error = step_timeout(self.name, function)
-                kept = {} if step.was_told else {"has_result": True, **stored._asdict()}
+                if not step.was_told:  # otherwise the function may have returned before its work was done
+                    late_result = {"has_result": True, **stored._asdict()}
 
-            tries = 1 + (0 if waiting is None else waiting.tries)
-            has_had_its_effect = bool(kept)
-            if has_had_its_effect or tries > len(function.waits) or function.is_lasting(error):
-                return await self._fail(error, tries=tries, **kept)
+            tries = 1 if waiting is None else waiting.tries + 1
+            has_had_its_effect = bool(late_result)
+            is_last_try = has_had_its_effect or tries > len(function.waits)
+            if is_last_try or function.is_lasting(error):
+                return await self._fail(error, tries=tries, **late_result)
             self.branch.raise_cancellation()
             until_ms = self.stepper.now_ms() + round(1000 * function.waits[tries - 1])
-            seen = without_parts(stored_error(error))
+            summary = without_parts(stored_error(error))
             free_variables(error)
-            waiting = self._entry("waiting", until_ms=until_ms, error=seen, tries=tries)
+            waiting = self._entry("waiting", until_ms=until_ms, error=summary, tries=tries)
 
     async def _prepare(self) -> None:
         """Before a function runs: give way if the pass has to end, store what the body's path has depended on
@@ -508,7 +525,8 @@ class StepCall:
             )
         try:
             stored = stored_value(result, function.converter)
-            if (size_bytes := len(stored.value) + len(stored.shape)) > VALUE_BYTES_MAX:
+            size_bytes = len(stored.value) + len(stored.shape)
+            if size_bytes > VALUE_BYTES_MAX:
                 raise Unstorable(RecordTooLarge(size_bytes=size_bytes, limit_bytes=VALUE_BYTES_MAX))
         except Unstorable as error:  # the function does not run again, and the body may not need its result
             return StoredValue(Raw(b"null"), Raw(encode(lost_value(result, str(error)))))
@@ -538,7 +556,12 @@ def step_timeout(name: str, function: Function) -> TimeoutError:
 
 
 def _is_repeated(known: Entry) -> bool:
-    """Whether the body gets what is stored. A step whose held failure cannot be made again runs again."""
-    if known.state == "held":
-        return known.error is not None and (not known.error.classes or can_be_revived(known.error))
-    return known.is_outcome
+    """Whether the body gets what is stored about a step. If the exception of a held failure cannot be made
+    again in this process, the step runs again instead.
+    """
+    if known.state != "held":
+        return known.is_outcome
+    if known.error is None:
+        return False
+    # A cancellation and a child's failure name no classes, and are not made from them.
+    return not known.error.classes or can_be_revived(known.error)

@@ -40,20 +40,25 @@ class Children:
     ) -> None:
         self._call = call
         self._calls = calls
-        self._digests = [digests_of(it, find(it.task)) for it in calls]
+        self._digests = [digests_of(child, find(child.task)) for child in calls]
+        """For each call: its digest, followed by those under its task's aliases."""
         self._timeout_ms = timeout_ms
         self._collects = collects
         self._indexes: Sequence[int] = range(len(calls))
         """The index of each call's child."""
 
     def match(self) -> None:
-        """Find the child of each call. It ends the pass if an earlier one had other calls."""
+        """Find the child of each call. If an earlier pass has made other calls, this pass ends as
+        unrunnable.
+        """
         stepper = self._call.stepper
         name = self._call.name
         history = stepper.rules.history
-        if (waiting := history.waits.get(name)) is None:
+        waiting = history.waits.get(name)
+        if waiting is None:  # the step has no children yet
             return
-        if (stored := stored_digests(history, name, waiting.index)) is None:
+        stored = stored_digests(history, name, waiting.index)
+        if stored is None:  # a released SDK has enqueued them, so they go by position
             self._indexes = range(waiting.index)
             return
         if len(stored) != len(self._calls):
@@ -80,9 +85,12 @@ class Children:
         return await self._call.wait(partial(self._look, calls))
 
     async def _look(self, calls: list[TaskCall], jobs: Jobs) -> Entry | None:
-        digests = [it[0] for it in self._digests]
+        """The rule of the wait. With `errors="collect"`, a child without a result does not fail the step."""
+        digests = [digest for digest, *_ in self._digests]
         ended = await self._call.stepper.rules.call(jobs, self._call.name, calls, digests, self._timeout_ms)
-        if ended is not None and self._collects and has_failed_child(ended):
+        if ended is None:
+            return None
+        if self._collects and has_failed_child(ended):
             return replace(ended, state="done", error=None)
         return ended
 

@@ -74,7 +74,7 @@ async def let_branches_undo(stepper: Stepper) -> BaseException | None:
     awaited = set(undoing.open_branches)
     await let_others_run()  # a branch may not have begun yet
     while not stepper.has_ended:
-        tasks = {*undoing.open_branches, *(it for it in undoing.siblings if not it.done())}
+        tasks = {*undoing.open_branches, *(task for task in undoing.siblings if not task.done())}
         if not tasks:
             break
         if not activity.open and activity.changes == changes:  # no call since the last round
@@ -85,14 +85,19 @@ async def let_branches_undo(stepper: Stepper) -> BaseException | None:
         await asyncio.wait(tasks, timeout=stepper.patience_s(BRANCH_SECONDS))
         await let_others_run()
     errors = (task.exception() for task in awaited if task.done() and not task.cancelled())
-    return next((it for it in errors if isinstance(it, Exception) and not stepper.is_undone_by(it)), None)
+    failures = (error for error in errors if isinstance(error, Exception) and not stepper.is_undone_by(error))
+    return next(failures, None)
 
 
 async def close_loop(stepper: Stepper, *, cancels: bool) -> None:
-    """When the body has ended, wait for the functions that still run. `cancels`: cancel them first."""
+    """When the body has ended, wait for the calls that are still active, and stop the helpers of this loop.
+
+    `cancels`: first cancel the coroutines of steps that still run.
+    """
     on_loop = stepper.loops.get(asyncio.get_running_loop())
-    for task in list(on_loop.callers) if on_loop is not None and cancels else ():
-        task.cancel()
+    if on_loop is not None and cancels:
+        for task in list(on_loop.callers):
+            task.cancel()
     while stepper.activity.active:
         await until_idle(stepper.activity, asyncio.Event())
     if on_loop is not None:
@@ -120,14 +125,14 @@ class TaskBranch:
         return (branches.tasks_of(self._on_loop.job) | self._on_loop.callers) - {self.task}
 
     def siblings(self) -> Iterable[object]:
-        awaited = (it for parent in self.parents() for it in branches.awaited_by(parent.task))
-        tasks = (*awaited, *self._on_loop.expiries.sleeps.branches)
+        awaited = (future for parent in self.parents() for future in branches.awaited_by(parent.task))
+        candidates = (*awaited, *self._on_loop.expiries.sleeps.branches)
         body_task = self._stepper.environment.body_task
-        return [it for it in tasks if isinstance(it, asyncio.Task) and it is not body_task]
+        return [task for task in candidates if isinstance(task, asyncio.Task) and task is not body_task]
 
     def parents(self, task: Any = None) -> Sequence[Parent]:
         waiters = branches.waiters_of(task or self.task, self._stepper.environment.body_task)
-        return [Parent(it.task, is_waiting=it.group is None) for it in waiters]
+        return [Parent(waiter.task, is_waiting=waiter.group is None) for waiter in waiters]
 
     def offset_ms(self) -> int:
         return round(1000 * (loop_time() - self._on_loop.began_at))
@@ -140,7 +145,8 @@ class TaskBranch:
             ended: asyncio.Future[None] = self._loop.create_future()
             future.add_done_callback(partial(_end, ended))  # `asyncio.wait` does the same at twice the cost
             try:
-                with _shield_of_anyio() if self._cancellation else nullcontext():
+                shield = _shield_of_anyio() if self._cancellation else nullcontext()
+                with shield:
                     await ended
             except asyncio.CancelledError as cancellation:
                 self._cancellation = self._cancellation or cancellation
@@ -197,8 +203,9 @@ class TaskBranch:
             async with limit:
                 return Ran(await start())
         except Exception as error:  # the step's failure
-            is_late = limit.expired() and isinstance(error, TimeoutError)
-            return Ran(error=step_timeout(step.name, function) if is_late else error)
+            if limit.expired() and isinstance(error, TimeoutError):
+                return Ran(error=step_timeout(step.name, function))
+            return Ran(error=error)
         finally:
             self._on_loop.callers.discard(self.task)
             running_step.reset(token)
@@ -209,9 +216,8 @@ class TaskBranch:
         await let_others_run()
 
     def unseen_errors(self, failed: list[object]) -> Iterable[BaseException]:
-        return branches.unseen_errors(
-            self._on_loop.job, [it for it in failed if isinstance(it, asyncio.Task)]
-        )
+        tasks = [branch for branch in failed if isinstance(branch, asyncio.Task)]
+        return branches.unseen_errors(self._on_loop.job, tasks)
 
     # --- turns and waits --------------------------------------------------------------------------------
 
@@ -292,7 +298,8 @@ class TaskBranch:
     async def describe_cancellation(self) -> Cancellation:
         is_from_function = not self.task.cancelling()
         after_ms = self.offset_ms()
-        expired = {name: it for name, it in (await self._timers()).items() if it.cancels and it.has_expired()}
+        around = await self._timers()
+        expired = {name: timer for name, timer in around.items() if timer.cancels and timer.has_expired()}
         for timer in expired.values():
             self._on_loop.expiries.note_explained(timer)
         return Cancellation(after_ms, tuple(expired), is_from_function)
@@ -313,7 +320,9 @@ class TaskBranch:
         try:
             if cancellation.is_from_function:
                 self._cancellation = self._cancellation or asyncio.CancelledError()
-            around = await self._timers() if self._cancellation is None else {}
+            around: timers.Named = {}
+            if self._cancellation is None:
+                around = await self._timers()
             for name, timer in around.items():
                 if name in cancellation.timers:
                     self._on_loop.expiries.note_explained(timer)

@@ -36,27 +36,31 @@ def digests_of(call: TaskCall, task: Task[Any, Any] | None) -> list[str]:
     if task is None:
         return [digest_of(call.task, _normalized(arguments))[:DIGITS]]
 
-    defaults = {it.name: it.default for it in task.info.parameters if not it.is_required}
-    given = {name: it for name, it in arguments.items() if it != defaults.get(name, _NO_DEFAULT)}
-    if any(isinstance(it, list | dict) for it in given.values()):  # only their types tell sets and models
+    defaults = {
+        parameter.name: parameter.default for parameter in task.info.parameters if not parameter.is_required
+    }
+    given = {name: value for name, value in arguments.items() if value != defaults.get(name, _NO_DEFAULT)}
+    # In JSON, a set looks like a list and a model like a dict. Only the decoded values tell them apart.
+    if any(isinstance(value, list | dict) for value in given.values()):
         with suppress(InvalidArguments):
             typed = task.signature.bound(*task.signature.decode(call.arguments)).arguments
-            given = {name: typed.get(name, it) for name, it in given.items()}
+            given = {name: typed.get(name, value) for name, value in given.items()}
     normalized = _normalized(given)
     return [digest_of(name, normalized)[:DIGITS] for name in (task.name, *task.info.aliases)]
 
 
 def _normalized(value: Any) -> Any:
-    """Return what counts of a value, in a form that has one JSON."""
-    if (defaults := _fields_of(value)) is not None:
+    """Return a value without its fields that have their defaults, and with its sets and dicts sorted."""
+    defaults = _fields_of(value)
+    if defaults is not None:
         fields = {name: getattr(value, name, None) for name in defaults}
-        value = {name: it for name, it in fields.items() if it != defaults[name]}
+        value = {name: field for name, field in fields.items() if field != defaults[name]}
     if isinstance(value, Mapping):
-        return sorted(([_normalized(key), _normalized(it)] for key, it in value.items()), key=encode)
+        return sorted(([_normalized(key), _normalized(item)] for key, item in value.items()), key=encode)
     if isinstance(value, set | frozenset):
         return sorted(map(_normalized, value), key=encode)
     if isinstance(value, list | tuple):
-        return [_normalized(it) for it in value]
+        return [_normalized(item) for item in value]
     return msgspec.to_builtins(value, enc_hook=_text_of)
 
 
@@ -71,13 +75,18 @@ def _text_of(value: object) -> str:
 def _fields_of(value: Any) -> dict[str, Any] | None:
     """Return the default of each field of a model, or None for any other value."""
     if isinstance(value, Struct):
-        return {it.name: _default(it.default, it.default_factory) for it in msgspec.structs.fields(value)}
+        return {
+            field.name: _default(field.default, field.default_factory)
+            for field in msgspec.structs.fields(value)
+        }
     if is_pydantic(type(value)) and hasattr(value, "model_fields_set"):
         fields = type(value).model_fields.items()
         extra = dict.fromkeys(value.model_extra or (), _NO_DEFAULT)
-        return {name: _default(it.default, it.default_factory) for name, it in fields} | extra
+        return {name: _default(field.default, field.default_factory) for name, field in fields} | extra
     if dataclasses.is_dataclass(value):
-        return {it.name: _default(it.default, it.default_factory) for it in dataclasses.fields(value)}
+        return {
+            field.name: _default(field.default, field.default_factory) for field in dataclasses.fields(value)
+        }
     return None
 
 

@@ -98,7 +98,7 @@ def stored_error(error: BaseException, depth: int = 0) -> Raised:
         message,
         "" if depth else trace,
         tuple((kind.__module__, kind.__qualname__) for kind in type(error).__mro__),
-        members=tuple(stored_error(it, max(1, depth)) for it in _members_of(error)),
+        members=tuple(stored_error(member, max(1, depth)) for member in _members_of(error)),
         parts=Raw(encode(_parts_of(error, message, depth))),
     )
 
@@ -110,8 +110,8 @@ def _members_of(error: BaseException) -> list[BaseException]:
     leaves = leaves_of(error)
     if len(leaves) <= MEMBERS_MAX:
         return list(error.exceptions)
-    firsts = {type(it): it for it in reversed(leaves)}
-    return sorted(leaves, key=lambda it: firsts[type(it)] is not it)[:MEMBERS_MAX]
+    first_of_class = {type(leaf): leaf for leaf in reversed(leaves)}
+    return sorted(leaves, key=lambda leaf: first_of_class[type(leaf)] is not leaf)[:MEMBERS_MAX]
 
 
 def _parts_of(error: BaseException, message: str, depth: int) -> _Parts:
@@ -129,8 +129,9 @@ def _parts_of(error: BaseException, message: str, depth: int) -> _Parts:
     args = tuple(map(part_of, _arguments_of(error)[:FIELDS_MAX]))
     attributes = {name: part_of(value) for name, value in _attributes_of(error).items()}
     text = _text_of(error)
-    is_message = text is None or text == message
-    return _Parts(args, attributes, None if is_message else (text or "")[:PART_BYTES_MAX])
+    if text is None or text == message:
+        return _Parts(args, attributes)
+    return _Parts(args, attributes, text[:PART_BYTES_MAX])
 
 
 def _arguments_of(error: BaseException) -> tuple[Any, ...]:
@@ -148,21 +149,24 @@ def _is_validation_error(kind: type) -> bool:
 
 
 def _attributes_of(error: BaseException) -> dict[str, object]:
-    """Return the attributes, also those in slots, such as the `filename` of an OSError."""
-    found = {name: value for name, value in vars(error).items() if not name.startswith("__")}
-    slots = (
-        name
-        for kind in type(error).__mro__
-        for name, member in vars(kind).items()
-        if isinstance(member, MemberDescriptorType | GetSetDescriptorType)
-    )
-    for name in () if _is_validation_error(type(error)) else slots:
-        is_attribute = not name.startswith("__") and name not in _NOT_ATTRIBUTES
-        if is_attribute and (value := getattr(error, name, None)) is not None:
-            found[name] = value
+    """Return an exception's attributes and its cause. Attributes in slots count, such as an OSError's
+    `filename`.
+    """
+    attributes = {name: value for name, value in vars(error).items() if not name.startswith("__")}
+    if not _is_validation_error(type(error)):
+        slots = (
+            name
+            for kind in type(error).__mro__
+            for name, member in vars(kind).items()
+            if isinstance(member, MemberDescriptorType | GetSetDescriptorType)
+        )
+        for name in slots:
+            is_attribute = not name.startswith("__") and name not in _NOT_ATTRIBUTES
+            if is_attribute and (value := getattr(error, name, None)) is not None:
+                attributes[name] = value
     if error.__cause__ is not None:
-        found[_CAUSE] = error.__cause__
-    return found
+        attributes[_CAUSE] = error.__cause__
+    return attributes
 
 
 def _part_of(value: object, depth: int) -> _Part:
@@ -207,7 +211,9 @@ def what_is_not_kept(raised: Raised) -> str:
     named = {f"args[{index}]": part for index, part in enumerate(parts.args)} | parts.attributes
     shapes = {name: decode_shape(part.shape) for name, part in named.items() if name != _CAUSE}
     lost = [f"`{name.lstrip('_')}`" for name, shape in shapes.items() if shape is not None and shape.lost]
-    return f"get only the text and the numbers of its {' and '.join(lost)}" if lost else ""
+    if not lost:
+        return ""
+    return f"get only the text and the numbers of its {' and '.join(lost)}"
 
 
 # --- reviving -------------------------------------------------------------------------------------------
@@ -248,7 +254,8 @@ def can_be_revived(raised: Raised) -> bool:
 
 
 def _revived(raised: Raised, what: str, refuse: Refuse) -> Exception:
-    if (parts := _decode_parts(raised.parts)) is None:  # a released SDK has stored only plain JSON
+    parts = _decode_parts(raised.parts)
+    if parts is None:  # a released SDK has stored only plain JSON
         args = json.decode(raised.args)
         attributes = json.decode(raised.attributes)
     else:
@@ -295,21 +302,27 @@ def _value_of(part: _Part, what: str, refuse: Refuse) -> Any:
         fields = json.decode(part.value)
         return placeholder(what, shape.lost, refuse, class_name=shape.type, fields=fields, text=part.text)
     try:
-        return restored_value(part.value, shape) if part.error is None else _revived(part.error, what, refuse)
+        if part.error is None:
+            return restored_value(part.value, shape)
+        return _revived(part.error, what, refuse)
     except Exception as error:  # the program's classes may raise anything, and the body may never need it
-        return placeholder(what, str(error), refuse, text=None if part.error is None else part.error.message)
+        text = None if part.error is None else part.error.message
+        return placeholder(what, str(error), refuse, text=text)
 
 
 def _subclasses(base: type[Exception] = Exception) -> Iterator[type[Exception]]:
+    """Yield all exception classes of this process. Of two with one name, the later definition comes first."""
     yield base
-    for each in reversed(type.__subclasses__(base)):  # of two with one name, the one that was defined last
-        if _HAS_STORED_TEXT not in vars(each):
-            yield from _subclasses(each)
+    for subclass in reversed(type.__subclasses__(base)):
+        if _HAS_STORED_TEXT not in vars(subclass):
+            yield from _subclasses(subclass)
 
 
 def _class_of(raised: Raised) -> type[Exception]:
-    """The body cannot name a class whose module is not imported, so the nearest base stands for that."""
-    module, name = next(each for each in raised.classes if each[0] in sys.modules)
+    """Return the class of a stored exception. If its module is not imported, the nearest base class stands
+    for it, since the body cannot name the class either. Raises ClassMissing.
+    """
+    module, name = next((module, name) for module, name in raised.classes if module in sys.modules)
     with suppress(ClassMissing):
         kind = class_named(f"{module}:{name}")
         if issubclass(kind, Exception):
@@ -321,17 +334,20 @@ def _class_of(raised: Raised) -> type[Exception]:
 
 
 def _validation_error(kind: Any, title: str, errors: list[dict[str, Any]]) -> Exception:
-    """Pydantic's exception can only be made by its own function, from the types of its errors."""
+    """Make Pydantic's ValidationError, which only its own function can do, from the types of its errors."""
     custom_error = sys.modules["pydantic_core"].PydanticCustomError
     details = []
-    for each in errors:
-        detail = {"type": each["type"], "loc": tuple(each["loc"]), "input": each.get("input")}
-        detail |= {"ctx": each["ctx"]} if "ctx" in each else {}
+    for stored in errors:
+        detail = {"type": stored["type"], "loc": tuple(stored["loc"]), "input": stored.get("input")}
+        if "ctx" in stored:
+            detail["ctx"] = stored["ctx"]
         try:
-            is_same = kind.from_exception_data(title, [detail]).errors()[0]["msg"] == each["msg"]
+            has_same_message = kind.from_exception_data(title, [detail]).errors()[0]["msg"] == stored["msg"]
         except (KeyError, TypeError):
-            is_same = False
-        details.append(detail if is_same else detail | {"type": custom_error(each["type"], each["msg"])})
+            has_same_message = False
+        if not has_same_message:  # Pydantic does not know the type, or words it differently
+            detail["type"] = custom_error(stored["type"], stored["msg"])
+        details.append(detail)
     error: Exception = kind.from_exception_data(title, details)
     return error
 

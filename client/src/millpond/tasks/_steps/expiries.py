@@ -164,7 +164,8 @@ class Expiries:
         steps = self._unsearched
         self._unsearched = []
         for step in steps:
-            if (task := self._calls.get(step)) is not None:
+            task = self._calls.get(step)
+            if task is not None:
                 self._watch(step, timers.blocks_of(task) | timers.above(task, self._body_task))
 
     async def _search_parents(self) -> None:
@@ -188,24 +189,30 @@ class Expiries:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):
                         await self._changed.wait()
-                pause_s = least_s if self._changed.is_set() else min(2 * pause_s, most_s)
+                if self._changed.is_set():
+                    pause_s = least_s
+                else:
+                    pause_s = min(2 * pause_s, most_s)
         finally:
             _searchers.discard(self)
             self._searcher = None
 
     def _watch_sleeps(self, step: str) -> None:
         """Watch the sleeps that count as timeouts around this step."""
-        found = self.sleeps.running()
-        self._watch(step, found)
-        for name, timer in found.items():
+        sleeps = self.sleeps.running()
+        self._watch(step, sleeps)
+        for name, timer in sleeps.items():
             watched = self._watched.get(timer)
             if watched is not None and watched.names[step].startswith(PREFIX):
-                watched.names[step] = name  # which changes when another sleep ends
+                watched.names[step] = name  # a sleep's name changes when another sleep ends
 
-    def _watch(self, step: str, found: timers.Named) -> None:
-        for name, timer in found.items():
-            if (watched := self._watched.get(timer)) is None:
-                if (deadline := timer.deadline()) is None:
+    def _watch(self, step: str, timeouts: timers.Named) -> None:
+        """Note that these timeouts surround a step, and begin to watch the new ones that are running."""
+        for name, timer in timeouts.items():
+            watched = self._watched.get(timer)
+            if watched is None:
+                deadline = timer.deadline()
+                if deadline is None:
                     continue
                 self._watched[timer] = watched = _Watched(timer, loop_time())
                 self._plan_look(watched, deadline)
@@ -231,28 +238,48 @@ class Expiries:
     def _set_alarm(self) -> None:
         if self._alarm is not None:
             self._alarm.cancel()
-        self._alarm = self._loop.call_at(self._looks[0][0], self._look_at_due) if self._looks else None
+        self._alarm = None
+        if self._looks:
+            self._alarm = self._loop.call_at(self._next_check_at, self._look_at_due)
+
+    @property
+    def _next_check_at(self) -> float:
+        """The time of the first planned check, or infinity."""
+        if not self._looks:
+            return math.inf
+        at, _, _ = self._looks[0]
+        return at
 
     def _look_at_due(self) -> None:
+        """Check the timeouts whose checks are due. Those that still run get another check, and those that
+        have expired are noted.
+        """
         if not self._looks:
             return
         due: list[_Watched] = []
-        while self._looks and self._looks[0][0] < loop_time() + NEAR_SECONDS:
-            due.append(heappop(self._looks)[2])
+        while self._looks and self._next_check_at < loop_time() + NEAR_SECONDS:
+            _, _, watched = heappop(self._looks)
+            due.append(watched)
         now_ms = self._stepper.now_ms()
         for watched in due:
-            if (deadline := watched.timer.deadline()) is not None:
+            deadline = watched.timer.deadline()
+            if deadline is not None:
                 self._plan_look(watched, deadline)
                 continue
             del self._watched[watched.timer]
-            if watched.is_near and watched.timer.has_expired() and not watched.is_explained:
+            has_expired = watched.is_near and watched.timer.has_expired()
+            if has_expired and not watched.is_explained:
                 self._note_expiry(watched, now_ms)
         self._set_alarm()
 
     def _note_expiry(self, watched: _Watched, now_ms: int) -> None:
+        """Make the entry of an expiry, under the latest step that the timeout surrounds. `bind` stores it."""
         step, name = next(reversed(watched.names.items()))
-        is_beside_call = any(it in self._calls for it in watched.names)
-        since = self._changed_at if is_beside_call else max(self._changed_at, watched.found_at)
+        is_beside_call = any(surrounded in self._calls for surrounded in watched.names)
+        if is_beside_call:
+            since = self._changed_at
+        else:
+            since = max(self._changed_at, watched.found_at)
         expiry = Expiry(name, round(1000 * (loop_time() - since)), is_beside_call)
         after = self._stepper.order.delivered if self._stepper.rules.is_loaded else 0
         entry = Entry(step, "expired", now_ms, after=after, expiry=expiry)
@@ -265,31 +292,42 @@ class Expiries:
         not repeat a tie.
         """
         self._look_at_due()
-        is_near = bool(self._looks) and self._looks[0][0] < loop_time() + 2 * NEAR_SECONDS
-        return 3 * NEAR_SECONDS if is_near or loop_time() - self._expired_at < NEAR_SECONDS else 0.0
+        is_about_to_expire = bool(self._looks) and self._next_check_at < loop_time() + 2 * NEAR_SECONDS
+        if is_about_to_expire or loop_time() - self._expired_at < NEAR_SECONDS:
+            return 3 * NEAR_SECONDS
+        return 0.0
 
     def note_explained(self, timer: Timer) -> None:
-        """Note that a timeout has cancelled a call, whose outcome then tells of it."""
-        if (watched := self._watched.get(timer)) is not None:
+        """Note that a timeout's expiry needs no new entry: the outcome of a call that it has cancelled tells
+        of it, or it repeats a stored expiry.
+        """
+        watched = self._watched.get(timer)
+        if watched is not None:
             watched.is_explained = True
-        self._seen = [it for it in self._seen if it.watched.timer != timer]
+        self._seen = [seen for seen in self._seen if seen.watched.timer != timer]
 
     @property
     def has_unstored(self) -> bool:
         return bool(self._seen)
 
     def bind(self, next_step: str) -> None:
-        """Let the next write store the expiries that the body has seen, since it makes a new call."""
-        final = [it.entry for it in self._seen if self._may_be_seen(it.watched)]
-        self._seen = [it for it in self._seen if not self._may_be_seen(it.watched)]
+        """Let the next write store the expiries that the body may have seen, since it now calls
+        `next_step`.
+        """
+        final = [seen.entry for seen in self._seen if self._may_be_seen(seen.watched)]
+        self._seen = [seen for seen in self._seen if not self._may_be_seen(seen.watched)]
         for entry in _with_counts(final):
             assert entry.expiry is not None, "the entry is one of an expiry"
             self._stepper.rules.add_expiry(replace(entry, expiry=replace(entry.expiry, next_step=next_step)))
 
     def _may_be_seen(self, watched: _Watched) -> bool:
-        """The TimeoutError may still wait for a function to end, or lie in a branch that nobody has asked."""
+        """Whether the body may know of an expiry. It does not while the TimeoutError still waits for a
+        function to end, or lies in a branch whose exception nobody has got.
+        """
         timer = watched.timer
-        return not (timer.is_unwinding() or (timer.cancels and has_unseen_error(timer.task)))
+        if timer.is_unwinding():
+            return False
+        return not (timer.cancels and has_unseen_error(timer.task))
 
     # --- repeating stored expiries ----------------------------------------------------------------------
 
@@ -301,7 +339,8 @@ class Expiries:
         for entry in entries:
             self._stepper.order.claim(rank_of(entry))
             self._stepper.unrepeated[entry.index] = entry
-            self.repeats.add(repeat := self._start(self._repeat(entry)))
+            repeat = self._start(self._repeat(entry))
+            self.repeats.add(repeat)
             repeat.add_done_callback(self.repeats.discard)
         if entries:
             self._search_soon(step)  # the first search may have come before the history was loaded
@@ -316,7 +355,10 @@ class Expiries:
         assert expiry is not None, "the entry is one of an expiry"
         await self._turns.take(rank_of(entry))
         try:
-            for _ in range(expiry.count - (entry.index in self._expired_early)):
+            times = expiry.count
+            if entry.index in self._expired_early:
+                times -= 1
+            for _ in range(times):
                 if not await self._expire_again(entry, expiry):
                     return
                 await let_others_run()
@@ -326,24 +368,27 @@ class Expiries:
             self._turns.release()
 
     async def _expire_again(self, entry: Entry, expiry: Expiry) -> bool:
-        """Returns whether the timeout was there to expire. One that has cancelled a plain `await` gets the
-        time that it had left, so that it cancels the same one.
+        """Make a stored timeout expire once, and return whether it was there to expire.
+
+        A timeout that has cancelled a plain `await` first gets the time that it had left, so that it cancels
+        the same `await` again.
         """
         if self._take_early_expiry(entry.name, expiry):
             return True
-        if (watched := await self._find(entry.name, expiry)) is None:
+        watched = await self._find(entry.name, expiry)
+        if watched is None:
             return False
         if not expiry.is_beside_call:
-            await asyncio.sleep(
-                max(self._changed_at, watched.found_at) + expiry.after_ms / 1000 - loop_time()
-            )
+            expires_at = max(self._changed_at, watched.found_at) + expiry.after_ms / 1000
+            await asyncio.sleep(expires_at - loop_time())
             self._look_at_due()
             if not self._can_stand_for_expiry(watched):
                 return False
         together = self._expired_together_with(entry, watched)
-        for each in sorted(together, key=lambda it: not it.timer.cancels):  # before another wakes the task
-            self.note_explained(each.timer)
-            each.timer.expire()
+        # Those that cancel come first, so that they reach the task before another timeout wakes it.
+        for timeout in sorted(together, key=lambda other: not other.timer.cancels):
+            self.note_explained(timeout.timer)
+            timeout.timer.expire()
         self._note_change()
         return True
 
@@ -354,45 +399,55 @@ class Expiries:
         latest = self._by_name.get((step, expiry.timer))
         for seen in self._seen:
             names = seen.watched.names
-            is_same = expiry.timer in (
-                names.values() if expiry.timer.startswith(PREFIX) else [names.get(step)]
-            )
+            if expiry.timer.startswith(PREFIX):  # a sleep has the same name from every step
+                is_same = expiry.timer in names.values()
+            else:
+                is_same = expiry.timer == names.get(step)
             if is_same and seen.watched is not latest:
                 self.note_explained(seen.watched.timer)
                 return True
         return False
 
     def _expired_together_with(self, entry: Entry, first: _Watched) -> list[_Watched]:
-        """Of nested timeouts with one deadline, the body must not see the inner one alone."""
-        found = [first]
-        others = (self._stepper.unrepeated.get(index) for index in count(entry.index + 1))
-        for other in takewhile(lambda it: _is_at_once(entry, it), others):
+        """Return this timeout, and the running ones whose stored expiries came at the same moment. If nested
+        timeouts have one deadline, the body must not see the inner one expire alone.
+        """
+        together = [first]
+        later = (self._stepper.unrepeated.get(index) for index in count(entry.index + 1))
+        for other in takewhile(lambda expired: _is_at_once(entry, expired), later):
             assert other is not None, "it is at once"
             watched = self._by_name.get((other.name, other.expiry.timer if other.expiry else ""))
-            is_running = watched is not None and watched.timer.deadline() is not None
-            if watched is None or not is_running or watched in found or other.index in self._expired_early:
+            if watched is None or watched.timer.deadline() is None:
+                break
+            if watched in together or other.index in self._expired_early:
                 break
             self._expired_early.add(other.index)
-            found.append(watched)
-        return found
+            together.append(watched)
+        return together
 
     def _can_stand_for_expiry(self, watched: _Watched) -> bool:
-        """A timeout of the same name may be that of an earlier round of a loop, and have ended."""
-        has_just_expired = any(it.watched is watched for it in self._seen)
+        """Whether a timeout is still running, or has just expired by itself. One with the right name may
+        instead be from an earlier round of the body's loop, and have ended.
+        """
+        has_just_expired = any(seen.watched is watched for seen in self._seen)
         return has_just_expired or watched.timer.deadline() is not None
 
     async def _find(self, step: str, expiry: Expiry) -> _Watched | None:
+        """Wait for the timeout that a stored expiry names. Returns None if it has not begun in time, or the
+        step's call has ended first.
+        """
         until = loop_time() + 2 * expiry.after_ms / 1000 + SLACK_SECONDS
         while not (self._stepper.has_ended or (step, expiry.timer) in self._missed):
-            if (task := self._calls.get(step)) is not None:
+            task = self._calls.get(step)
+            if task is not None:
                 self._watch(step, timers.above(task, self._body_task))
                 self._watch_sleeps(step)
             self._look_at_due()
             watched = self._by_name.get((step, expiry.timer))
             if watched is not None and self._can_stand_for_expiry(watched):
                 return watched
-            is_gone = expiry.timer in self._missed_sleeps
-            if task is None or loop_time() >= until or is_gone:
+            is_hopeless = task is None or expiry.timer in self._missed_sleeps
+            if is_hopeless or loop_time() >= until:
                 self._missed.add((step, expiry.timer))
                 if task is not None and expiry.timer.startswith(PREFIX):
                     self._missed_sleeps.add(expiry.timer)
@@ -402,13 +457,12 @@ class Expiries:
 
 
 def _is_at_once(first: Entry, other: Entry | None) -> bool:
-    """Whether an expiry was seen without any time or outcome after the one before it."""
-    return (
-        other is not None
-        and other.after == first.after
-        and other.expiry is not None
-        and not other.expiry.after_ms
-    )
+    """Whether the `other` expiry came after the `first` with no outcome between, and no time after the one
+    before it.
+    """
+    if other is None or other.expiry is None:
+        return False
+    return other.after == first.after and not other.expiry.after_ms
 
 
 def _with_counts(entries: list[Entry]) -> list[Entry]:

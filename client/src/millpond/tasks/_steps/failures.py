@@ -81,20 +81,25 @@ class Failures:
     def errors(self) -> list[BaseException]:
         """Return all exceptions that the body has got."""
         with self._lock:
-            return [*(it.error for it in self._held.values()), *self._final]
+            return [*(raised.error for raised in self._held.values()), *self._final]
 
     def held_names(self) -> list[str]:
         return list(self._held)
 
     def bind(self, names: Iterable[str], find_unseen: FindUnseen) -> None:
-        """Make final these failures, except those that no code has got, and all cancellations."""
+        """Make the failures of these steps final, except those that no code has got. All cancellations become
+        final too.
+        """
         with self._lock:
             held = {name: self._held[name] for name in names if name in self._held}
-            unseen = _with_causes(find_unseen([it.branch for it in held.values()])) if held else set()
-            final = {name for name, it in held.items() if id(leaves_of(it.error)[0]) not in unseen}
-            # A cancellation is only repeated if the failure that may have caused it is.
+            unseen: set[int] = set()
+            if held:
+                unseen = _with_causes(find_unseen([raised.branch for raised in held.values()]))
+            final = {name for name, raised in held.items() if id(leaves_of(raised.error)[0]) not in unseen}
+            # An earlier failure may have caused a cancellation. A later pass can repeat the cancellation only
+            # if it repeats that failure too.
             latest = max((entry.turn for entry in self._cancellations.values()), default=0)
-            final |= {name for name, it in self._held.items() if it.turn < latest}
+            final |= {name for name, raised in self._held.items() if raised.turn < latest}
 
             caught = [self._held.pop(name).error for name in final]
             self._final += caught
@@ -108,13 +113,19 @@ class Failures:
             free_variables(*caught)
 
     def _warn_of_losses(self, name: str) -> None:
+        """Warn if later passes cannot get all parts of a step's exception."""
         entry = self._rules.failures.get(name)
-        if entry is not None and entry.error is not None and (lost := what_is_not_kept(entry.error)):
+        if entry is None or entry.error is None:
+            return
+        if lost := what_is_not_kept(entry.error):
             _warn_once(self._task, entry.error.type, lost)
 
     def has_ended_body(self, error: BaseException) -> bool:
-        """Whether the exception that has left the body is, or has, the failure of a step."""
-        known = {id(leaf) for leaf in _leaves([*(it.error for it in self._held.values()), *self._final])}
+        """Whether the exception that has left the body is the failure of a step, or has one as a member or
+        cause.
+        """
+        errors = [*(raised.error for raised in self._held.values()), *self._final]
+        known = {id(leaf) for leaf in _leaves(errors)}
         return not known.isdisjoint(_with_causes([error]))
 
     def is_final(self, error: BaseException) -> bool:
@@ -134,20 +145,20 @@ def _leaves(errors: Iterable[BaseException]) -> Iterator[BaseException]:
 
 def _with_causes(errors: Iterable[BaseException]) -> set[int]:
     """Return the ids of exceptions, of the members of their groups, and of their causes."""
-    found: set[int] = set()
-    left = list(errors)
-    while left:
-        for error in leaves_of(left.pop()):
-            if id(error) not in found and error.__cause__ is not None:
-                left.append(error.__cause__)
-            found.add(id(error))
-    return found
+    ids: set[int] = set()
+    to_visit = list(errors)
+    while to_visit:
+        for error in leaves_of(to_visit.pop()):
+            if id(error) not in ids and error.__cause__ is not None:
+                to_visit.append(error.__cause__)
+            ids.add(id(error))
+    return ids
 
 
 @lru_cache(maxsize=WARNINGS_MAX)
 def _warn_once(task: str, kind: str, lost: str) -> None:
-    what = (
+    template = (
         "task %s has caught the %s of a step. Later passes %s, and a job that needs that stops. "
         "Read it in the step's function, and raise an exception of your own"
     )
-    _log.warning(what, task, kind, lost)
+    _log.warning(template, task, kind, lost)

@@ -30,7 +30,8 @@ class Order:
         entries = history.steps.values()
         self._lock = threading.Lock()
         self._undelivered: set[float] = {entry.turn for entry in entries if entry.turn}
-        self._undelivered.update(rank_of(it) for expiries in history.expiries.values() for it in expiries)
+        for expiries in history.expiries.values():
+            self._undelivered.update(map(rank_of, expiries))
         self._lowest = list(self._undelivered)
         """A heap of the undelivered turns, and of some that were delivered since."""
         heapify(self._lowest)

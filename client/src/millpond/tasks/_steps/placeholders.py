@@ -59,7 +59,9 @@ def placeholder(
         use()
 
     def as_text(_self: object, form: str = "") -> str:
-        return use() if text is None else format(text, form)
+        if text is None:
+            use()
+        return format(text, form)
 
     members: dict[str, Any] = {f"__{name}__": use for name in _USES}
     members |= {"__getattribute__": attribute, "__str__": as_text, "__format__": as_text}

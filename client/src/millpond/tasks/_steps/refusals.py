@@ -59,8 +59,12 @@ class Refusals:
         """The refusals in branches that may have known of the cancellation already."""
 
     def _branch(self, task: object) -> object:
-        """Return the task, the body, or None for any other thread, which may serve a pool."""
-        return task or (self._body if threading.get_ident() == self._body_thread else None)
+        """Return what stands for the calling branch: its asyncio task, or `_body` in the body's thread. Any
+        other thread gives None, since it may serve a pool, whose items are unrelated.
+        """
+        if task is not None:
+            return task
+        return self._body if threading.get_ident() == self._body_thread else None
 
     @contextmanager
     def calling(self, task: object, *, may_be_refund: bool) -> Iterator[None]:
@@ -100,9 +104,10 @@ class Refusals:
             self._of_new_threads.append(refusal)
         if entry.kind != "step" or entry.name == CONTINUE_AS:
             self._of_waits.append(refusal)
-        starters = parents if is_new else []
-        if is_late and branch is not None and self._may_know(branch, *starters):
-            self._repeated.append(refusal)
+        if is_late and branch is not None:
+            starters = parents if is_new else []
+            if self._may_know(branch, *starters):
+                self._repeated.append(refusal)
 
         self._aware.update((branch, *parents))
         if task is None and not self._is_body_in_call:  # the body may be waiting for this thread
@@ -122,9 +127,9 @@ class Refusals:
     def note_caught(self, caught: Iterable[BaseException]) -> None:
         """Note that a call undoes steps in the `except` block of these exceptions."""
         leaves = {id(leaf) for error in caught for leaf in leaves_of(error)}
-        if any(id(it.error) in leaves for it in self._repeated):
+        if any(id(refusal.error) in leaves for refusal in self._repeated):
             self._repeated.clear()
-        self._of_waits = [it for it in self._of_waits if id(it.error) not in leaves]
+        self._of_waits = [refusal for refusal in self._of_waits if id(refusal.error) not in leaves]
 
     def _context_of(self, error: BaseException) -> BaseException | None:
         """Return the exception in whose `except` block of the body this one was raised, if any."""
@@ -135,7 +140,8 @@ class Refusals:
         advice = "If it undoes another step, put its call into `with current().undoing()`"
         for entry, error in self._of_new_branches:
             context = self._context_of(error)
-            if has_cancellation(context) or (is_failure(context) and entry.kind == "step"):
+            is_function_after_failure = is_failure(context) and entry.kind == "step"
+            if has_cancellation(context) or is_function_after_failure:
                 return f"the step {entry.name!r} has raised JobCancelled into an `except` block. {advice}"
         if self._of_new_threads:
             name = self._of_new_threads[0].entry.name
@@ -146,8 +152,10 @@ class Refusals:
                 f"JobCancelled of another branch. {advice}. Otherwise raise that JobCancelled again"
             )
         for entry, error in self._of_waits:
-            is_reminder = entry.kind != "jobs" and isinstance(self._context_of(error), SignalTimeout)
-            if is_failure(self._context_of(error)) and not is_reminder:
+            context = self._context_of(error)
+            # A wait after a SignalTimeout, such as a second wait after a reminder, undoes nothing.
+            is_reminder = entry.kind != "jobs" and isinstance(context, SignalTimeout)
+            if is_failure(context) and not is_reminder:
                 return (
                     f"the step {entry.name!r} was cancelled in the `except` block of a failure. "
                     "If that block undoes another step, catch JobCancelled there and go on"

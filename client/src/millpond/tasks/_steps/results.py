@@ -27,9 +27,10 @@ T = TypeVar("T")
 
 
 def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
-    """Raise the exception of a call that has failed."""
+    """Raise the exception of a call that has failed. If an earlier pass has stored it, it is made again."""
     entry, error = outcome
-    if (raised := entry.error) is None:
+    raised = entry.error
+    if raised is None:
         return
     stepper = call.stepper
     error = error or _decoded(call, lambda: revived(raised, call.name, stepper.refuse))
@@ -106,7 +107,10 @@ def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
         converter = converter_of(kind)
     except TypeError as error:
         call.stepper.end(Stop("fail", TypeError(f"the result of step {call.name!r}: {error}")))
-    sent = call.stepper.rules.history.signals[call.name] if entry.kind == "signal" else entry
+    if entry.kind == "signal":  # a signal's value is in an entry of its own
+        sent = call.stepper.rules.history.signals[call.name]
+    else:
+        sent = entry
     return _decoded(call, lambda: converter.decode(bytes(sent.value)))
 
 
@@ -120,7 +124,9 @@ def of_children(
         raise_if_failed(call, outcome)
     ends = children.ends()
     failed = next((child for child in ends if child.error is not None), None)
-    if failed is not None and (not collects or outcome.entry.error is not None):
+    # A stored failure counts even with `collects`: the pass that stored it may have raised it.
+    must_raise = not collects or outcome.entry.error is not None
+    if failed is not None and must_raise:
         error = failure_of(failed)
         call.stepper.failures.fails_at_once(error)  # the child has had its own retries
         _raise(call, outcome.entry, error)
@@ -129,6 +135,7 @@ def of_children(
         if child.error is not None:
             return failure_of(child)
         task = find(child.task)
-        return (converter_of(Any) if task is None else task.signature.result).decode(bytes(child.value))
+        converter = converter_of(Any) if task is None else task.signature.result
+        return converter.decode(bytes(child.value))
 
     return _decoded(call, lambda: [result_of(child) for child in ends])

@@ -76,57 +76,69 @@ class Sleeps:
         and so can see how long it takes.
         """
         waiters = waiters_of(task, self._body_task)
-        branches = [task, *(it.task for it in waiters)]
+        branches = [task, *(waiter.task for waiter in waiters)]
         self.branches.update(branches)
         is_awaited_by_body = self._body_task in branches
-        return not is_awaited_by_body or any(it.group is not None or _is_in_race(it.task) for it in waiters)
+        if not is_awaited_by_body:
+            return True
+        return any(waiter.group is not None or _is_in_race(waiter.task) for waiter in waiters)
 
     def running(self) -> Named:
-        """Return the sleeps that count. A name has the function that has called the sleep, its seconds, and
-        the place of its task among those with the same two. The timeouts around a loop that polls count too.
+        """Return the sleeps that count, and the timeouts around those in a loop that polls.
+
+        A name such as `sleep/checkout/0.5/1` has the function that has called the sleep, its seconds, and its
+        number among the sleeps with the same function and seconds.
         """
-        found: Named = {}
+        sleeps: Named = {}
         counts = Counter[str]()
-        for task, frames in sorted(self._sleepers().items(), key=lambda it: _number_of(it[0])):
-            callers = [it for it in frames if package_of(it) not in ("asyncio", "anyio")]
-            if callers and not is_of_program(callers[-1], self._package):
+        sleepers = self._sleepers()
+        for task in sorted(sleepers, key=_number_of):
+            frames = sleepers[task]
+            callers = [frame for frame in frames if package_of(frame) not in ("asyncio", "anyio")]
+            if callers and not is_of_program(callers[-1], self._package):  # a library sleeps
                 continue
-            variables = frames[-1].f_locals
-            if (handle := variables.get("h")) is not None:  # a sleep of no time has none
-                function = callers[-1].f_code.co_qualname if callers else ""
-                name = f"{PREFIX}{function}/{variables['delay']}"
-                counts[name] += 1
-                sleep = _Sleep(variables["future"], task, handle.when(), variables["result"])
-                found[f"{name}/{counts[name]}"] = sleep
-                timeouts = around(task, self._body_task) if _polls(frames) else {}
-                found |= {f"{name}/{counts[name]}/{its_name}": it for its_name, it in timeouts.items()}
-        return found
+            variables = frames[-1].f_locals  # those of `asyncio.sleep`
+            handle = variables.get("h")
+            if handle is None:  # a sleep of no time has no timer
+                continue
+            function = callers[-1].f_code.co_qualname if callers else ""
+            stem = f"{PREFIX}{function}/{variables['delay']}"
+            counts[stem] += 1
+            name = f"{stem}/{counts[stem]}"
+            sleeps[name] = _Sleep(variables["future"], task, handle.when(), variables["result"])
+            if _polls(frames):
+                for timer_name, timer in around(task, self._body_task).items():
+                    sleeps[f"{name}/{timer_name}"] = timer
+        return sleeps
 
     def _sleepers(self) -> dict[Task, list[FrameType]]:
-        """Return the tasks whose sleeps count, with their frames. It looks at the branches, and at all tasks
+        """Return the tasks whose sleeps count, with their frames. This searches the branches, and all tasks
         that those wait for.
         """
-        found: dict[Task, list[FrameType]] = {}
-        left = [(task, False) for task in self.branches if not task.done()]
-        seen = set(left)
-        while left:
-            task, is_rival = left.pop()
+        sleepers: dict[Task, list[FrameType]] = {}
+        to_visit = [(task, False) for task in self.branches if not task.done()]  # each with `is_rival`
+        seen = set(to_visit)
+        while to_visit:
+            task, is_rival = to_visit.pop()
             frames = frames_of(task)
             places = {frame.f_code.co_qualname for frame in frames}
-            if not frames or CALL_OF_STEP in places:
+            if not frames or CALL_OF_STEP in places:  # a sleep within a step's function does not count
                 continue
             if frames[-1].f_code is asyncio.sleep.__code__:
                 if is_rival or _polls(frames):
-                    found[task] = frames
+                    sleepers[task] = frames
                 continue
             awaited = [
-                it for it in _awaited_by(task, frames) if isinstance(it, asyncio.Task) and not it.done()
+                child
+                for child in _awaited_by(task, frames)
+                if isinstance(child, asyncio.Task) and not child.done()
             ]
             self.branches.update(awaited)
-            below = {(it, is_rival or bool(places & _RACES)) for it in awaited} - seen
+            are_rivals = is_rival or bool(places & _RACES)
+            below = {(child, are_rivals) for child in awaited} - seen
             seen |= below
-            left += below
-        return found
+            to_visit += below
+        return sleepers
 
 
 def _polls(frames: list[FrameType]) -> bool:

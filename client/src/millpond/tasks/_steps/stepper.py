@@ -59,9 +59,11 @@ _log: Final = logging.getLogger("millpond")
 
 
 def _is_no_suspension(record: logging.LogRecord) -> bool:
-    """The loop logs the exception of a branch that nobody has awaited, and error trackers report that."""
+    """A filter for asyncio's log that drops Suspended. The loop logs the exception of a branch that nobody
+    has awaited, and error trackers would report that.
+    """
     error = record.exc_info[1] if record.exc_info else None
-    return error is None or not all(isinstance(it, Suspended) for it in leaves_of(error))
+    return error is None or not all(isinstance(leaf, Suspended) for leaf in leaves_of(error))
 
 
 class Stop(NamedTuple):
@@ -248,19 +250,19 @@ class Stepper:
         """
         if self.has_ended:
             self.raise_suspended()
-        self.failures.bind((), lambda _: ())
+        self.failures.bind((), lambda _: ())  # the calls that the body has cancelled become final
         now_ms = self.now_ms()
-        if self._needs_new_message:
+        if self._needs_new_message:  # a sleep of no time, after which the owner produces a new message
             self.end(Stop("snooze", pause=Pause("sleep", "", now_ms, now_ms, 0, ""), is_orderly=True))
-        if self.environment.is_worker_stopping() and (look_again_ms == 0 or not self.rules.waits):
+        can_go_on_at_once = look_again_ms == 0 or not self.rules.waits
+        if can_go_on_at_once and self.environment.is_worker_stopping():  # the message goes back to its queue
             self.end(Stop("snooze", is_orderly=True))
         pause = self.rules.pause(now_ms)
         if look_again_ms is not None:
             pause = _not_after(pause, now_ms + look_again_ms)
-        awaits_try = any(it.kind == "step" for it in list(self.rules.waits.values()))
-        self.end(
-            Stop("snooze", pause=pause, is_orderly=True, is_retrying=awaits_try and not self.has_advanced)
-        )
+        awaits_try = any(wait.kind == "step" for wait in list(self.rules.waits.values()))
+        is_retrying = awaits_try and not self.has_advanced
+        self.end(Stop("snooze", pause=pause, is_orderly=True, is_retrying=is_retrying))
 
     def patience_s(self, wanted_s: float) -> float:
         """Bound the time for which a pass is kept open for branches that are busy outside steps."""
@@ -280,12 +282,16 @@ class Stepper:
         self.end(Stop("unfit", InvalidArguments(task=self.call.task, reason=reason)))
 
     def check_path(self) -> None:
-        """Stop the job if its body has taken another path, since a timeout has not expired again."""
-        if (stop := self._stop_for_other_path()) is not None:
+        """Stop the job if its body has taken another path than before, because a timeout has not expired
+        again.
+        """
+        stop = self._stop_for_other_path()
+        if stop is not None:
             self.end(stop)
 
     def _stop_for_other_path(self) -> Stop | None:
-        name = next((it.name for it in self.unrepeated.values() if self.rules.has_left_path(it)), None)
+        missed = (expiry.name for expiry in self.unrepeated.values() if self.rules.has_left_path(expiry))
+        name = next(missed, None)
         if name is None:
             return None
         reason = (
@@ -297,27 +303,38 @@ class Stepper:
     # --- the end of the body ----------------------------------------------------------------------------
 
     def leave(self, error: BaseException | None) -> None:
-        """Note that the body has ended. If a step's failure has ended it, no waiting branch hides that."""
+        """Note that the body has returned, or has raised `error`, and decide whether its steps
+        overrule that.
+        """
         self.is_over = True
         is_paused = self.stop is not None and self.stop.is_orderly and self.stop.next_run is None
-        has_failed = (
-            error is not None and not self.is_undone_by(error) and self.failures.has_ended_body(error)
-        )
-        # A TaskGroup with a suspended branch still waits for that, and the body may catch its errors then.
-        if is_paused and has_failed and not _has_suspension(error):
+        has_step_failed = False
+        if error is not None and not self.is_undone_by(error):
+            has_step_failed = self.failures.has_ended_body(error)
+        # If a step's failure has ended the body, the attempt fails, although another branch has paused the
+        # pass. But not if a Suspended came with the failure: a TaskGroup with a suspended branch is still
+        # waiting for that branch, and the body may catch the group's errors afterwards.
+        if is_paused and has_step_failed and not _has_suspension(error):
             self.stop = None
         if self.stop is not None:
             return
-        if error is None and self.divergence is not None:
+        if error is not None:
+            if self.is_undone_by(error):
+                self.stop = self.stop_after_undoing(error)
+        elif self.divergence is not None:
             self.stop = Stop("error", InvalidRequest(reason=self.divergence))
-        elif self.is_undone_by(error) and not (error is None and self._has_missed_cancellation):
-            self.stop = self.stop_after_undoing(error)
-        elif error is None:
+        elif self.is_undone_by(None) and not self._has_missed_cancellation:
+            self.stop = self.stop_after_undoing(None)
+        else:
             self.stop = self._stop_for_other_path()
 
     def is_undone_by(self, error: BaseException | None) -> bool:
-        """Whether this end of the body makes the job cancelled."""
-        return self.undoing.has_told and (error is None or _is_cancellation_of_job(error))
+        """Whether this end of the body makes the job cancelled: a call has raised JobCancelled, and the body
+        has returned, or has raised nothing else.
+        """
+        if not self.undoing.has_told:
+            return False
+        return error is None or _is_cancellation_of_job(error)
 
     @property
     def _has_missed_cancellation(self) -> bool:
@@ -325,10 +342,14 @@ class Stepper:
         return not (self.undoing.has_undone or self.undoing.refusals.may_body_know)
 
     def stop_after_undoing(self, error: BaseException | None) -> Stop:
-        """Return how a cancelled job ends whose body has ended so."""
-        if (doubt := self.undoing.refusals.why_in_doubt()) is not None:
+        """Return how a cancelled job ends whose body has returned, or has raised `error`. It fails if some of
+        its steps may not have been undone.
+        """
+        doubt = self.undoing.refusals.why_in_doubt()
+        if doubt is not None:
             return Stop("fail", InvalidRequest(reason=doubt))
-        if (name := self.undoing.cut_off_step) is not None:
+        name = self.undoing.cut_off_step
+        if name is not None:
             reason = (
                 f"the branch of step {name!r} was cancelled while it undid its steps. A TaskGroup does that "
                 "when another branch raises JobCancelled: use `gather`, or undo the steps after the group"
@@ -341,10 +362,10 @@ class Stepper:
             )
             return Stop("fail", InvalidRequest(reason=reason))
         if isinstance(error, BaseExceptionGroup) and not self.undoing.has_undone:
-            what = (
+            template = (
                 "job %s has undone no step. Its JobCancelled is in an ExceptionGroup, which takes `except*`"
             )
-            _log.warning(what, self.call.id)
+            _log.warning(template, self.call.id)
         return Stop("cancelled", is_orderly=True)
 
     def end_pass(self, error: BaseException | None) -> bool:
@@ -359,16 +380,20 @@ class Stepper:
             pause = _not_after(stop.pause, now_ms + max(THREAD_LOOK_MS, self._waited_ms))
             self.stop = stop._replace(pause=replace(pause, has_threads=True))
 
+        # A job that only goes back to its queue sends its owner no command that could carry the entries.
         if stop is None:
             goes_back = isinstance(error, Snooze)
         else:
             goes_back = stop.kind == "snooze" and stop.pause is None and stop.next_run is None
-        return self._is_writing and bool(self.rules.unstored) and (goes_back or self.rules.is_rest_large)
+        if not (self._is_writing and self.rules.unstored):
+            return False
+        return goes_back or self.rules.is_rest_large
 
     @property
     def _waited_ms(self) -> int:
-        waits = [it for it in self.rules.history.steps.values() if it.state == "waiting"]
-        return self.now_ms() - max((it.at_ms for it in waits), default=self.now_ms())
+        """For how long the youngest of the stored waits has lasted."""
+        waits = [entry for entry in self.rules.history.steps.values() if entry.state == "waiting"]
+        return self.now_ms() - max((entry.at_ms for entry in waits), default=self.now_ms())
 
     @property
     def _is_writing(self) -> bool:
@@ -376,14 +401,21 @@ class Stepper:
         return self.stop is None or self.stop.is_orderly
 
     def rest(self) -> tuple[Entry, ...]:
-        """Return the entries that travel with the end of the pass."""
-        return tuple(self.rules.unstored) if self._is_writing and not self.rules.is_rest_large else ()
+        """Return the unstored entries that travel with the attempt's outcome."""
+        if not self._is_writing or self.rules.is_rest_large:
+            return ()
+        return tuple(self.rules.unstored)
 
     def hides_exception(self) -> bool:
-        """Whether the pass is only suspended. If its steps have failed the job, raise that for the hooks."""
-        if self.stop is not None and self.stop.error is not None and self.stop.kind != "unfit":
-            raise self.stop.error from None
-        return self.stop is not None
+        """Whether to swallow the body's exception, because the pass has ended early. If its steps have failed
+        the attempt, this raises their error instead, so that the hooks see it.
+        """
+        stop = self.stop
+        if stop is None:
+            return False
+        if stop.error is not None and stop.kind != "unfit":
+            raise stop.error from None
+        return True
 
     # --- the backend ------------------------------------------------------------------------------------
 
@@ -433,14 +465,19 @@ def _not_after(pause: Pause, wake_ms: int) -> Pause:
 
 
 def _has_suspension(error: BaseException | None) -> bool:
-    return error is not None and any(isinstance(it, Suspended) for it in leaves_of(error))
+    """Whether an exception is Suspended, or a group that has one."""
+    return error is not None and any(isinstance(leaf, Suspended) for leaf in leaves_of(error))
 
 
 def _is_cancellation_of_job(error: BaseException) -> bool:
-    return all(isinstance(it, JobCancelled) for it in leaves_of(error))
+    """Whether an exception is JobCancelled, or a group of nothing else."""
+    return all(isinstance(leaf, JobCancelled) for leaf in leaves_of(error))
 
 
 def _stop_for(error: Exception) -> Stop:
+    """Return how a pass ends whose rule has raised. Only these stops have `seconds`."""
+    if isinstance(error, Overtaken):
+        return Stop("snooze", seconds=0.001)
     if isinstance(error, MillpondError) and not error.retriable:
         return Stop("fail" if isinstance(error, InvalidRequest) else "error", error)
-    return Stop("snooze", seconds=0.001 if isinstance(error, Overtaken) else AGAIN_SECONDS)
+    return Stop("snooze", seconds=AGAIN_SECONDS)

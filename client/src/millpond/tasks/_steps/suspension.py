@@ -148,7 +148,8 @@ class Suspension:
                 changes = activity.changes
                 quiet_since = loop_time()
             busy = await busy_branches(self._job, stepper.environment.package)
-            if activity.active or changes != activity.changes or not self._waiting:
+            has_call_been_active = activity.active or changes != activity.changes
+            if has_call_been_active or not self._waiting:  # during the search
                 continue
             self._suspend_unless_patient(busy, loop_time() - quiet_since)
             await self._keep_up(shows_waits=False)
@@ -159,14 +160,17 @@ class Suspension:
         now_ms = self._stepper.now_ms()
         has_woken = False
         for future, name in self._waiting.items():
-            if name is not None and not future.done() and rules.may_be_over(name, now_ms):
+            if name is None or future.done():
+                continue
+            if rules.may_be_over(name, now_ms):
                 future.set_result(None)
                 has_woken = True
         return has_woken
 
     def _seconds_to_next_look(self) -> float:
         now_ms = self._stepper.now_ms()
-        ends = [(it.wake_ms - now_ms) / 1000 for it in list(self._stepper.rules.waits.values()) if it.wake_ms]
+        waits = list(self._stepper.rules.waits.values())
+        ends = [(wait.wake_ms - now_ms) / 1000 for wait in waits if wait.wake_ms]
         return max(POLL_SECONDS, min([NEWS_SECONDS, *ends]))
 
     async def _keep_up(self, *, shows_waits: bool) -> None:
@@ -180,9 +184,11 @@ class Suspension:
             self._asked_at = loop_time()
 
     def _suspend_unless_patient(self, busy: Busy, quiet_s: float) -> None:
+        """End the pass, unless a busy branch still deserves time. No call has been active for `quiet_s`."""
         stepper = self._stepper
-        awaits_people = any(it.kind in ("signal", "message") for it in list(stepper.rules.waits.values()))
-        # A task at a lock may wait for a branch that sleeps, and then has its turn in the next pass.
+        awaits_people = any(wait.kind in ("signal", "message") for wait in list(stepper.rules.waits.values()))
+        # A task at a lock may be waiting for a branch that sleeps, and then goes on in the next pass. So it
+        # counts as busy only if the job waits for a signal or a message, which that task may have to ask for.
         branch = busy.any if awaits_people else busy.beside_locks
         if branch is None:
             self._warn_of_timers()
@@ -191,20 +197,26 @@ class Suspension:
             stepper.suspend(look_again_ms=0)
 
         waited_ms = stepper.rules.waited_ms(stepper.now_ms())
-        patience_s = BRANCH_SECONDS if busy.of_program is not None and stepper.has_news else LIBRARY_SECONDS
+        is_program_busy = busy.of_program is not None and stepper.has_news
+        patience_s = BRANCH_SECONDS if is_program_busy else LIBRARY_SECONDS
         if stepper.session.has_real_time:
             patience_s = max(patience_s, PATIENCE_SHARE * waited_ms / 1000)
         if quiet_s >= stepper.patience_s(patience_s):
-            if busy.of_program is not None and stepper.has_news:
-                what = "job %s cuts off a branch that is busy outside steps: %s"
-                _log.warning(what, stepper.call.id, busy.of_program)
+            if is_program_busy:
+                template = "job %s cuts off a branch that is busy outside steps: %s"
+                _log.warning(template, stepper.call.id, busy.of_program)
             self._warn_of_timers()
             stepper.suspend(max(LOOK_AGAIN_MS, LOOK_AGAIN_FACTOR * waited_ms))
 
     def _warn_of_timers(self) -> None:
-        for name, task in self._tasks.items() if self._stepper.has_news else ():
-            own = timers.scopes_of(task) | timers.blocks_of(task)
-            if any(timer.deadline() is not None for timer in own.values()):
-                what = "job %s waits in step %r within a timeout of the event loop, which ends with the pass"
-                _log.warning(what, self._stepper.call.id, name)
+        """Warn once if a call waits within a timeout of the event loop, which cannot outlast the pass."""
+        if not self._stepper.has_news:  # an earlier pass has had the same waits
+            return
+        for name, task in self._tasks.items():
+            timeouts = timers.scopes_of(task) | timers.blocks_of(task)
+            if any(timer.deadline() is not None for timer in timeouts.values()):
+                template = (
+                    "job %s waits in step %r within a timeout of the event loop, which ends with the pass"
+                )
+                _log.warning(template, self._stepper.call.id, name)
                 return

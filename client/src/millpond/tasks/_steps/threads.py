@@ -139,7 +139,8 @@ class ThreadBranch:
         stepper = self._stepper
         activity = self._stepper.activity
         changes = -1
-        quiet_since = looked_at = time.monotonic()
+        quiet_since = time.monotonic()
+        refreshed_at = quiet_since
         with activity.waiting():
             while not is_over():
                 now = time.monotonic()
@@ -150,9 +151,9 @@ class ThreadBranch:
                     quiet_since = now
                 elif now - quiet_since >= patience_s:
                     stepper.suspend(look_again_ms)
-                if now - looked_at >= LOOK_SECONDS:
+                if now - refreshed_at >= LOOK_SECONDS:
                     stepper.ask(stepper.rules.refresh)
-                    looked_at = time.monotonic()
+                    refreshed_at = time.monotonic()
                 time.sleep(QUIET_SECONDS / 5)
 
     def watching_timeouts(self, _name: str) -> AbstractContextManager[None]:

@@ -98,7 +98,9 @@ class _Wait:
         return self.awaited is not None
 
     def is_unwinding(self) -> bool:
-        return self.awaited is not None and self.has_expired() and not self.awaited.done()
+        if self.awaited is None:
+            return False
+        return self.has_expired() and not self.awaited.done()
 
     def deadline(self) -> float | None:
         return None if self.future.done() else self.when
@@ -145,7 +147,10 @@ class _AnyioScope:
 
     def deadline(self) -> float | None:
         is_running = getattr(self.scope, "_active", False) and not self.scope.cancel_called
-        return self.scope.deadline if is_running and self.scope.deadline != math.inf else None
+        if not is_running or self.scope.deadline == math.inf:
+            return None
+        deadline: float = self.scope.deadline
+        return deadline
 
     def has_expired(self) -> bool:
         return bool(self.scope.cancel_called)
@@ -171,14 +176,13 @@ def around(task: Task, body_task: object) -> Named:
 
 
 def scopes_of(task: Task, level: int = 0) -> Named:
-    """Return the timeouts of anyio that a task is in."""
-    found: Named = {}
+    """Return the timeouts of anyio that a task is in. `level`: how many tasks above the call this one is."""
+    timeouts: Named = {}
     for scope in anyio_scopes_of(task):
         if scope.deadline != math.inf:
-            found[f"{level}/anyio/{len(found)}"] = _AnyioScope(
-                scope, getattr(scope, "_host_task", None) or task
-            )
-    return found
+            host = getattr(scope, "_host_task", None) or task
+            timeouts[f"{level}/anyio/{len(timeouts)}"] = _AnyioScope(scope, host)
+    return timeouts
 
 
 def blocks_of(task: Task) -> Named:
@@ -188,14 +192,14 @@ def blocks_of(task: Task) -> Named:
 
 def above(task: Task, body_task: object) -> Named:
     """Return the timeouts of the tasks that wait for this one."""
-    found: Named = {}
+    timeouts: Named = {}
     for waiter, group, level in waiters_of(task, body_task):
         coroutines = _coroutines_of(waiter)
         if group is None:
-            found |= scopes_of(waiter, level) | _named(waiter, coroutines, level)
-        else:  # it does other work in the group's block, and the timeouts of that are not around the call
-            found |= _named(waiter, _down_to(group, coroutines), level)
-    return found
+            timeouts |= scopes_of(waiter, level) | _named(waiter, coroutines, level)
+        else:  # the waiter does other work in the group's block, whose timeouts are not around the call
+            timeouts |= _named(waiter, _down_to(group, coroutines), level)
+    return timeouts
 
 
 class _Coroutine(NamedTuple):
@@ -206,23 +210,26 @@ class _Coroutine(NamedTuple):
 
 
 def _coroutines_of(task: Task) -> list[_Coroutine]:
-    """Return those in which a task waits, from the outermost. Those of this package are left out."""
-    found: list[_Coroutine] = []
+    """Return the coroutines in which a task waits, from the outermost, and without millpond's own."""
+    coroutines: list[_Coroutine] = []
     inner: Any = task.get_coro()
     while inner is not None:
         itself = inner
-        if (frame := getattr(itself, "cr_frame", None)) is not None:
+        frame = getattr(itself, "cr_frame", None)
+        if frame is not None:
             inner = itself.cr_await
-        else:  # what `async for` awaits refers to its generator
-            itself = next((it for it in gc.get_referents(inner) if type(it) is AsyncGeneratorType), None)
-            if itself is None or (frame := itself.ag_frame) is None:
+        else:  # the object that `async for` awaits has no frame, but refers to its generator
+            generators = (held for held in gc.get_referents(inner) if type(held) is AsyncGeneratorType)
+            itself = next(generators, None)
+            if itself is None or itself.ag_frame is None:
                 break
+            frame = itself.ag_frame
             inner = itself.ag_await
         if not frame.f_globals.get("__name__", "").startswith("millpond."):
-            found.append(_Coroutine(itself, frame))
+            coroutines.append(_Coroutine(itself, frame))
         elif frame.f_code.co_qualname == CALL_OF_STEP:
             break
-    return found
+    return coroutines
 
 
 def _down_to(group: object, coroutines: list[_Coroutine]) -> list[_Coroutine]:
@@ -234,14 +241,18 @@ def _down_to(group: object, coroutines: list[_Coroutine]) -> list[_Coroutine]:
 
 
 def _held_by(coroutine: object, depth: int = MANAGERS_DEEP) -> Iterator[object]:
-    """Yield the wanted ones among a coroutine's variables, and among the context managers that it is in."""
-    for before, it in pairwise([None, *gc.get_referents(coroutine)]):
-        if type(it) in _WANTED:
-            yield it
-        elif type(it) is MethodType and getattr(it, "__name__", "") in _EXITS:  # how a block has its manager
-            yield from _within(it.__self__, depth)
-        elif type(before) is FunctionType and before.__name__ in _EXITS:  # how it does since Python 3.14
-            yield from _within(it, depth)
+    """Yield the objects of a `_WANTED` type among a coroutine's variables, and among the context managers
+    that it is in.
+    """
+    for before, held in pairwise([None, *gc.get_referents(coroutine)]):
+        if type(held) in _WANTED:
+            yield held
+        elif type(held) is MethodType and getattr(held, "__name__", "") in _EXITS:
+            # A `with` block keeps its manager's bound exit method on the frame's stack.
+            yield from _within(held.__self__, depth)
+        elif type(before) is FunctionType and before.__name__ in _EXITS:
+            # Since Python 3.14, it keeps the exit function there, followed by the manager.
+            yield from _within(held, depth)
 
 
 def _within(manager: object, depth: int) -> Iterator[object]:
@@ -252,23 +263,24 @@ def _within(manager: object, depth: int) -> Iterator[object]:
         for _is_plain, on_exit in getattr(manager, "_exit_callbacks", ()):
             yield from _within(getattr(on_exit, "__self__", None), depth - 1)
     elif depth:
-        for it in list(getattr(manager, "__dict__", {}).values()):
-            if type(it) is asyncio.Timeout:
-                yield it
-            elif type(it) is AsyncGeneratorType:
-                yield from _held_by(it, depth - 1)
+        for attribute in list(getattr(manager, "__dict__", {}).values()):
+            if type(attribute) is asyncio.Timeout:
+                yield attribute
+            elif type(attribute) is AsyncGeneratorType:  # as in a manager made by `asynccontextmanager`
+                yield from _held_by(attribute, depth - 1)
 
 
 def _named(task: Task, coroutines: list[_Coroutine], level: int) -> Named:
-    found: Named = {}
+    """Return the timeouts of asyncio in these coroutines of a task, each under its name."""
+    timeouts: Named = {}
     counts: dict[str, int] = {}
     for coroutine in coroutines:
         for timer in _timers_in(task, coroutine):
-            if timer not in found.values():
+            if timer not in timeouts.values():
                 function = coroutine.frame.f_code.co_qualname
                 counts[function] = counts.get(function, 0) + 1
-                found[f"{level}/{function}/{counts[function]}"] = timer
-    return found
+                timeouts[f"{level}/{function}/{counts[function]}"] = timer
+    return timeouts
 
 
 def _timers_in(task: Task, coroutine: _Coroutine) -> Iterator[Timer]:

@@ -91,11 +91,15 @@ class Turns:
             self._helper.add_done_callback(self._after_helper)
 
     def _after_helper(self, helper: asyncio.Task[None]) -> None:
-        """The order no longer matters when the pass has ended, or when its loop cancels all tasks."""
+        """Start another helper for waiters that have come meanwhile. But if the pass has ended, or the loop
+        has cancelled all its tasks, the order no longer matters, and all waiters get their turns at once.
+        """
         self._helper = None
-        if self._waiters and not (self._stepper.has_ended or helper.cancelled() or helper.exception()):
-            self._keep_helper()
-            return
+        if self._waiters and not self._stepper.has_ended:
+            has_returned = not (helper.cancelled() or helper.exception())
+            if has_returned:
+                self._keep_helper()
+                return
         while self._waiters:
             self._hand_over(heappop(self._waiters))
 
@@ -144,14 +148,18 @@ class Turns:
             return True
         until = loop_time() + GAP_SECONDS
         has_busy_branch = True
-        while (earlier := order.next) is not None and (first.is_new or earlier < first.rank):
-            if order.is_claimed(earlier):  # its result is being stored
+        while True:
+            earlier = order.next
+            if earlier is None or not (first.is_new or earlier < first.rank):
+                break
+            if order.is_claimed(earlier):  # its call is under way, as when its result is being stored
                 await self._until_changed()
                 return False
+            # No call has asked for the earlier outcome. Only a busy branch still can, so wait while there is
+            # one.
             if has_busy_branch and loop_time() < until + order.offsets_ms.get(earlier, 0) / 1000:
-                has_busy_branch = (
-                    await busy_branches(self._job, stepper.environment.package)
-                ).any is not None
+                busy = await busy_branches(self._job, stepper.environment.package)
+                has_busy_branch = busy.any is not None
                 if has_busy_branch:
                     await self._until_changed()
             else:

@@ -128,12 +128,12 @@ class Undoing:
         if any(map(is_failure, caught)):
             _fallback_pass.set(self._mark)
         if task is not None:
-            branches = [task, *(it.task for it in parents)]
-            self._callers.update(it for it in branches if it is not self._body_task)
+            branches = [task, *(parent.task for parent in parents)]
+            self._callers.update(branch for branch in branches if branch is not self._body_task)
             if not (caught or self.has_told):
                 self._forward.update(branches)
         if self.has_told:
-            self._note_late_call(task, [it for it in (handled, *caught) if has_cancellation(it)])
+            self._note_late_call(task, [error for error in (handled, *caught) if has_cancellation(error)])
         may_be_refund = task is None and self._is_new_thread_beside_undoing()
         with self.refusals.calling(task, may_be_refund=may_be_refund):
             yield
@@ -187,11 +187,15 @@ class Undoing:
         return is_failure(handled) or _fallback_pass.get() is self._mark
 
     def note_failure(self, others: Iterable[object], parents_of: ParentsOf) -> None:
-        """Note that a call raises an exception. The job's `others` have not begun in its `except` block."""
+        """Note that a call raises an exception. `others` are the job's other asyncio tasks. They exist
+        already, so they were not started in the `except` block of this exception.
+        """
         known = {*others, *self._callers, self._body_task} - {None}
-        new = [it for it in known if it not in self._forward]
-        self._forward.update([it for it in new if not self._caught_by_starter(it, parents_of(it))])
-        self._starters = [it for it in (self._body_task, *self._callers) if it is not None and not it.done()]
+        new = [task for task in known if task not in self._forward]
+        self._forward.update([task for task in new if not self._caught_by_starter(task, parents_of(task))])
+        self._starters = [
+            task for task in (self._body_task, *self._callers) if task is not None and not task.done()
+        ]
 
     def note_told(
         self,
@@ -204,7 +208,7 @@ class Undoing:
         """Note that a call raises JobCancelled. `others`: the job's other asyncio tasks."""
         is_late = self._told_turn is not None and entry.after >= self._told_turn
         is_new = task not in self._forward
-        parents = [it.task for it in parents_of(task)]
+        parents = [parent.task for parent in parents_of(task)]
         self.refusals.note(entry, error, task, parents, is_late=is_late, is_new=is_new)
 
         self.note_failure(others, parents_of)
@@ -215,29 +219,37 @@ class Undoing:
 
     def _caught_by_starter(self, task: object, parents: Sequence[Parent]) -> list[BaseException]:
         """Return the exceptions in whose `except` blocks an asyncio task was started, if that is certain."""
-        if task is None or task is self._body_task or task in self._forward:
+        is_started_by_branch = task is not None and task is not self._body_task
+        if not is_started_by_branch or task in self._forward:
             return []
-        for parent in takewhile(lambda it: it.is_waiting, parents):
+        for parent in takewhile(lambda above: above.is_waiting, parents):
             caught = _errors_handled_by(parent.task)
             if caught or parent.task in self._forward:
                 return caught
 
         # No older task waits for this one, so each branch that may have started it has to be in such a block.
-        starters = [it for it in self._starters if it not in self._informed and not _has_failed(it)]
-        caught_by_each = [_errors_handled_by(it) for it in starters]
-        return [error for caught in caught_by_each for error in caught] if all(caught_by_each) else []
+        starters = [
+            starter
+            for starter in self._starters
+            if starter not in self._informed and not _has_failed(starter)
+        ]
+        caught_by_each = [_errors_handled_by(starter) for starter in starters]
+        if not all(caught_by_each):
+            return []
+        return [error for caught in caught_by_each for error in caught]
 
 
 def _errors_handled_by(task: Any) -> list[BaseException]:
     """Return the exceptions in whose `except` blocks an asyncio task waits."""
-    found: list[BaseException] = []
+    errors: list[BaseException] = []
     coroutine = task.get_coro()
     while getattr(coroutine, "cr_await", None) is not None:
-        last = gc.get_referents(coroutine)[-1]  # CPython visits that exception after the coroutine's frame
+        # CPython lists the exception that a coroutine handles last, after all that its frame refers to.
+        last = gc.get_referents(coroutine)[-1]
         if isinstance(last, Exception):
-            found.append(last)
+            errors.append(last)
         coroutine = coroutine.cr_await
-    return found
+    return errors
 
 
 def _error_handled_in(thread: int) -> BaseException | None:

@@ -139,18 +139,18 @@ def _annotations_of(function: Callable[..., Any]) -> Mapping[str, Any]:
 
 @lru_cache(maxsize=1000)
 def _leaves_types_open(converter: Json[Any]) -> bool:
-    """Whether an annotation has parts of which it does not say the type."""
+    """Whether an annotation has parts whose types it does not say, as `dict[str, Any]` has."""
     seen: set[int] = set()
-    left: list[object] = [msgspec.inspect.type_info(converter._annotation)]  # noqa: SLF001 - not for users
-    while left:
-        part = left.pop()
+    to_visit: list[object] = [msgspec.inspect.type_info(converter._annotation)]  # noqa: SLF001 - not for users
+    while to_visit:
+        part = to_visit.pop()
         if isinstance(part, msgspec.inspect.AnyType | msgspec.inspect.CustomType):
             return True
         if isinstance(part, tuple):
-            left += part
+            to_visit += part
         elif isinstance(part, msgspec.inspect.Type | msgspec.inspect.Field) and id(part) not in seen:
             seen.add(id(part))
-            left += msgspec.structs.astuple(part)
+            to_visit += msgspec.structs.astuple(part)
     return False
 
 
@@ -179,7 +179,8 @@ def class_named(name: str) -> type:
 def _is_described_by_class(kind: type) -> bool:
     """Whether msgspec or Pydantic can make an instance from its JSON."""
     is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_fields")
-    return is_model(kind) or is_named_tuple or issubclass(kind, Enum) or hasattr(kind, "__attrs_attrs__")
+    is_attrs_class = hasattr(kind, "__attrs_attrs__")
+    return is_model(kind) or is_named_tuple or issubclass(kind, Enum) or is_attrs_class
 
 
 def _type_name(value: object) -> str:
@@ -256,12 +257,16 @@ def lost_value(value: object, reason: str) -> Shape:
 
 
 def _shape_of(sent: Any, read: Any, *, is_open: bool) -> Shape | None:
-    """Compare a value with what was read from its JSON. `is_open`: a part may have been read without a type.
-    Otherwise the annotation decides, and has converted what was of another type.
+    """Compare a value with what was read from its JSON, and return their difference, or None if there is
+    none.
+
+    `is_open`: a part may have been read without a type. Otherwise the annotation decides all types, and a
+    part of another type comes back converted.
     """
     if type(sent) is type(read) and type(sent) in _SCALARS:
         return None
-    if is_open and read is None and isinstance(sent, float) and not math.isfinite(sent):
+    is_nan_or_infinite = isinstance(sent, float) and not math.isfinite(sent)
+    if is_open and is_nan_or_infinite and read is None:  # JSON has null for those
         return Shape("float", str(sent))
 
     name = ""
@@ -316,7 +321,8 @@ def _shape_of_parts(sent: Any, read: Any, name: str, *, is_open: bool) -> Shape:
     is_uniform = len(shapes) == len(read_parts) > 1 and all(shape == first for shape in shapes.values())
     if is_uniform:
         return Shape(name, each=first, keys=keys)
-    return Shape(name, parts={label: it for label, it in shapes.items() if it is not None}, keys=keys)
+    parts = {label: shape for label, shape in shapes.items() if shape is not None}
+    return Shape(name, parts=parts, keys=keys)
 
 
 def _types_of_keys(sent: Mapping[Any, Any], read: dict[Any, Any]) -> tuple[str, ...]:
@@ -345,14 +351,18 @@ def _parts_of(value: Any) -> dict[str, Any]:
 
 def restored_value(value: Raw, shape: Shape | None, converter: Json[Any] | None = None) -> Any:
     """Return a stored value. Raises ClassMissing, and whatever the validators of its models raise."""
-    if converter is None or (shape is not None and shape.ignores_annotation):
+    ignores_annotation = shape is not None and shape.ignores_annotation
+    if converter is None or ignores_annotation:
         return _restored(json.decode(value), shape)
     return _restored(converter.decode(bytes(value)), shape)
 
 
 def _converted(read: Any, name: str) -> Any:
+    """Convert what was read from JSON to the type with this name."""
     kind = _type_named(name)
-    return kind(read) if kind in _FROM_PLAIN else converter_of(kind).decode(_encode_any(read))
+    if kind in _FROM_PLAIN:
+        return kind(read)
+    return converter_of(kind).decode(_encode_any(read))
 
 
 def _restored(read: Any, shape: Shape | None) -> Any:
@@ -371,7 +381,8 @@ def _restored(read: Any, shape: Shape | None) -> Any:
 
 
 def _with_restored_parts(read: Any, shape: Shape) -> Any:
-    if shape.each is None and not shape.parts and not shape.keys:
+    has_parts_to_restore = shape.each is not None or shape.parts or shape.keys
+    if not has_parts_to_restore:
         return read
     parts = {
         label: _restored(part, shape.each or shape.parts.get(label))
@@ -380,7 +391,8 @@ def _with_restored_parts(read: Any, shape: Shape) -> Any:
     if isinstance(read, dict):
         return type(read)(dict(zip(_restored_keys(read, shape), parts.values(), strict=True)))
     if isinstance(read, list | tuple):
-        return getattr(read, "_make", type(read))(parts.values())
+        make = getattr(read, "_make", type(read))  # a named tuple has `_make`
+        return make(parts.values())
     for name, part in parts.items():  # the instance is new, so it may be changed even if it is frozen
         if isinstance(read, Struct):
             msgspec.structs.force_setattr(read, name, part)

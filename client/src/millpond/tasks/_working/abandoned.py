@@ -34,12 +34,19 @@ def detached_lease(lease: Lease) -> Lease:
 
 
 def waits_for_retry(status: Status, lease: Lease, waits: Sequence[float], now_ms: int) -> bool:
-    """After an abandoned attempt, let the queue count it and wait. Returns whether the message is settled."""
-    if not status.errors or not (last := status.errors[-1]).message.endswith(REMARK):
+    """If a job's last attempt was abandoned, give its message back until its retry is due. Returns whether
+    the message is settled. `waits`: the seconds before each retry.
+    """
+    if not status.errors:
         return False
-    if (attempt := last.attempt - status.earlier_attempts) < 1:  # the job was retried by hand since
+    last = status.errors[-1]
+    if not last.message.endswith(REMARK):
         return False
-    left_s = max(0.0, (wait_after(waits, attempt) or 0.0) - (now_ms - last.at_ms) / 1000)
+    attempt = last.attempt - status.earlier_attempts  # as the queue counts it
+    if attempt < 1:  # the job has been retried by hand since
+        return False
+    waited_s = (now_ms - last.at_ms) / 1000
+    left_s = max(0.0, (wait_after(waits, attempt) or 0.0) - waited_s)
     if lease.attempt == attempt:  # the queue has not counted the attempt yet
         lease.nack(left_s, f"{last.type}: {last.message}")
     elif left_s > EARLY_SECONDS:  # the queue has counted it, as that of a lost worker

@@ -51,16 +51,23 @@ class Budget:
     """
 
     def __init__(self, size: int, is_starting: Callable[[], bool] | None = None) -> None:
-        """`is_starting`, for the pool: whether a job with a place waits for its process to start."""
-        self.free = self._size = size
+        """Only the pool has `is_starting`, which says whether a job with a place waits for its process."""
+        self._size = size
+        self.free = size
         self.is_starting = is_starting or bool
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[tuple[asyncio.Future[bool], float]] = deque()
-        """Each wait and its deadline. Empty while a place is free."""
+        """Each wait and its deadline. A wait's future says whether it has got a place. Empty while a place is
+        free.
+        """
         self._waiting_max = math.inf if is_starting is None else 0  # a pool has to show its pace first
-        """How many jobs can expect a place soon. It falls only when one has waited in vain."""
+        """How many waiting jobs can expect a place soon. It grows with the measured pace, and falls to 0 when
+        a job has waited in vain.
+        """
         self._has_timer = False
-        self._gap_s, self._freed_at = 0.0, self._loop.time()
+        self._gap_s = 0.0
+        """The latest job's run time, divided by the number of places. 0 until that has been measured."""
+        self._freed_at = self._loop.time()
 
     @property
     def gap_s(self) -> float:
@@ -82,14 +89,14 @@ class Budget:
         if self.free:
             self.free -= 1
             return True
-        given: asyncio.Future[bool] = self._loop.create_future()
-        self._waiting.append((given, self._loop.time() + seconds))
+        granted: asyncio.Future[bool] = self._loop.create_future()
+        self._waiting.append((granted, self._loop.time() + seconds))
         if not self._has_timer:
             self._end_late_waits()
         try:
-            return await given
+            return await granted
         except asyncio.CancelledError:
-            if not given.cancelled() and given.result():
+            if not granted.cancelled() and granted.result():  # the place had just come
                 self.release()
             raise
 
@@ -102,19 +109,21 @@ class Budget:
             self._gap_s = max(1e-6, (self._freed_at - since) / self._size)
             self._waiting_max = max(self._waiting_max, SOON_SECONDS / 2 / self._gap_s)
         while self._waiting:
-            if not (given := self._waiting.popleft()[0]).done():
-                given.set_result(True)
+            granted, _ = self._waiting.popleft()
+            if not granted.done():
+                granted.set_result(True)
                 return
         self.free += 1
         assert self.free <= self._size, "each place is freed once"
 
     def _end_late_waits(self) -> None:
+        """Refuse the waits whose deadlines have passed, and set the timer for the next deadline."""
         now = self._loop.time()
-        for given, deadline in self._waiting:
-            if deadline <= now and not given.done():
-                given.set_result(False)
+        for granted, deadline in self._waiting:
+            if deadline <= now and not granted.done():
+                granted.set_result(False)
                 self._waiting_max = 0
-        self._waiting = deque(each for each in self._waiting if not each[0].done())
+        self._waiting = deque((granted, at) for granted, at in self._waiting if not granted.done())
         next_at = min((deadline for _, deadline in self._waiting), default=math.inf)
         self._has_timer = next_at < math.inf
         if self._has_timer:
@@ -167,32 +176,44 @@ class Gate:
         has_rare_token = limit is not None and 0 < limit.rate < SLOW_RATE
         budgets = [self._queue, self._pool] if needs_process else [self._queue]
         if needs_process and self._pool.is_hopeless and self._pool not in self._kept:
-            budgets.reverse()  # so that it does not use up its lane's turn in the queue
+            budgets.reverse()  # be refused by the pool first, before using up the lane's turn in the queue
         try:
             for budget in budgets:
                 if budget in self._kept:
                     self._kept.pop(budget).set()
-                elif (
-                    budget.is_hopeless and not (has_rare_token or self._awaits_start(budget))
-                ) or not await budget.take(SOON_SECONDS):
-                    steps_aside = budget is self._pool and self._is_mixed
-                    self._reserve(
-                        [budget] if self._is_mixed else [self._queue, self._pool], pauses=not steps_aside
-                    )
-                    if steps_aside and not has_rare_token:
-                        delay_s = self._overflow.delay(call.priority, call.fair, budget.gap_s, self._now())
-                        message.put_back(delay=delay_s)
-                    return False
+                else:
+                    may_wait = not budget.is_hopeless or has_rare_token or self._awaits_start(budget)
+                    if not (may_wait and await budget.take(SOON_SECONDS)):
+                        self._turn_away(message, call, budget, has_rare_token=has_rare_token)
+                        return False
                 taken.append(budget)
             if not self._is_closed:
                 self._inside[id(message)] = taken, self._now()
             return not self._is_closed
         finally:
             if id(message) not in self._inside:
-                # Parking returns the token of a rate, and keeps the job first among those of its key.
-                message.put_back(limit or (_UNLIMITED if self._has_rate else None))
+                # Parking returns the token of a rate, and keeps the job first among those of its key. It does
+                # nothing to a message that `_turn_away` has given back already.
+                if limit is None and self._has_rate:
+                    limit = _UNLIMITED
+                message.put_back(limit)
                 for budget in taken:
                     budget.release()
+
+    def _turn_away(
+        self, message: Message[Any, Any], call: TaskCall, full: Budget, *, has_rare_token: bool
+    ) -> None:
+        """Deal with a job that has got no place in a budget, and begin to wait for a place for its lane."""
+        if not self._is_mixed:  # each job of the lane needs both places
+            self._reserve([self._queue, self._pool], pauses=True)
+        elif full is self._pool:
+            # The lane must not pause, since its other jobs need no process. So this job steps aside.
+            self._reserve([full], pauses=False)
+            if not has_rare_token:
+                delay_s = self._overflow.delay(call.priority, call.fair, full.gap_s, self._now())
+                message.put_back(delay=delay_s)
+        else:
+            self._reserve([full], pauses=True)
 
     def leave(self, message: Message[Any, Any], *, has_run: bool) -> None:
         """Free the places of a job, if it has any, and let the lane prefetch only while its jobs
@@ -201,11 +222,15 @@ class Gate:
         taken, since = self._inside.pop(id(message), ((), 0.0))
         for budget in taken:
             budget.release(since if has_run else None)
-        # One that went back was quick: a backlog that cannot begin has to be passed at full speed.
-        if not (has_run if taken else message.is_unstarted):
+        if taken and has_run:
+            took_s = self._now() - since
+        elif not taken and message.is_unstarted:
+            # A job that went back counts as quick: a backlog that cannot begin must be passed at full speed.
+            took_s = 0.0
+        else:
             return
         was_quick = self._mean_s < QUICK_SECONDS
-        self._mean_s += ((self._now() - since if taken else 0.0) - self._mean_s) / 16
+        self._mean_s += (took_s - self._mean_s) / 16
         if was_quick != (self._mean_s < QUICK_SECONDS):
             self._look_ahead(not was_quick)
 
@@ -215,7 +240,10 @@ class Gate:
         await self._tasks.stop()
 
     def _awaits_start(self, budget: Budget) -> bool:
-        return not budget.has_pace and budget.is_starting() and self._overflow.count >= STARTING_AWAY_MAX
+        """Whether a job waits for a pool that is still starting, because enough jobs are away already."""
+        if budget.has_pace or not budget.is_starting():
+            return False
+        return self._overflow.count >= STARTING_AWAY_MAX
 
     def _reserve(self, budgets: list[Budget], *, pauses: bool) -> None:
         """Wait in the background for places for the lane's next job, unless the gate does so already.
@@ -228,15 +256,18 @@ class Gate:
             self._tasks.start(self._keep_places(budgets, resumes=pauses), "turn")
 
     async def _keep_places(self, budgets: list[Budget], *, resumes: bool) -> None:
+        """Take a place in each budget, and keep them until a job uses them or `KEPT_SECONDS` have passed."""
         await budgets[0].take(math.inf)
         if len(budgets) > 1:
-            # Nobody waits long for the pool with a place of a queue, which a plain job could use.
-            if is_full := not self._pool.free:
+            # Do not hold a place of the queue during a long wait for the pool: a plain job could use it.
+            is_pool_full = not self._pool.free
+            if is_pool_full:
                 self._queue.release()
             await self._pool.take(math.inf)
-            if is_full:
+            if is_pool_full:
                 await self._queue.take(math.inf)
-        self._kept |= dict.fromkeys(budgets, used := asyncio.Event())
+        used = asyncio.Event()
+        self._kept |= dict.fromkeys(budgets, used)
         if resumes:
             self._pause(False)
         with suppress(TimeoutError):

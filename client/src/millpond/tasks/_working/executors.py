@@ -30,26 +30,32 @@ def is_at_work(job: Current) -> bool:
 
 def watch_executors(loop: asyncio.AbstractEventLoop) -> None:
     """Watch a loop for the rest of its life, since bodies can outlast their worker."""
-    if getattr(loop.run_in_executor, "func", None) is not _run_in_executor:
-        with suppress(AttributeError):  # the loops of asyncio and uvloop take attributes
-            loop.run_in_executor = partial(_run_in_executor, loop.run_in_executor)  # type: ignore[method-assign,assignment] # see above
+    is_watched = getattr(loop.run_in_executor, "func", None) is _run_in_executor
+    if not is_watched:
+        with suppress(AttributeError):  # some loops may refuse attributes; those of asyncio and uvloop do not
+            loop.run_in_executor = partial(_run_in_executor, loop.run_in_executor)  # type: ignore[method-assign,assignment] # asyncio has no hook
 
 
 def _run_in_executor(submit: Callable[..., Any], executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+    """Replaces a loop's `run_in_executor`. `submit` is the original method."""
     job = running.get()
-    if job is None or not job.is_running or not (executor is None or type(executor) is ThreadPoolExecutor):
+    if job is None or not job.is_running:
         return submit(executor, func, *args)
-    turn = threading.Lock()  # taken by the call's start or by its cancellation, whichever is first
+    is_for_thread = executor is None or type(executor) is ThreadPoolExecutor
+    if not is_for_thread:
+        return submit(executor, func, *args)
+    # Either the call's start takes this lock, or its cancellation does. The first of them ends the tracking.
+    claim = threading.Lock()
 
-    def once(work: Callable[..., Any], *given: Any) -> Any:
-        if not turn.acquire(blocking=False):
+    def once(work: Callable[..., Any], *arguments: Any) -> Any:
+        if not claim.acquire(blocking=False):
             return None
         try:
-            return work(*given)
+            return work(*arguments)
         finally:
-            del _calls[turn]
+            del _calls[claim]
 
-    _calls[turn] = job
+    _calls[claim] = job
     try:
         future = submit(executor, once, func, *args)
     except BaseException:  # as from an executor that is shut down; re-raised

@@ -45,39 +45,69 @@ Hook = Callable[[FailedAttempt], Any]
 def failures_of(app: str, ended: Ended, attempt: int) -> Iterator[tuple[FailedAttempt, Context]]:
     """Yield the failures that a stored and settled attempt has made known, each with its job's context.
 
-    `attempt`: that of the lease before it was settled.
-    A worker that dies tells nobody. Its attempt is one that the queue had counted, and the status had not.
+    `attempt` is the lease's attempt number from before it was settled.
+
+    A worker that dies reports nothing. So each earlier attempt that the queue has counted, and the status has
+    not, is yielded here as lost.
     """
     status = ended.admission.status
     kind = ended.outcome.kind
     is_final = ended.lease.outcome == "reject"
-    earlier, stored = (0, 0) if status is None else (status.earlier_attempts, status.attempts)
-    number = earlier + attempt - (kind == "lost")
-    for lost in range(stored + 1, number):
+    earlier_attempts = 0 if status is None else status.earlier_attempts
+    stored_attempts = 0 if status is None else status.attempts
+    number = earlier_attempts + attempt
+    if kind == "lost":  # this delivery has run no body: the failure is that of the attempt before it
+        number -= 1
+    for lost in range(stored_attempts + 1, number):
         yield _event(app, ended.call, _LOST, lost, is_final=False)
-    if kind in ("error", "fail", "lost") or (kind == "unfit" and is_final):
+    has_waited_in_vain = kind == "unfit" and is_final  # until then, an unrunnable job has not failed
+    if kind in ("error", "fail", "lost") or has_waited_in_vain:
         yield _event(app, ended.call, ended.outcome, number, is_final=is_final)
 
 
 def final_failures(app: str, status: Status, ended: Ended | None) -> Iterator[tuple[FailedAttempt, Context]]:
-    """The same for a job that has failed for good, perhaps in a worker that died before it could tell."""
+    """Yield the failures of a job that has failed for good.
+
+    If its last error is that of `ended`, this worker's attempt, the event has the exception itself. Otherwise
+    the event is made from the status, as when the failed worker died before it could report.
+    """
     last = status.errors[-1]
-    if ended is not None and ended.outcome.error[:2] == (last.type, last.message):
-        yield from failures_of(app, ended, ended.lease.attempt)
-        return
+    if ended is not None:
+        error_type, message, _ = ended.outcome.error
+        if (error_type, message) == (last.type, last.message):
+            yield from failures_of(app, ended, ended.lease.attempt)
+            return
     outcome = AttemptOutcome("fail", error=(last.type, last.message, last.traceback), module=last.module)
     failure, context = _event(app, status.call, outcome, last.attempt, is_final=True)
-    causes = (cause for start, cause in _CAUSES.items() if f"{last.type}: {last.message}".startswith(start))
-    yield replace(failure, cause="unfit" if status.unfit_since_ms else next(causes, "error")), context
+    yield replace(failure, cause=_cause_of(status)), context
+
+
+def _cause_of(status: Status) -> Cause:
+    """Return the cause of the last failure in a status."""
+    if status.unfit_since_ms:
+        return "unfit"
+    last = status.errors[-1]
+    text = f"{last.type}: {last.message}"
+    for beginning, cause in _CAUSES.items():
+        if text.startswith(beginning):
+            return cause
+    return "error"
 
 
 async def claim_telling(port: Port, status: Status) -> bool:
-    """Return True to only one of the workers that see a job fail for good."""
+    """Return True to only one of the workers that see a job fail for good: the first to write a key."""
     call = status.call
-    own = port.new_id().encode()
-    retry = call.token if call.is_owned else 0 if call.claim is None else call.claim.version
-    (stored,) = await port.put([Put(f"told:{call.enqueued_ms}:{retry}:{call.id}", own, 0, FAILED_MS)])
-    return stored.value == own
+    own_id = port.new_id().encode()
+    # A job that is retried by hand can fail for good again, so the key also names the job's message.
+    retry: str | int
+    if call.is_owned:
+        retry = call.token
+    elif call.claim is None:
+        retry = 0
+    else:
+        retry = call.claim.version
+    (stored,) = await port.put([Put(f"told:{call.enqueued_ms}:{retry}:{call.id}", own_id, 0, FAILED_MS)])
+    return stored.value == own_id
 
 
 def failure_of_batch(app: str, then: Status) -> tuple[FailedAttempt, Context]:
@@ -119,11 +149,15 @@ def log_failure(failure: FailedAttempt) -> None:
     """Log a failure with its exception: as an error if it is final, and otherwise as a warning."""
     is_writable = "\\ud" not in failure.traceback  # a file of UTF-8 refuses half of a surrogate pair
     exception = failure.exception if is_writable else RemoteFailure(failure.traceback)
+    if failure.is_final:
+        level = logging.ERROR
+        template = "job %s of %s has failed for good, at attempt %d: %s: %s"
+    else:
+        level = logging.WARNING
+        template = "job %s of %s has failed at attempt %d: %s: %s"
     LOG.log(
-        logging.ERROR if failure.is_final else logging.WARNING,
-        "job %s of %s has failed for good, at attempt %d: %s: %s"
-        if failure.is_final
-        else "job %s of %s has failed at attempt %d: %s: %s",
+        level,
+        template,
         *(failure.id, failure.task, failure.attempt, failure.type, failure.message),
         exc_info=(type(exception), exception, exception.__traceback__),
         extra={"job_id": failure.id, "job_task": failure.task, "job_cause": failure.cause},
@@ -133,7 +167,8 @@ def log_failure(failure: FailedAttempt) -> None:
 def call_plain(hook: Hook, failure: FailedAttempt, loop: LoopUser) -> None:
     """Call a hook in this thread, and log what it raises. A coroutine that it returns runs on `loop`."""
     with _logged(hook, failure):
-        if needs_awaiting(result := hook(failure)):
+        result = hook(failure)
+        if needs_awaiting(result):
             loop.run(finished(result))
 
 

@@ -59,13 +59,16 @@ class FastResults:
             self._ended_at = _system.monotonic()
 
     def store(self, fast: FastJob, job: Current, outcome: AttemptOutcome) -> AttemptOutcome:
-        """Try to store a plain result, if its job is still alone. Returns the outcome, with `stored_ms` if
-        that has worked. Otherwise the worker stores it as usual, also if this write arrives after all.
+        """Try to store a plain result, if its job is still alone.
+
+        Returns the outcome, which has `stored_ms` if the write is known to have worked. Otherwise the worker
+        stores the outcome on the normal path, which is harmless even if this write arrives after all.
         """
         message, admission = fast
         has_time = _system.monotonic() + SPARE_SECONDS < job.limit_at
-        is_undisturbed = has_time and not (job.is_stopped or message.is_cancelled)
-        if self._fast_path is None or self._running > 1 or not is_undisturbed:
+        if not has_time or job.is_stopped or message.is_cancelled:
+            return outcome
+        if self._fast_path is None or self._running > 1:
             return outcome
         ended = Ended(admission.delivery.call, message, admission, outcome, None, now_ms())
         if not is_plain_result(ended):

@@ -69,11 +69,11 @@ class Listeners:
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(END_SECONDS):
-                    for each in self._listeners.values():
-                        await each.backlog.join()
+                    for listener in self._listeners.values():
+                        await listener.backlog.join()
         finally:
-            for each in self._listeners.values():
-                await each.close()
+            for listener in self._listeners.values():
+                await listener.close()
 
 
 class _Listener:
@@ -91,7 +91,8 @@ class _Listener:
             Context().run(self._tasks.start, self._listen(), "failures")
 
     def add(self, failure: FailedAttempt, context: Context) -> None:
-        if self.backlog.qsize() < (BACKLOG_MAX if failure.is_final else BACKLOG_MAX // 10):
+        backlog_max = BACKLOG_MAX if failure.is_final else BACKLOG_MAX // 10
+        if self.backlog.qsize() < backlog_max:
             self._unreported.share(failure.exception)
             self.backlog.put_nowait((failure, context))
         else:
@@ -101,7 +102,8 @@ class _Listener:
         await self._tasks.stop()
         await self._threads.close()
         while not self.backlog.empty():
-            self._skip(self.backlog.get_nowait()[0], "the worker has stopped")
+            failure, _ = self.backlog.get_nowait()
+            self._skip(failure, "the worker has stopped")
 
     def _skip(self, failure: FailedAttempt, why: object) -> None:
         """Give up passing a failure to the hook, and log why."""
@@ -132,13 +134,14 @@ class _Listener:
                 await self._threads.call((failure, context), time_limit=limit_s)
         except TimeoutError:
             self._skip(failure, f"it takes longer than {HOOK_SECONDS:g} s")
-        except BaseException as error:  # the hook's own, unless this task is cancelled
-            if (task := asyncio.current_task()) is None or task.cancelling():
-                if self._hook is not log_failure:  # whose thread goes on
+        except BaseException as error:  # the hook has raised it, unless this task is being cancelled
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                if self._hook is not log_failure:  # the log's thread still writes this failure
                     self._skip(failure, "the worker has stopped")
                 raise
             self._skip(failure, repr(error))
 
-    def _call_in_thread(self, given: tuple[FailedAttempt, Context]) -> None:
-        failure, context = given
+    def _call_in_thread(self, event: tuple[FailedAttempt, Context]) -> None:
+        failure, context = event
         context.run(call_plain, self._hook, failure, self._loop)

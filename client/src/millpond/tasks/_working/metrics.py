@@ -58,8 +58,10 @@ class Figures:
     """The figures of one task. All begin at zero, or Prometheus would not see the first failure as a rise."""
 
     def __init__(self) -> None:
-        self.running = self.done = 0
+        self.running = 0
+        self.done = 0
         self.failures = dict.fromkeys(product(get_args(Cause), (False, True)), 0)
+        """By cause, and by whether the failure was final."""
         self.waits = Times()
         """The times from being due to the first attempt."""
         self.runs = Times()
@@ -93,22 +95,31 @@ class Metrics:
 def prometheus(workers: Sequence[Metrics]) -> str:
     """Return the figures of the workers of different apps, as the answer to one scrape."""
     tasks = [
-        ({"app": each.app.name, "task": task}, it)
-        for each in workers
-        for task, it in each.tasks.copy().items()
+        ({"app": worker.app.name, "task": task}, figures)
+        for worker in workers
+        for task, figures in worker.tasks.copy().items()
     ]
-    lines = [family(name := "task_running", "gauge", "Attempts that run now")]
-    lines += [sample(name, it.running, **labels) for labels, it in tasks]
-    lines += [family(name := "task_done_total", "counter", "Attempts that returned a result")]
-    lines += [sample(name, it.done, **labels) for labels, it in tasks]
-    lines += [family(name := "task_failures_total", "counter", "Attempts that failed, by cause")]
+    name = "task_running"
+    lines = [family(name, "gauge", "Attempts that run now")]
+    lines += [sample(name, figures.running, **labels) for labels, figures in tasks]
+
+    name = "task_done_total"
+    lines += [family(name, "counter", "Attempts that returned a result")]
+    lines += [sample(name, figures.done, **labels) for labels, figures in tasks]
+
+    name = "task_failures_total"
+    lines += [family(name, "counter", "Attempts that failed, by cause")]
     lines += [
         sample(name, count, **labels, cause=cause, final=str(is_final).lower())
-        for labels, it in tasks
-        for (cause, is_final), count in it.failures.items()
+        for labels, figures in tasks
+        for (cause, is_final), count in figures.failures.items()
     ]
-    lines += [family(name := "task_wait_seconds", "histogram", "Time from being due to the first attempt")]
-    lines += [line for labels, it in tasks for line in it.waits.lines(name, labels)]
-    lines += [family(name := "task_run_seconds", "histogram", "Time that an attempt took")]
-    lines += [line for labels, it in tasks for line in it.runs.lines(name, labels)]
+
+    name = "task_wait_seconds"
+    lines += [family(name, "histogram", "Time from being due to the first attempt")]
+    lines += [line for labels, figures in tasks for line in figures.waits.lines(name, labels)]
+
+    name = "task_run_seconds"
+    lines += [family(name, "histogram", "Time that an attempt took")]
+    lines += [line for labels, figures in tasks for line in figures.runs.lines(name, labels)]
     return "".join(lines)

@@ -38,9 +38,12 @@ class Overflow:
         self._away = {priority: Counter[str]() for priority in PRIORITIES}
         """How many jobs are away, by priority and tenant."""
         self._returns: defaultdict[int, Counter[tuple[Priority, str]]] = defaultdict(Counter)
-        """The same, by the tick of their return."""
+        """The same counts, by the tick in which the jobs return."""
         self._tick = 0
-        self._since = self._share = 0.0
+        self._since = 0.0
+        """When the current congestion began."""
+        self._share = 0.0
+        """Where the latest delay lies in its range, between 0 and 1."""
         self.until = -math.inf
         """When the last job returns."""
 
@@ -59,12 +62,17 @@ class Overflow:
             self._since = now
         tenants = self._away[priority]
         tenant = fair[:TENANT_DIGITS]
+        # Tenants take turns, so each has at most as many jobs ahead of this one as its own tenant has.
         ahead = min(tenants.total(), tenants[tenant] * len(tenants))
-        ahead += sum(self._away[each].total() for each in PRIORITIES[: PRIORITIES.index(priority)])
-        # A job cannot be called back, so a short stall must not send it away for long.
-        if ahead > 1 and gap_s > 1:  # a job counts as running while it is offered, so a few must not hurry
+        higher_priorities = PRIORITIES[: PRIORITIES.index(priority)]
+        ahead += sum(self._away[higher].total() for higher in higher_priorities)
+        # A job counts as running while it is offered, so a few jobs for a slow pool must not return too
+        # often.
+        if ahead > 1 and gap_s > 1:
             ahead += round(OFFERS_MIN)
-        mean_s = min(ahead * min(gap_s / 2, 1 / OFFERS_MIN), DELAY_SECONDS_MIN + now - self._since)
+        seconds_per_job = min(gap_s / 2, 1 / OFFERS_MIN)
+        # A job cannot be called back, so a short stall must not send it away for long.
+        mean_s = min(ahead * seconds_per_job, DELAY_SECONDS_MIN + now - self._since)
         # Equal delays would bring jobs back in waves, between which the pool is idle.
         self._share = (self._share + _GOLDEN) % 1
         delay_s = DELAY_SECONDS_MIN + self._share * min(2 * mean_s, DELAY_SECONDS_MAX - DELAY_SECONDS_MIN)
@@ -76,7 +84,7 @@ class Overflow:
     def _forget_returned(self, now: float) -> None:
         if self._tick != _tick_of(now):
             self._tick = _tick_of(now)
-            for tick in [each for each in self._returns if each <= self._tick]:
+            for tick in [due for due in self._returns if due <= self._tick]:
                 for (priority, tenant), count in self._returns.pop(tick).items():
                     self._away[priority][tenant] -= count
             # The unary plus drops the tenants whose count is 0.

@@ -41,18 +41,23 @@ class Overruns:
         """The bodies that outlast the worker, each with the message whose lease it keeps."""
 
     def stop(self) -> None:
-        """Note that the time of grace has begun."""
-        self._is_stopping, self._ends_at = True, self._now() + self._grace_s + LAST_SECONDS
+        """Note that the grace period has begun."""
+        self._is_stopping = True
+        self._ends_at = self._now() + self._grace_s + LAST_SECONDS
 
     async def wait(self, job: Current, message: Message[Any, Any], *, is_last: bool) -> None:
-        """Wait until a body has ended, or its worker has to. `is_last`: the time of grace is over."""
-        patience_s = max(self._grace_s, STUCK_SECONDS_MIN)
+        """Wait until a body has ended, or until its worker has to end. `is_last`: the grace period is over.
+
+        A body that is far past its time limit is marked as stuck. A worker that stops does not wait for a
+        stuck body.
+        """
+        stuck_after_s = max(self._grace_s, STUCK_SECONDS_MIN)
         was_cancelled = message.is_cancelled
         until = self._now() + LAST_SECONDS if is_last else math.inf
         while is_at_work(job) and self._now() < min(until, self._ends_at):
-            if job not in self.stuck and self._now() >= job.limit_at + patience_s:
+            if job not in self.stuck and self._now() >= job.limit_at + stuck_after_s:
                 self.stuck[job] = (
-                    f"job {job.id} of {job.task} still runs {patience_s:g} s after its time limit"
+                    f"job {job.id} of {job.task} still runs {stuck_after_s:g} s after its time limit"
                 )
                 _log.error("%s, and keeps its place until it or its process ends", self.stuck[job])
             if job in self.stuck and self._is_stopping:
@@ -78,7 +83,7 @@ class Overruns:
         try:
             while self.kept:
                 await asyncio.sleep(POLL_SECONDS)
-                for job in [each for each in self.kept if not is_at_work(each)]:
+                for job in [kept for kept in self.kept if not is_at_work(kept)]:
                     self.kept.pop(job).release()
                     self.stuck.pop(job, None)
         finally:  # if bodies are left, the app is closing, and the delay gives its process time to exit

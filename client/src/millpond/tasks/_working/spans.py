@@ -37,7 +37,7 @@ def in_span(
 async def _in_programs_span(
     tracer: Any, message: Message[Any, Any], job: Current, attempt: Awaitable[AttemptOutcome]
 ) -> AttemptOutcome:
-    own: dict[str, Attribute] = {
+    attributes: dict[str, Attribute] = {
         "topic": message.topic,
         "partition": message.partition,
         "offset": message.offset,
@@ -45,8 +45,9 @@ async def _in_programs_span(
         "task": job.task,
         "attempt": job.attempt,
     }
-    with programs_span(tracer, context_in(message[6]), own) as fail:
+    with programs_span(tracer, trace_of(message), attributes) as fail:
         outcome = await attempt
-        if outcome.error[0]:
-            fail(*outcome.error[:2])
+        error_type, error_message, _ = outcome.error
+        if error_type:
+            fail(error_type, error_message)
         return outcome

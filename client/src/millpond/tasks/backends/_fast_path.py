@@ -50,10 +50,13 @@ class FastPath:
     def enqueueing(self, call: TaskCall) -> FastSend | None:
         """Prepare to send a job without a chosen id."""
         topic = self.lanes.get((call.lane, call.priority))
-        if topic is None or call.key or call.due_ms is not None:
+        if topic is None:
+            return None
+        if call.key or call.due_ms is not None:  # such a job needs its owner
             return None
         value = encode(call)
-        record = value, call.message_key.encode(), headers_of(headers_for(value, current_trace())), None
+        headers = headers_of(headers_for(value, current_trace()))
+        record = value, call.message_key.encode(), headers, None
         try:
             return fast_send(topic, record, IN_TURN)
         except MillpondError:  # the normal path knows what to do
@@ -67,7 +70,10 @@ class FastPath:
     def create(self, write: Put) -> bool:
         """Write a key if it is absent, and return whether that is known to have happened. It blocks."""
         key, value, _, ttl_ms = write
-        if value is None or len(value) > VALUE_BYTES_MAX or (route := self._check_out_route(key)) is None:
+        if value is None or len(value) > VALUE_BYTES_MAX:
+            return False
+        route = self._check_out_route(key)
+        if route is None:
             return False
         fast = FastWrite(route, KeyWrite(route.key, value, ABSENT, ttl_ms or 0))
         fast.run()

@@ -59,7 +59,8 @@ class MemoryKeys:
         """Write a key as a client does. Raises Forbidden."""
         version = self.get(put.key).version
         is_met = put.if_version in (None, version)
-        if put.if_version == OWNED_VERSION or (is_met and self.index.is_protected(version)):
+        is_protected = is_met and self.index.is_protected(version)
+        if put.if_version == OWNED_VERSION or is_protected:
             raise owned_job_error()
         if is_met:
             self.write(Write(put.key, put.value, put.ttl_ms))
@@ -81,7 +82,9 @@ class MemoryKeys:
 
     def read(self, key: str) -> KeyValue | None:
         value, version = self.get(key)
-        return None if value is None else KeyValue(value, self.index.is_protected(version), version)
+        if value is None:
+            return None
+        return KeyValue(value, self.index.is_protected(version), version)
 
     def has(self, key: str) -> bool:
         return self.get(key).value is not None
@@ -95,11 +98,11 @@ class MemoryKeys:
             self.write(Write(key, None))
 
     def jobs_after(self, version: int) -> LogSlice:
-        newer = [*takewhile(lambda each: each > version, reversed(self._keys))]
-        found = (self.get(key) for each in reversed(newer) if (key := self._keys[each]).startswith(JOB))
-        return LogSlice(
-            [(it.version, it.value) for it in found if it.value is not None], self.version, is_last=True
-        )
+        newest_first = list(takewhile(lambda written: written > version, reversed(self._keys)))
+        keys = [self._keys[written] for written in reversed(newest_first)]
+        statuses = [self.get(key) for key in keys if key.startswith(JOB)]
+        records = [(stored.version, stored.value) for stored in statuses if stored.value is not None]
+        return LogSlice(records, self.version, is_last=True)
 
     def packs_histories(self) -> bool:
         return True
@@ -143,8 +146,9 @@ class MemoryOwner:
         if isinstance(command, CountJobs | ListJobs):
             self.keys.expire()
         for _ in range(ROUNDS_MAX):
-            while (answer := self.decide(command)) == Later(is_reading=True):
-                pass
+            answer = self.decide(command)
+            while answer == Later(is_reading=True):
+                answer = self.decide(command)
             self.catch_up()
             if not isinstance(answer, Later):
                 return answer
@@ -160,9 +164,13 @@ class MemoryOwner:
         now_ms = self._port.now_ms()
         keys = self.keys
         must_check = now_ms >= self._checked_ms + CHECK_MS
-        if self._is_at_work or (keys.index.next_due_ms > now_ms and not must_check):
+        if self._is_at_work:
             return
-        self._is_at_work, self._checked_ms = True, now_ms if must_check else self._checked_ms
+        if keys.index.next_due_ms > now_ms and not must_check:
+            return
+        self._is_at_work = True
+        if must_check:
+            self._checked_ms = now_ms
         try:
             version = -1
             while version != keys.version:
@@ -171,17 +179,17 @@ class MemoryOwner:
                     if key is not None:
                         self.decide(Tick(key))
                         self._perform(key, effects_for(self.change(), key))
-                for key in map(
-                    keys.key_at, keys.index.checked_after(0, keys.index.count) if must_check else ()
-                ):
-                    if key is not None:
-                        self._perform(key, checks_for(self.change(), key))
+                if must_check:
+                    for key in map(keys.key_at, keys.index.checked_after(0, keys.index.count)):
+                        if key is not None:
+                            self._perform(key, checks_for(self.change(), key))
         finally:
             self._is_at_work = False
 
     def _perform(self, key: str, effects: Sequence[Effect]) -> None:
         for effect in effects:
-            if not isinstance(outcome := driven(perform(self, effect)), Later):
+            outcome = driven(perform(self, effect))
+            if not isinstance(outcome, Later):
                 self.decide(Performed(key, effect, outcome))
 
     # --- effects ----------------------------------------------------------------------------------------
@@ -192,7 +200,9 @@ class MemoryOwner:
 
     async def find(self, message: MessageName) -> Sighting | None:
         found = await self._port.find(message.lane, message.key)
-        return None if found is not None and found.place == "scheduled" else sighting_of(found)
+        if found is not None and found.place == "scheduled":
+            return None
+        return sighting_of(found)
 
     async def withdraw(self, message: MessageName) -> Withdrawal:
         return await self._port.withdraw(message.lane, message.key)

@@ -98,9 +98,9 @@ class RealPort:
         if len(works) == 1:
             return [await works[0]]
         results: list[Any] = await asyncio.gather(*works, return_exceptions=True)  # none outlives the call
-        for each in results:
-            if isinstance(each, BaseException):
-                raise each
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
         return results
 
     async def queue_conditions(self: Any, lane: str, key: str, /) -> QueueConditions:
@@ -114,7 +114,10 @@ def stored_of(entry: Any) -> Stored:
 
 def writes_of(writes: Sequence[Put]) -> list[Write[bytes, bytes]]:
     """Convert writes for a lazy table."""
-    return [Write(key.encode(), value, version, ms and ms / 1000) for key, value, version, ms in writes]
+    return [
+        Write(key.encode(), value, if_version, ttl_ms and ttl_ms / 1000)
+        for key, value, if_version, ttl_ms in writes
+    ]
 
 
 def stored_after(writes: Sequence[Put], outcomes: Sequence[int | VersionConflict]) -> list[Stored]:
@@ -151,6 +154,9 @@ def headers_for(call: bytes, trace: TraceContext | None) -> dict[str, bytes] | N
     """
     if trace is None:
         return headers_of(call)
-    state = {TRACESTATE: trace.state} if trace.state else {}
-    baggage = {BAGGAGE: trace.baggage} if trace.baggage else {}
-    return {**(headers_of(call) or {}), TRACEPARENT: bytes(trace), **state, **baggage}
+    headers = {**(headers_of(call) or {}), TRACEPARENT: bytes(trace)}
+    if trace.state:
+        headers[TRACESTATE] = trace.state
+    if trace.baggage:
+        headers[BAGGAGE] = trace.baggage
+    return headers

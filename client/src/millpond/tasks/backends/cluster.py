@@ -176,9 +176,12 @@ class ClusterPort(RealPort):
     async def _create_queue(self, lane: str) -> None:
         self._half_made.discard(lane)
         try:
-            with suppress(Forbidden):  # retention spares a queue's messages; its first worker makes it too
-                await self._client.admin.alter_queue(topic := self._topic(lane), topic)
-        except BaseException:  # of any kind; re-raised
+            # With a queue, retention spares the unsettled messages. If this caller may not create it, the
+            # first worker will.
+            with suppress(Forbidden):
+                topic = self._topic(lane)
+                await self._client.admin.alter_queue(topic, topic)
+        except BaseException:  # also a cancellation; all are raised again
             self._half_made.add(lane)
             self.fast_path.lanes.clear()
             raise
@@ -205,17 +208,19 @@ class ClusterPort(RealPort):
 
     async def append(self, messages: list[Outgoing]) -> None:
         groups: dict[tuple[str, Priority, bool], list[Outgoing]] = {}
-        for each in messages:
-            groups.setdefault((each.lane, each.priority, each.delay_ms > 0), []).append(each)
+        for message in messages:
+            groups.setdefault((message.lane, message.priority, message.delay_ms > 0), []).append(message)
         for (lane, _, is_delayed), group in groups.items():
-            if is_delayed:  # the first one alone, which may have to create the topic
+            if is_delayed:  # the first message goes alone, since it may have to create the topic
                 await self._creating(lane, lambda: self._schedule(group[0]))  # noqa: B023 - awaited at once
-                await self.together([self._schedule(each) for each in group[1:]])
+                await self.together([self._schedule(message) for message in group[1:]])
             else:
                 await self._creating(lane, lambda: self._send(group))  # noqa: B023 - as above
 
     async def _send(self, messages: list[Outgoing]) -> None:
-        producer, (lane, key, value, priority, _) = await self._opened_producer(), messages[0]
+        """Send messages that have the same lane and priority, and no delay."""
+        producer = await self._opened_producer()
+        lane, key, value, priority, _ = messages[0]
         bound = producer.topic(self._topic(lane), priority=None if priority == "normal" else priority)
         trace = current_trace()
         if len(messages) == 1:
@@ -226,10 +231,10 @@ class ClusterPort(RealPort):
                 partition=IN_TURN,
             )
         else:
-            values = [it.value for it in messages]
-            keys = [it.key.encode() for it in messages]
+            values = [message.value for message in messages]
+            keys = [message.key.encode() for message in messages]
             spread = Preferred(lambda key, _value, n: bound.place_key(key or b"", n))
-            headers = [headers_for(each, trace) for each in values]
+            headers = [headers_for(call, trace) for call in values]
             await bound.send_many(
                 values, keys=keys, headers=headers if any(headers) else None, partition=spread
             )
@@ -281,7 +286,9 @@ class ClusterPort(RealPort):
                     return Found("scheduled", scheduled.value or b"", reason=scheduled.reason)
                 message = await admin.find_message(topic, topic, key=key.encode())
             for seconds in LETTER_PAUSES:  # a list has a failed job only once its dead letter is written
-                if message is None or message.state != "dead" or message.record.topic.endswith(DEAD_LETTERS):
+                if message is None or message.state != "dead":
+                    break
+                if message.record.topic.endswith(DEAD_LETTERS):
                     break
                 await asyncio.sleep(seconds)
                 message = await admin.find_message(topic, topic, key=key.encode())
@@ -292,8 +299,10 @@ class ClusterPort(RealPort):
         admin = self._client.admin
         topic = self._topic(lane)
         await self.find(lane, key)  # which waits for a scheduled message that is being produced
-        done = await admin.cancel_message(topic, topic, key=key.encode(), wait=CANCEL_SECONDS)
-        return Withdrawal(done is not None and done.state == "cancelled", done is None or done.may_have_run)
+        answer = await admin.cancel_message(topic, topic, key=key.encode(), wait=CANCEL_SECONDS)
+        if answer is None:  # the queue has no such message
+            return Withdrawal(is_cancelled=False, may_have_run=True)
+        return Withdrawal(answer.state == "cancelled", answer.may_have_run)
 
     async def purge(self, lane: str) -> int:
         with suppress(UnknownTopic, UnknownGroup):
@@ -302,8 +311,10 @@ class ClusterPort(RealPort):
         return 0
 
     async def lanes(self) -> list[str]:
-        names = [it.name for it in await self._client.admin.list_topics() if it.name.startswith(self._prefix)]
-        return [lane for name in names if (lane := lane_in(name.removeprefix(self._prefix))) is not None]
+        topics = await self._client.admin.list_topics()
+        names = [topic.name for topic in topics if topic.name.startswith(self._prefix)]
+        lanes = [lane_in(name.removeprefix(self._prefix)) for name in names]
+        return [lane for lane in lanes if lane is not None]
 
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
         admin = self._client.admin
@@ -312,8 +323,8 @@ class ClusterPort(RealPort):
         with suppress(UnknownTopic, UnknownGroup):
             if place == "scheduled":
                 scheduled = await admin.list_scheduled(topic, limit=limit, values=True)
-                return [Found(place, each.value or b"") for each in scheduled]
-            return [found_of(each) for each in await admin.peek(topic, topic, state=place, limit=limit)]
+                return [Found(place, message.value or b"") for message in scheduled]
+            return [found_of(message) for message in await admin.peek(topic, topic, state=place, limit=limit)]
         return []
 
     async def page(self, lane: str, place: Place, cursor: Cursor | None) -> Page:
@@ -326,14 +337,13 @@ class ClusterPort(RealPort):
             step = await self._client.admin.scan_queue(
                 topic, topic, state=place, after=cursor, each=PAGE_MESSAGES
             )
-        records = {it.record.key: it.record for it in step.items}
-        return Page(
-            [found_of(each) for each in step.items],
-            lambda keys: withdraw_unheld(
-                self._client, topic, [records[it] for key in keys if (it := key.encode()) in records]
-            ),
-            step.rest(len(step.items)),
-        )
+        records = {message.record.key: message.record for message in step.items}
+
+        def withdraw(keys: list[str]) -> Awaitable[dict[str, bool]]:
+            chosen = [records[key] for key in map(str.encode, keys) if key in records]
+            return withdraw_unheld(self._client, topic, chosen)
+
+        return Page([found_of(message) for message in step.items], withdraw, step.rest(len(step.items)))
 
     async def _scheduled_page(self, lane: str, cursor: Cursor | None) -> Page:
         try:
@@ -342,12 +352,13 @@ class ClusterPort(RealPort):
             )
         except UnknownTopic:
             return page_of(self, lane, [])
-        found = [Found("scheduled", each.value or b"") for each in step.items]
+        found = [Found("scheduled", message.value or b"") for message in step.items]
         return page_of(self, lane, found, step.rest(len(found)))
 
     async def count(self, lane: str) -> dict[Place, int]:
         with suppress(UnknownTopic, UnknownGroup):
-            queue = await self._client.admin.describe_queue(self._topic(lane), self._topic(lane))
+            topic = self._topic(lane)
+            queue = await self._client.admin.describe_queue(topic, topic)
             return {
                 "ready": queue.ready,
                 "leased": queue.leased,
@@ -374,34 +385,42 @@ class ClusterPort(RealPort):
             return QueueConditions()
         if queue.paused or not queue.members:
             return QueueConditions(queue.paused, queue.workers, ready=queue.ready)
-        settings = [each.settings for each in await admin.list_queues(topic) if each.group == topic]
+        settings = [listed.settings for listed in await admin.list_queues(topic) if listed.group == topic]
+        # Either a worker or the queue's settings can ask for fair turns and for a rate.
         terms: list[QueueWorker | QueueSettings] = [*queue.members, *settings]
-        places = sum(each.concurrency for each in queue.members)
-        ahead = None
-        if not any(each.fair for each in terms) and (
-            message := await admin.find_message(topic, topic, key=key.encode())
-        ):
-            ready, leased = await count_ahead(connection, topic, topic, message.record)
-            ahead = ready + max(0, leased - places)  # the rest are prefetched
-        rate = next((each.rate for each in terms if each.rate), None)
-        hides_limits = connection.view.feature_level < PARKED_LEVEL
+        places = sum(member.concurrency for member in queue.members)
+        ahead = None  # unknown if messages take turns
+        if not any(term.fair for term in terms):
+            message = await admin.find_message(topic, topic, key=key.encode())
+            if message:
+                ready, leased = await count_ahead(connection, topic, topic, message.record)
+                prefetched = max(0, leased - places)
+                ahead = ready + prefetched
         return QueueConditions(
-            False, queue.workers, queue.leased >= places, rate, queue.ready, ahead, hides_limits
+            is_paused=False,
+            workers=queue.workers,
+            is_busy=queue.leased >= places,
+            rate=next((term.rate for term in terms if term.rate), None),
+            ready=queue.ready,
+            ahead=ahead,
+            hides_limits=connection.view.feature_level < PARKED_LEVEL,
         )
 
     # --- keys -------------------------------------------------------------------------------------------
 
     async def get(self, keys: list[str]) -> list[Stored]:
         try:
-            return [stored_of(entry) for entry in await self._table.get_many([it.encode() for it in keys])]
+            entries = await self._table.get_many([key.encode() for key in keys])
+            return [stored_of(entry) for entry in entries]
         except UnknownTopic:
             return [ABSENT] * len(keys)
 
     async def put(self, writes: list[Put]) -> list[Stored]:
-        given = writes_of(writes)
+        table_writes = writes_of(writes)
         try:
-            return stored_after(writes, await self._creating(None, lambda: self._table.set_many(given)))
-        except PartialDelivery as error:  # callers repeat the whole step, so the cause says more
+            outcomes = await self._creating(None, lambda: self._table.set_many(table_writes))
+            return stored_after(writes, outcomes)
+        except PartialDelivery as error:  # callers repeat all writes anyway, so the cause tells them more
             raise next(iter(error.failed.values())) from None
 
     async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
@@ -415,18 +434,20 @@ class ClusterPort(RealPort):
             await self._create_queue(lane)
         deadline = connection.deadline(None)
         answers = [b""] * len(commands)
-        left = list(range(len(commands)))
+        unanswered = list(range(len(commands)))
         while True:
-            sent = [commands[at] for at in left]
+            sent = [commands[index] for index in unanswered]
             asking = partial(self._table._ask, sent)  # noqa: SLF001 - it is not for programs
-            for at, answer in zip(left, await self._creating(None, asking), strict=True):
-                answers[at] = answer
-            missing = {at: topic for at in left if (topic := _unknown_topic_in(answers[at])) is not None}
+            missing: dict[int, str] = {}  # the topic that each refused command lacks
+            for index, answer in zip(unanswered, await self._creating(None, asking), strict=True):
+                answers[index] = answer
+                if (topic := _unknown_topic_in(answer)) is not None:
+                    missing[index] = topic
             if not missing or deadline.expired(connection.loop.time()):
                 return answers
             for topic in sorted(set(missing.values())):
                 await self._create_for_owner(topic)
-            left = list(missing)
+            unanswered = list(missing)
 
     async def _wait_for_level(self, level: int) -> None:
         """Wait for a feature level, which rises some seconds after the last broker was upgraded. Raises
@@ -442,12 +463,12 @@ class ClusterPort(RealPort):
             raise UnsupportedFormat(what=what) from None
 
     async def _create_for_owner(self, full_name: str) -> None:
-        """Create the topic of a lane, or of one of its priorities."""
+        """Create the topic that an owner has missed: that of a lane, or one of its priority topics."""
         connection = self._client.connection
-        name = full_name[full_name.find(self._prefix + LANE) :]
-        main = next(
-            (it for each in PRIORITIES if name == companion(it := name.rpartition(".")[0], each)), name
-        )
+        name = full_name[full_name.find(self._prefix + LANE) :]  # without the prefix of a tenant
+        stem = name.rpartition(".")[0]
+        is_priority_topic = any(name == companion(stem, priority) for priority in PRIORITIES)
+        main = stem if is_priority_topic else name
         async with self._creation:
             if main not in connection.view.topics:
                 await self._create(main.removeprefix(self._prefix + LANE))
@@ -474,11 +495,12 @@ class ClusterPort(RealPort):
             view = await connection.topic(self._state, connection.deadline(None))
         except UnknownTopic:
             return []
-        place = KEY_HASHES[view.key_hash]
+        # Try the ids "0", "1" and so on, until one has been found for each partition.
+        partition_of = KEY_HASHES[view.key_hash]
         partitions = len(view.partitions)
         ids: dict[int, str] = {}
         for number in count():
-            ids.setdefault(place(f"{JOB}{number}".encode(), partitions), str(number))
+            ids.setdefault(partition_of(f"{JOB}{number}".encode(), partitions), str(number))
             if len(ids) == partitions:
                 break
         return list(ids.values())
@@ -523,19 +545,20 @@ async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[A
     except InvalidRequest:  # an older broker lacks this call, so the caller cancels each job by its key
         return {}
     return {
-        keys[place][offset].decode(): not never_ran
-        for place, settled in answers.items()
+        keys[partition][offset].decode(): not never_ran
+        for partition, settled in answers.items()
         for offset, never_ran in settled.items()
     }
 
 
 def _unknown_topic_in(answer: bytes) -> str | None:
-    """Return the topic for whose lack an owner has refused a command, if it has."""
-    if not answer.startswith(b'{"answer":"refused"') or not isinstance(
-        refused := decode_answer(answer), Refused
-    ):
+    """If an owner has refused a command because a topic is missing, return that topic."""
+    if not answer.startswith(b'{"answer":"refused"'):  # other answers need not be decoded
         return None
-    return error.topic if isinstance(error := refused.error, UnknownTopic) else None
+    refused = decode_answer(answer)
+    if isinstance(refused, Refused) and isinstance(error := refused.error, UnknownTopic):
+        return error.topic
+    return None
 
 
 class _ClusterWorker:

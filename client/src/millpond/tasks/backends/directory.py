@@ -156,27 +156,29 @@ class DirectoryPort(RealPort):
     # --- queues -----------------------------------------------------------------------------------------
 
     async def append(self, messages: list[Outgoing]) -> None:
-        need: Need = "follow-ups" if any(is_follow_up(each.value) for each in messages) else "new work"
-        self._reserve.check(sum(len(each.value) for each in messages), need)
+        has_follow_up = any(is_follow_up(message.value) for message in messages)
+        need: Need = "follow-ups" if has_follow_up else "new work"
+        self._reserve.check(sum(len(message.value) for message in messages), need)
         await self.produce(messages)
 
     async def produce(self, messages: list[Outgoing]) -> None:
-        """Append messages that may use the disk's reserve."""
+        """Append messages without checking for space, so that they may use the disk's reserve."""
         groups: dict[tuple[str, Priority], list[Outgoing]] = {}
-        for each in messages:
-            if not each.delay_ms:
-                groups.setdefault((each.lane, each.priority), []).append(each)
+        for message in messages:
+            if not message.delay_ms:
+                groups.setdefault((message.lane, message.priority), []).append(message)
         works = [self._send(lane, priority, group) for (lane, priority), group in groups.items()]
-        await self.together(
-            works + [self._schedule(it, delay=it.delay_ms / 1000) for it in messages if it.delay_ms]
-        )
+        delayed = [message for message in messages if message.delay_ms]
+        works += [self._schedule(message, delay=message.delay_ms / 1000) for message in delayed]
+        await self.together(works)
 
     async def _send(self, lane: str, priority: Priority, messages: list[Outgoing]) -> None:
+        """Produce messages, with one call of the embedded queue for all that have the same headers."""
         queue = self._queue(lane)
         groups: dict[tuple[tuple[str, bytes], ...], list[tuple[bytes, bytes]]] = {}
-        for each in messages:
-            headers = tuple((headers_of(each.value) or {}).items())
-            groups.setdefault(headers, []).append((each.key.encode(), each.value))
+        for message in messages:
+            headers = tuple((headers_of(message.value) or {}).items())
+            groups.setdefault(headers, []).append((message.key.encode(), message.value))
         sends = (
             partial(queue.produce_many, pairs, priority=priority, headers=dict(headers) or None)
             for headers, pairs in groups.items()
@@ -184,7 +186,8 @@ class DirectoryPort(RealPort):
         await self.together([self._in_thread(send) for send in sends])
 
     async def _schedule(self, message: Outgoing, **when: Any) -> None:
-        queue, (_, key, value, priority, _) = self._queue(message.lane), message
+        lane, key, value, priority, _ = message
+        queue = self._queue(lane)
         await self._in_thread(
             lambda: queue.schedule(
                 key.encode(), value, id=key, priority=priority, headers=headers_of(value), **when
@@ -212,10 +215,12 @@ class DirectoryPort(RealPort):
     async def withdraw(self, lane: str, key: str) -> Withdrawal:
         queue = self._queue(lane)
         await self.find(lane, key)  # which waits for a scheduled message that is being produced
-        done = await self._in_thread(
+        answer = await self._in_thread(
             lambda: queue.cancel_message(GROUP, key=key.encode(), wait=CANCEL_SECONDS)
         )
-        return Withdrawal(done is not None and done.state == "cancelled", done is None or done.may_have_run)
+        if answer is None:  # the queue has no such message
+            return Withdrawal(is_cancelled=False, may_have_run=True)
+        return Withdrawal(answer.state == "cancelled", answer.may_have_run)
 
     async def redrive(self, lane: str, key: str) -> bool:
         """Move a dead letter back to its queue. Processes with a released SDK call this through `sharing`."""
@@ -238,16 +243,16 @@ class DirectoryPort(RealPort):
         return self._stored_lanes()
 
     def _stored_lanes(self) -> list[str]:
-        return [lane for each in sorted(self._path.iterdir()) if (lane := lane_in(each.name)) is not None]
+        lanes = [lane_in(child.name) for child in sorted(self._path.iterdir())]
+        return [lane for lane in lanes if lane is not None]
 
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
         queue = self._queue(lane)
         if place == "scheduled":
             scheduled = await self._in_thread(lambda: queue.list_scheduled(limit=limit, values=True))
-            return [Found(place, each.value or b"") for each in scheduled]
-        return [
-            found_of(it) for it in await self._in_thread(lambda: queue.peek(GROUP, state=place, limit=limit))
-        ]
+            return [Found(place, message.value or b"") for message in scheduled]
+        messages = await self._in_thread(lambda: queue.peek(GROUP, state=place, limit=limit))
+        return [found_of(message) for message in messages]
 
     async def peek_after(
         self, lane: str, place: Place, after: Offsets | None
@@ -261,37 +266,46 @@ class DirectoryPort(RealPort):
         messages = await self._in_thread(lambda: queue.peek(GROUP, state=place, limit=PAGE, after=starts))
         for record in (message.record for message in messages):
             offsets[record.topic] = max(offsets.get(record.topic, 0), record.offset + 1)
-        return [found_of(message) for message in messages], offsets if len(messages) == PAGE else None
+        next_page = offsets if len(messages) == PAGE else None
+        return [found_of(message) for message in messages], next_page
 
     async def count(self, lane: str) -> dict[Place, int]:
         queue = self._queue(lane)
-        found = await self._in_thread(lambda: queue.describe(GROUP))
-        return {"ready": found.ready, "leased": found.leased, "waiting": found.waiting, "dead": found.dead}
+        counts = await self._in_thread(lambda: queue.describe(GROUP))
+        return {
+            "ready": counts.ready,
+            "leased": counts.leased,
+            "waiting": counts.waiting,
+            "dead": counts.dead,
+        }
 
     # --- keys -------------------------------------------------------------------------------------------
 
     async def get(self, keys: list[str]) -> list[Stored]:
         """As on a cluster, the read of a tentative record waits for the owner's decision (rule J1)."""
-        found = await self._read(keys)
-        for at, key in enumerate(keys):
-            while _is_tentative(key, found[at]):
-                if (changed := await self.wait(key, found[at].version, self._timeout)) is None:
+        values = await self._read(keys)
+        for index, key in enumerate(keys):
+            while _is_tentative(key, values[index]):
+                changed = await self.wait(key, values[index].version, self._timeout)
+                if changed is None:
                     raise OperationTimeout(what="reading a job that is being enqueued", timeout=self._timeout)
-                found[at] = changed
-        return found
+                values[index] = changed
+        return values
 
     async def _read(self, keys: list[str]) -> list[Stored]:
         entries = await self._in_thread(lambda: self._table.get_many([key.encode() for key in keys]))
         return [stored_of(entry) for entry in entries]
 
     async def put(self, writes: list[Put]) -> list[Stored]:
-        given = writes_of(writes)
+        table_writes = writes_of(writes)
+        # A worker's declaration needs no check for space, so that a worker can start on a full disk.
         results = [write for write in writes if not is_declaration(write.key.encode())]
-        if values := [write.value for write in results if write.value is not None]:
+        values = [write.value for write in results if write.value is not None]
+        if values:
             self._reserve.check(sum(map(len, values)), "results")
         try:
-            return stored_after(writes, await self._in_thread(lambda: self._table.set_many(given)))
-        except PartialDelivery as error:  # callers repeat the whole step, so the cause says more
+            return stored_after(writes, await self._in_thread(lambda: self._table.set_many(table_writes)))
+        except PartialDelivery as error:  # callers repeat all writes anyway, so the cause tells them more
             raise next(iter(error.failed.values())) from None
         finally:
             self._wake(write.key for write in writes)
@@ -308,11 +322,12 @@ class DirectoryPort(RealPort):
                 self._queue(command.call.lane)
         answers = await self.owner.ask(decoded)
         until = asyncio.get_running_loop().time() + self._timeout
-        while left := [at for at, answer in enumerate(answers) if isinstance(answer, Later)]:
+        while unanswered := [index for index, answer in enumerate(answers) if isinstance(answer, Later)]:
             if asyncio.get_running_loop().time() >= until:
                 raise OperationTimeout(what="a command about a job", timeout=self._timeout)
-            for at, answer in zip(left, await self.owner.ask([decoded[at] for at in left]), strict=True):
-                answers[at] = answer
+            later_answers = await self.owner.ask([decoded[index] for index in unanswered])
+            for index, answer in zip(unanswered, later_answers, strict=True):
+                answers[index] = answer
         return [encode(answer) for answer in answers]
 
     async def _apply(self, change: Callable[[Partition], Sequence[Write]]) -> None:
@@ -329,16 +344,21 @@ class DirectoryPort(RealPort):
             self._wake(write.key for write in writes)
 
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
-        """All writes pass through this port, so a waiting caller needs no thread."""
+        """Wait for a key to change. All writes pass through this port and wake the waiters, so a waiting
+        caller needs no thread.
+        """
         waiting = self._waiting.setdefault(key, set())
-        waiting.add(changed := asyncio.Event())
+        changed = asyncio.Event()
+        waiting.add(changed)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    while (stored := (await self._read([key]))[0]).version == version:
+                    while True:
+                        (stored,) = await self._read([key])
+                        if stored.version != version:
+                            return stored
                         await changed.wait()
                         changed.clear()
-                    return stored
             return None
         finally:
             waiting.discard(changed)
@@ -349,15 +369,24 @@ class DirectoryPort(RealPort):
         return ["any"]  # a directory has one owner, so any id belongs to it
 
     async def history(self, cursor: list[int] | None) -> History:
-        """Read the log from its beginning, for a released SDK. A cursor is the number of a reading."""
-        if cursor is not None and cursor[0] not in self._readings:
+        """Return a page of the log of keys, for a released SDK. Without a cursor, a new reading starts at the
+        log's beginning. A cursor has the number of an open reading.
+        """
+        if cursor is None:
+            records = self._state.consume(GROUP, timeout=0)
+        elif cursor[0] in self._readings:
+            records = self._readings.pop(cursor[0])
+        else:
             raise InvalidRequest(reason="the listing was interrupted; try again")
-        records = self._state.consume(GROUP, timeout=0) if cursor is None else self._readings.pop(cursor[0])
         page = await self._in_thread(lambda: list(islice(records, PAGE)))
-        writes = [((it.key or b"").decode(errors="replace"), Stored(it.value, it.offset + 1)) for it in page]
+        writes = [
+            ((record.key or b"").decode(errors="replace"), Stored(record.value, record.offset + 1))
+            for record in page
+        ]
         if len(page) < PAGE:
             return History(writes, None)
-        self._readings[number := next(self._numbers)] = records
+        number = next(self._numbers)
+        self._readings[number] = records
         if len(self._readings) > READINGS_MAX:
             del self._readings[min(self._readings)]
         return History(writes, [number])
@@ -376,7 +405,10 @@ class DirectoryPort(RealPort):
 
 
 def _is_tentative(key: str, stored: Stored) -> bool:
-    if stored.value is None or not key.startswith(JOB) or b'"phase":"held"' not in stored.value:
+    """Whether a key has the record of a new job that its owner may still remove (rule J1)."""
+    if stored.value is None or not key.startswith(JOB):
+        return False
+    if b'"phase":"held"' not in stored.value:  # other statuses need not be decoded
         return False
     return decode_status(stored.value).is_tentative
 
@@ -396,16 +428,20 @@ class _OwnerHost(RealPort):
 
     async def apply(self, change: Callable[[Partition], Sequence[Write]]) -> asyncio.Future[None]:
         await self._apply(change)
-        (committed := asyncio.get_running_loop().create_future()).set_result(None)
+        committed = asyncio.get_running_loop().create_future()
+        committed.set_result(None)  # a write to the directory is durable when it returns
         return committed
 
     async def preload(self, _version: int, _size_bytes: int) -> None:
         pass  # the directory is read in threads, which may wait for the disk
 
     async def produce(self, request: Produce) -> str:
-        """The first request of a turn appends the messages of all, so that they share a batch."""
+        """Append a job's message. The first request in a turn of the event loop appends the messages of all,
+        so that they share a batch.
+        """
         self._to_produce.append(request.message)
-        if (produced := self._produced) is None:
+        produced = self._produced
+        if produced is None:
             produced = self._produced = asyncio.get_running_loop().create_future()
             await asyncio.sleep(0)
             messages = self._to_produce
@@ -415,17 +451,23 @@ class _OwnerHost(RealPort):
                 await self._port.produce(messages)
                 produced.set_result(None)
             except MillpondError as error:
-                error.outcome = error.outcome if len(messages) == 1 else Outcome.UNKNOWN
+                if len(messages) > 1:  # some of them may have been appended
+                    error.outcome = Outcome.UNKNOWN
                 produced.set_result(error)
         if (failure := await produced) is not None:
             raise failure
         return ""
 
     async def find(self, message: MessageName) -> Sighting | None:
-        """A directory loses no message. If one is gone, retention has removed it."""
-        if (found := await self._port.find(message.lane, message.key)) is None:
+        """Find a job's message. A directory loses none, so one that is gone was settled, and retention has
+        removed it.
+        """
+        found = await self._port.find(message.lane, message.key)
+        if found is None:
             return Sighting("settled")
-        return None if found.place == "scheduled" else sighting_of(found)
+        if found.place == "scheduled":
+            return None
+        return sighting_of(found)
 
     async def withdraw(self, message: MessageName) -> Withdrawal:
         return await self._port.withdraw(message.lane, message.key)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.owner.commands import decode_client_command
@@ -49,6 +49,14 @@ class Clock:
     now_ms: int
 
 
+class _Repeat(NamedTuple):
+    """A message that repeats, and when it is due next."""
+
+    message: Outgoing
+    when: Repeated
+    due_ms: int
+
+
 class _Done:
     """What `reject` returns. Awaiting it ends at once, since there is nothing to make durable."""
 
@@ -68,7 +76,9 @@ class MemoryMessage:
         self.failures = 0
         self.reason = ""
         self.outcome: str | None = None
-        self.may_have_run = self.is_redriven = self.is_cancelled = False
+        self.may_have_run = False
+        self.is_redriven = False
+        self.is_cancelled = False
 
     @property
     def attempt(self) -> int:
@@ -110,7 +120,9 @@ class MemoryMessage:
         if self.outcome is None:
             self.outcome = outcome
             self.may_have_run = True
-            self._port.move(self, "settled" if self.is_cancelled else place, round(delay * 1000))
+            if self.is_cancelled:  # it is neither retried nor a dead letter
+                place = "settled"
+            self._port.move(self, place, round(delay * 1000))
 
 
 class MemoryPort:
@@ -122,9 +134,14 @@ class MemoryPort:
         self.clock = clock
         self.work = work
         self.messages: dict[tuple[str, str], MemoryMessage] = {}
+        """By name. A message's name is its lane and its key."""
         self._ready: list[tuple[int, int, tuple[str, str]]] = []
+        """A heap of the ready messages: the rank of the priority, a serial number, and the name. An entry
+        stays when its message moves on, so readers check the message's place.
+        """
         self._timers: list[tuple[int, int, tuple[str, str]]] = []
-        self._repeated: dict[tuple[str, str], tuple[Outgoing, Repeated, int]] = {}
+        """The same for scheduled and waiting messages: the due time, the message's number, and the name."""
+        self._repeated: dict[tuple[str, str], _Repeat] = {}
         self._numbers = count(1)
         self.owner = MemoryOwner(self)
 
@@ -147,17 +164,24 @@ class MemoryPort:
     # --- for the test's worker --------------------------------------------------------------------------
 
     def move(self, message: MemoryMessage, place: Place, delay_ms: int = 0) -> None:
+        """Put a message in a place. A scheduled or waiting one becomes ready after `delay_ms`."""
         name = message.sent.lane, message.sent.key
-        message.place, message.due_ms = place, self.now_ms() + delay_ms
+        message.place = place
+        message.due_ms = self.now_ms() + delay_ms
         if place == "ready":
             heappush(self._ready, (PRIORITIES.index(message.sent.priority), next(self._numbers), name))
         elif place in ("scheduled", "waiting"):
             heappush(self._timers, (message.due_ms, message.number, name))
 
     def _release_due(self) -> None:
+        """Let the owner catch up with the clock, and make the messages ready that have become due."""
         self.owner.catch_up()
-        while self._timers and self._timers[0][0] <= self.now_ms():
-            message = self.messages.get(heappop(self._timers)[2])
+        while self._timers:
+            due_ms, _, _ = self._timers[0]
+            if due_ms > self.now_ms():
+                break
+            _, _, name = heappop(self._timers)
+            message = self.messages.get(name)
             if message is not None and message.place in ("scheduled", "waiting"):
                 self.move(message, "ready")
 
@@ -171,7 +195,8 @@ class MemoryPort:
         """Lease the most urgent message that is due."""
         self._release_due()
         while self._ready:
-            message = self.messages.get(heappop(self._ready)[2])
+            _, _, name = heappop(self._ready)
+            message = self.messages.get(name)
             if message is not None and message.place == "ready":
                 message.place = "leased"
                 message.outcome = None
@@ -188,11 +213,9 @@ class MemoryPort:
                     break
                 runs.append((MemoryMessage(self, sent, 0), due_ms))
                 due_ms = next_run(when, due_ms)
-            self._repeated[name] = (
-                sent,
-                when,
-                due_ms if due_ms > self.now_ms() else next_run(when, self.now_ms()),
-            )
+            if due_ms <= self.now_ms():  # skip the runs beyond `RUNS_MAX`
+                due_ms = next_run(when, self.now_ms())
+            self._repeated[name] = _Repeat(sent, when, due_ms)
         return sorted(runs, key=lambda run: run[1])
 
     # --- queues -----------------------------------------------------------------------------------------
@@ -204,8 +227,11 @@ class MemoryPort:
 
     async def repeat(self, message: Outgoing, when: Repeated) -> None:
         known = self._repeated.get((message.lane, message.key))
-        due_ms = known[2] if known is not None and known[1] == when else next_run(when, self.now_ms())
-        self._repeated[message.lane, message.key] = message, when, due_ms
+        if known is not None and known.when == when:
+            due_ms = known.due_ms
+        else:
+            due_ms = next_run(when, self.now_ms())
+        self._repeated[message.lane, message.key] = _Repeat(message, when, due_ms)
 
     async def unschedule(self, lane: str, key: str) -> bool:
         found = await self.find(lane, key)
@@ -232,23 +258,29 @@ class MemoryPort:
     async def discard(self, lane: str, key: str) -> None:
         """Cancel a message, or remove its dead letter."""
         await self.withdraw(lane, key)
-        if (message := self.messages.get((lane, key))) is not None and message.place == "dead":
+        message = self.messages.get((lane, key))
+        if message is not None and message.place == "dead":
             message.place = "settled"
 
     async def purge(self, lane: str) -> int:
-        dead = [it for it in self.messages.values() if (it.sent.lane, it.place) == (lane, "dead")]
+        dead = self._messages_in(lane, "dead")
         for message in dead:
             message.place = "settled"
         return len(dead)
+
+    def _messages_in(self, lane: str, place: Place) -> list[MemoryMessage]:
+        return [
+            message
+            for message in self.messages.values()
+            if (message.sent.lane, message.place) == (lane, place)
+        ]
 
     async def lanes(self) -> list[str]:
         return sorted({lane for lane, _ in self.messages} | self.owner.lanes)
 
     async def peek(self, lane: str, place: Place, limit: int) -> list[Found]:
         self._release_due()
-        return [it.found for it in self.messages.values() if (it.sent.lane, it.place) == (lane, place)][
-            :limit
-        ]
+        return [message.found for message in self._messages_in(lane, place)[:limit]]
 
     async def page(self, lane: str, place: Place, _cursor: object) -> Page:
         return page_of(self, lane, await self.peek(lane, place, len(self.messages) + 1))
@@ -267,8 +299,8 @@ class MemoryPort:
 
     def statuses(self) -> list[Status]:
         """Return the statuses of all jobs that have one."""
-        found = (status_in(self.stored(key)) for key in self.owner.keys.names() if key.startswith(JOB))
-        return [status for status in found if status is not None]
+        statuses = (status_in(self.stored(key)) for key in self.owner.keys.names() if key.startswith(JOB))
+        return [status for status in statuses if status is not None]
 
     async def get(self, keys: list[str]) -> list[Stored]:
         self.owner.catch_up()

@@ -35,17 +35,17 @@ def prefix_of(app: str) -> str:
 
 def app_in(topic: str) -> str | None:
     """Return the app whose statuses are in this topic, if any."""
-    found = _STATE.fullmatch(topic)
-    return None if found is None else found[1]
+    match = _STATE.fullmatch(topic)
+    return None if match is None else match[1]
 
 
 def app_of_queue(topic: str) -> str | None:
     """Return the app that has a queue on this topic, if any."""
-    found = _QUEUE.fullmatch(topic)
-    return None if found is None else found[1]
+    match = _QUEUE.fullmatch(topic)
+    return None if match is None else match[1]
 
 
 def lane_in(name: str) -> str | None:
     """Return the lane of a directory, or of a topic without its app's prefix, if it has one."""
-    found = _LANE.fullmatch(name)
-    return None if found is None else found[1]
+    match = _LANE.fullmatch(name)
+    return None if match is None else match[1]

@@ -100,18 +100,21 @@ class SharedDirectory(RealPort):
     def __getattr__(self, name: str) -> Any:
         if name not in _CALLS:
             raise AttributeError(name)
-        return lambda *given: self._call(name, given)
+        return lambda *arguments: self._call(name, arguments)
 
     async def page(self, lane: str, place: Place, cursor: Offsets | None) -> Page:
         return page_of(self, lane, *await self.peek_after(lane, place, cursor))
 
-    async def _call(self, name: str, given: tuple[Any, ...]) -> Any:
+    async def _call(self, name: str, arguments: tuple[Any, ...]) -> Any:
+        """Run a call in this process if it is the holder, or else in the holder. If there is no holder, try
+        to become it.
+        """
         deadline = None
         while True:
             with suppress(_NoHolder):
                 if self._holder is not None:
-                    return await self._holder.call(name, given)
-                return await self._ask(name, given)
+                    return await self._holder.call(name, arguments)
+                return await self._ask(name, arguments)
             deadline = deadline or self._loop.time() + self._timeout
             if not await self._take():
                 if self._loop.time() >= deadline:
@@ -132,15 +135,17 @@ class SharedDirectory(RealPort):
                     raise StorageFailed(path=str(self._path), reason=str(error)) from error
             return self._holder is not None
 
-    async def _ask(self, name: str, given: tuple[Any, ...]) -> Any:
-        """Pass a call on to the holder."""
-        seconds = max(self._timeout, HAND_OVER_SECONDS) + (given[-1] if name == "wait" else 0)
+    async def _ask(self, name: str, arguments: tuple[Any, ...]) -> Any:
+        """Pass a call on to the holder in another process. Raises _NoHolder."""
+        seconds = max(self._timeout, HAND_OVER_SECONDS)
+        if name == "wait":  # its last argument says how long it waits
+            seconds += arguments[-1]
         try:
             async with (
                 asyncio.timeout(seconds),
                 self._connected(takes_turn=name != "wait") as (reader, writer),
             ):
-                writer.write(msgpack.encode((name, given)))
+                writer.write(msgpack.encode((name, arguments)))
                 writer.write_eof()
                 answer = b""
                 with suppress(OSError):
@@ -151,25 +156,31 @@ class SharedDirectory(RealPort):
             ) from None
         try:
             code, value = msgpack.decode(answer, type=tuple[str, Raw])
-        except ValueError:
-            if name != "append":  # the others can be repeated
+        except ValueError:  # the holder has ended before its answer was complete
+            if name != "append":  # every other call can be repeated
                 raise _NoHolder from None
-            what, reason = "enqueueing", f"the process that held {self._path} has ended"
-            raise OperationTimeout(what=what, timeout=seconds, reason=reason) from None
+            reason = f"the process that held {self._path} has ended"
+            raise OperationTimeout(what="enqueueing", timeout=seconds, reason=reason) from None
         if code:
             raise _error_of(ErrorCode(code), msgpack.decode(value))
-        return None if name == _HAND_OVER else msgpack.decode(value, type=_types_of(name)[1])
+        if name == _HAND_OVER:
+            return None
+        _, result_type = _types_of(name)
+        return msgpack.decode(value, type=result_type)
 
     @asynccontextmanager
     async def _connected(
         self, *, takes_turn: bool
     ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-        async with self._turns if takes_turn else nullcontext():
+        """Connect to the holder, and await its greeting. `takes_turn`: the call counts towards
+        `CALLS_MAX`.
+        """
+        turn = self._turns if takes_turn else nullcontext()
+        async with turn:
             with ExitStack() as stack:
                 try:
-                    reader, writer = await _system.connect_locally(
-                        (self._path / ADDRESS).read_text(encoding="utf-8")
-                    )
+                    address = (self._path / ADDRESS).read_text(encoding="utf-8")
+                    reader, writer = await _system.connect_locally(address)
                     stack.callback(writer.transport.abort)
                     await reader.readexactly(len(_GREETING))
                 except (OSError, EOFError):
@@ -249,30 +260,35 @@ class _Holder:
             self._stack.callback(shutil.rmtree, address.parent, ignore_errors=True)
         address.unlink(missing_ok=True)
         self._stack.callback(address.unlink, missing_ok=True)
-        self._stack.callback((await _system.listen_locally(self._answer, str(address))).close)
+        server = await _system.listen_locally(self._answer, str(address))
+        self._stack.callback(server.close)
         (path / ADDRESS).write_text(str(address), encoding="utf-8")
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
+        """Surround a call, so that `close` waits for it. Raises _NoHolder once the directory is closing."""
         if self._is_closed:
             raise _NoHolder
-        self._busy.add(call := (asyncio.current_task(), object()))
+        call = asyncio.current_task(), object()
+        self._busy.add(call)
         try:
             yield
         finally:
             self._busy.discard(call)
             self._changed.set()
 
-    async def call(self, name: str, given: Sequence[Any]) -> Any:
+    async def call(self, name: str, arguments: Sequence[Any]) -> Any:
+        """Run a call of the holder's own process."""
         with self._calling():
-            return await self._run(name, given)
+            return await self._run(name, arguments)
 
-    async def _run(self, name: str, given: Sequence[Any]) -> Any:
+    async def _run(self, name: str, arguments: Sequence[Any]) -> Any:
         if name != "wait":
-            return await getattr(self.port, name)(*given)
+            return await getattr(self.port, name)(*arguments)
         if self._is_closed:
             raise _NoHolder
-        waiting = self._waits.start(self.port.wait(*given), "wait")  # closing does not wait for these
+        # A wait can last long, so it runs in a task that `close` cancels. It then goes to the next holder.
+        waiting = self._waits.start(self.port.wait(*arguments), "wait")
         try:
             await asyncio.wait([waiting])
         finally:
@@ -295,7 +311,8 @@ class _Holder:
                     await self._hand_over()
                     answer = "", None
                 elif name in _CALLS:
-                    answer = "", await self._run(name, msgpack.decode(raw, type=_types_of(name)[0]))
+                    argument_types, _ = _types_of(name)
+                    answer = "", await self._run(name, msgpack.decode(raw, type=argument_types))
                 else:
                     raise UnsupportedFormat(what=f"the process that holds the directory has no call {name!r}")
             except MillpondError as error:
@@ -325,7 +342,9 @@ def _types_of(name: str) -> tuple[Any, Any]:
 
 
 def _error_of(code: ErrorCode, facts: dict[str, Any]) -> MillpondError:
+    """Make the error that the holder has answered with."""
     outcome = facts.pop("outcome", None)
     error = ERRORS[code](**facts)
-    error.outcome = error.outcome if outcome is None else Outcome(outcome)
+    if outcome is not None:
+        error.outcome = Outcome(outcome)
     return error

@@ -103,8 +103,13 @@ class _Connection:
             self._running.discard(task)
 
     async def run_within(self, work: Work[T], seconds: float | None, spent_s: float) -> T:
-        """Run a wait of this length. One of no length is a plain question, with the app's timeout."""
-        limit = asyncio.timeout(seconds - spent_s + LAST_LOOK_SECONDS if seconds else None)
+        """Run a work that waits for `seconds`, of which `spent_s` have passed, and end it if it overruns
+        that. A wait of 0 seconds is a plain read, which the app's timeout bounds.
+        """
+        limit_s = None
+        if seconds:
+            limit_s = seconds - spent_s + LAST_LOOK_SECONDS
+        limit = asyncio.timeout(limit_s)
         try:
             async with limit:
                 return await self.run(work)
@@ -117,7 +122,8 @@ class _Connection:
         """Open the backend. Callers that come meanwhile share the attempt, and so its timeout."""
         if self._opening is None or self._opening.done():
             self._opening = self.tasks.start(self._open(), "connect")
-        if isinstance(opened := await asyncio.shield(self._opening), Exception):
+        opened = await asyncio.shield(self._opening)
+        if isinstance(opened, Exception):
             raise opened
         return opened
 
@@ -157,7 +163,9 @@ def _rest_of(call: TaskCall, fast: FastSend, normal_path: Work[Enqueued]) -> Wor
     """Return what is left to do for a job that the fast path has sent without an acknowledgement."""
     from millpond.tasks.backends._fast_path import finish_enqueueing  # noqa: PLC0415 - it loads gRPC
 
-    return partial(finish_enqueueing, call, fast) if fast.is_in_doubt else normal_path
+    if fast.is_in_doubt:
+        return partial(finish_enqueueing, call, fast)
+    return normal_path
 
 
 class ThreadSession(AppSession):
@@ -186,10 +194,11 @@ class ThreadSession(AppSession):
         try:
             yield connection
         except (_Interrupted, MillpondError) as error:
-            if not (repeats and connection.is_closed):
-                if isinstance(error, _Interrupted):
-                    raise ClientClosed(what="app", outcome=Outcome.UNKNOWN) from None
-                raise
+            if repeats and connection.is_closed:
+                return
+            if isinstance(error, _Interrupted):
+                raise ClientClosed(what="app", outcome=Outcome.UNKNOWN) from None
+            raise
         finally:
             with connection.is_idle:
                 connection.users -= not repeats
