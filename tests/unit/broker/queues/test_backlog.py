@@ -40,10 +40,10 @@ def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatc
 
 
 def test_nothing_is_kept_of_topics_that_were_deleted() -> None:
-    counters = {("g", b"here"): QueueCounters(), ("g", b"deleted"): QueueCounters()}
+    counters = {("g", b"here", 0): QueueCounters(), ("g", b"deleted", 0): QueueCounters()}
     metadata = SimpleNamespace(image=SimpleNamespace(topics={b"here": None}))
     backlogs = Backlogs(metadata, None, SimpleNamespace(counters=counters), None)
     backlogs._cut_to = {("g", b"here", 0): 5, ("g", b"deleted", 0): 5}
     backlogs._forget_deleted_topics()
-    assert list(counters) == [("g", b"here")]
+    assert list(counters) == [("g", b"here", 0)]
     assert list(backlogs._cut_to) == [("g", b"here", 0)]
