@@ -23,14 +23,14 @@ TRACEBACK_CHARACTERS_MAX: Final = 10_000
 class RunningStep:
     """One try of a step's function."""
 
-    __slots__ = ("_limit_at", "is_late", "job", "name", "was_told")
+    __slots__ = ("_limit_at", "has_seen_cancelled", "is_late", "job", "name")
 
     def __init__(self, job: object, name: str) -> None:
         self.job = job
         self.name = name
         self.is_late = False
         """Whether a plain function has ended after its timeout."""
-        self.was_told = False
+        self.has_seen_cancelled = False
         """Whether the function has seen `cancelled`, and so may have returned before its work was done."""
         self._limit_at = math.inf
         """When a plain function's timeout is over, by the monotonic clock. Infinite unless one is running."""
@@ -42,10 +42,10 @@ class RunningStep:
         self.is_late = time.monotonic() > self._limit_at
         self._limit_at = math.inf
 
-    def tell_if_late(self) -> bool:
+    def check_timeout(self) -> bool:
         """Return whether the function is past its timeout, and remember if it has been told so."""
-        self.was_told |= time.monotonic() > self._limit_at
-        return self.was_told
+        self.has_seen_cancelled |= time.monotonic() > self._limit_at
+        return self.has_seen_cancelled
 
 
 running_job: Final[ContextVar[Any]] = ContextVar("millpond_job", default=None)

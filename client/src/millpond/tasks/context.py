@@ -139,7 +139,7 @@ class Current(Steps):
         step's function, also whether that is past its `timeout`.
         """
         step = running_step.get()
-        return self._must_stop() or (step is not None and step.job is self and step.tell_if_late())
+        return self._must_stop() or (step is not None and step.job is self and step.check_timeout())
 
     def _must_stop(self) -> bool:
         """Whether the worker has told the body to stop, or somebody has cancelled the job."""

@@ -45,7 +45,7 @@ from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._working.abandoned import REMARK, detached_lease
 from millpond.tasks._working.budgets import Gate
 from millpond.tasks._working.executors import is_at_work
-from millpond.tasks._working.failures import claim_telling, failure_of_batch, failures_of, final_failures
+from millpond.tasks._working.failures import claim_report, failure_of_batch, failures_of, final_failures
 from millpond.tasks._working.fast_results import FastJob, FastResults
 from millpond.tasks._working.listeners import Listeners
 from millpond.tasks._working.metrics import Metrics
@@ -129,35 +129,35 @@ class Dispatch:
             jobs,
             worker_name(),
             find=app.find_info,
-            tell=lambda then: self._tell(*failure_of_batch(app.name, then)),
+            tell=lambda then: self._report_failure(*failure_of_batch(app.name, then)),
             failing=self._failing,
         )
         self._fast_results = FastResults(getattr(jobs.port, "fast_path", None), self._attempts)
-        self._user = LoopUser(loop)
+        self._program_loop = LoopUser(loop)
         self._loop = asyncio.get_running_loop()
         """The event loop of the session's thread."""
         self._logs_jobs = logs_jobs
         self._unrunnable = Failures()
         """Logs the jobs that this release cannot run."""
         self._unreported = Unreported()
-        self._listeners = Listeners(app, self._user, self._unreported)
+        self._listeners = Listeners(app, self._program_loop, self._unreported)
         self._threads: Runner[Any, AttemptOutcome]
         self._pool: Runner[Any, AttemptOutcome] | None = None
-        self._ended: deque[Ended] = deque()
+        self._to_store: deque[Ended] = deque()
         """The attempts whose outcomes no writer has taken yet."""
         self._unstored = 0
         """How many outcomes wait for a writer, or are being written."""
         self._unstored_bytes = 0
-        self._has_ended = asyncio.Event()
+        self._has_outcomes = asyncio.Event()
         """Wakes the writers of outcomes."""
         self._has_stored = asyncio.Event()
         """Wakes those who wait for `_unstored` to fall."""
         self._progress: dict[str, Progress] = {}
         """The latest unstored progress of each attempt, by its key. The threads of bodies add to it."""
         self._has_progress = asyncio.Event()
-        self._begun: dict[Current, tuple[int, float | None]] = {}
+        self._unstored_starts: dict[Current, tuple[int, float | None]] = {}
         """The start and the time limit of each running attempt whose start is not stored."""
-        self._has_begun = asyncio.Event()
+        self._has_starts = asyncio.Event()
         self._last_error = ""
         """The backend's latest error, as text. Empty once a batch of outcomes has been stored after it."""
         self._lacks_space = False
@@ -176,7 +176,7 @@ class Dispatch:
             stack.callback(self._step_threads.shutdown, wait=False)
             stack.push_async_callback(self._listeners.close)
             stack.push_async_callback(writers.stop)
-            stack.push_async_callback(self._store_the_rest)
+            stack.push_async_callback(self._store_remaining)
             for _ in range(WRITERS):
                 writers.start(self._write_outcomes(), "statuses")
             writers.start(self._write_progress(), "progress")
@@ -236,7 +236,7 @@ class Dispatch:
                 call,
                 message,
                 run=partial(self._run_in_span, message),
-                report=self._report,
+                report=self._report_progress,
                 now_ms=self._port.now_ms,
                 enter=partial(gate.enter, message, call),
                 trace=trace_of(message),
@@ -272,10 +272,10 @@ class Dispatch:
         if message.is_deferred:  # the body still runs, so its message must stay unsettled: see `abandoned`
             ended = ended._replace(lease=detached_lease(message))
         message.defer()  # a writer settles it
-        self._ended.append(ended)
+        self._to_store.append(ended)
         self._unstored += 1
         self._unstored_bytes += _size_of(ended)
-        self._has_ended.set()
+        self._has_outcomes.set()
         while self._must_wait_for_stores:
             self._has_stored.clear()
             await self._has_stored.wait()
@@ -327,8 +327,8 @@ class Dispatch:
         if waited_s is not None:
             figures.waits.add(waited_s)
         outcome: AttemptOutcome | None
-        self._begun[job] = started_ms, limit_s
-        self._has_begun.set()
+        self._unstored_starts[job] = started_ms, limit_s
+        self._has_starts.set()
         is_alone = self._fast_results.begin() and not self._unstored
         try:
             if task.settings.is_in_process:
@@ -342,13 +342,15 @@ class Dispatch:
                     job.delivery,
                     self._stopping.flag,
                 )
-                return await self._pool.call(request, time_limit=limit_s, on_note=partial(self._note, job))
+                return await self._pool.call(
+                    request, time_limit=limit_s, on_note=partial(self._take_progress, job)
+                )
             if not task.is_async:
                 fast = FastJob(message, admission) if is_alone else None
                 return await self._threads.call((task, job, call, fast), time_limit=limit_s)
             async with asyncio.timeout(limit_s):
                 coroutine = body.run_async(task, job, call.arguments)
-                future = asyncio.run_coroutine_threadsafe(coroutine, self._user.loop)
+                future = asyncio.run_coroutine_threadsafe(coroutine, self._program_loop.loop)
                 outcome = await asyncio.wrap_future(future)
             error_type, _, _ = outcome.error
             if not error_type:
@@ -364,7 +366,7 @@ class Dispatch:
         except asyncio.CancelledError:  # somebody has cancelled the job, or else the grace period is over
             outcome = AttemptOutcome("cancelled") if message.is_cancelled else None
         finally:
-            self._begun.pop(job, None)
+            self._unstored_starts.pop(job, None)
             self._fast_results.end()
             figures.running -= 1
 
@@ -389,7 +391,7 @@ class Dispatch:
         self, request: tuple[Task[Any, Any], Current, TaskCall, FastJob | None]
     ) -> AttemptOutcome:
         task, job, call, fast = request
-        outcome = body.run_plain(task, job, call.arguments, self._user)
+        outcome = body.run_plain(task, job, call.arguments, self._program_loop)
         if fast is None:
             return outcome
         return self._fast_results.store(fast, job, outcome)
@@ -399,11 +401,11 @@ class Dispatch:
     async def _write_outcomes(self) -> None:
         """One writer: store the outcomes that have gathered, batch after batch."""
         while True:
-            while not self._ended:
-                self._has_ended.clear()
-                await self._has_ended.wait()
-            size = min(len(self._ended), BATCH_MAX)
-            await self._store([self._ended.popleft() for _ in range(size)])
+            while not self._to_store:
+                self._has_outcomes.clear()
+                await self._has_outcomes.wait()
+            size = min(len(self._to_store), BATCH_MAX)
+            await self._store([self._to_store.popleft() for _ in range(size)])
 
     async def _store(self, batch: list[Ended]) -> None:
         """Store outcomes and settle their messages, trying again until that has worked for all of them."""
@@ -440,7 +442,7 @@ class Dispatch:
                 # An unsettled message comes here again, and `_failing` reports a rejected one.
                 if may_have_failures and lease.outcome not in (None, "reject"):
                     for failure, context in failures_of(self._app.name, ended, lease.attempt):
-                        self._tell(failure, context)
+                        self._report_failure(failure, context)
 
     @asynccontextmanager
     async def _failing(self, status: Status, ended: Ended | None) -> AsyncIterator[None]:
@@ -451,18 +453,18 @@ class Dispatch:
         is_first = True  # if the backend cannot say, two reports are better than none
         try:
             with suppress(MillpondError):
-                is_first = await claim_telling(self._port, status)
+                is_first = await claim_report(self._port, status)
             yield
         finally:
             if is_first:
                 for failure, context in final_failures(self._app.name, status, ended):
-                    self._tell(failure, context)
+                    self._report_failure(failure, context)
 
-    def _tell(self, failure: FailedAttempt, context: Context) -> None:
+    def _report_failure(self, failure: FailedAttempt, context: Context) -> None:
         self._metrics.count_failure(failure)
-        self._listeners.tell(failure, context)
+        self._listeners.report(failure, context)
 
-    async def _store_the_rest(self) -> None:
+    async def _store_remaining(self) -> None:
         """When the worker stops, give the writers a last chance to store the remaining outcomes."""
         with suppress(TimeoutError):
             async with asyncio.timeout(STORE_SECONDS):
@@ -480,12 +482,12 @@ class Dispatch:
 
     # --- progress and starts ----------------------------------------------------------------------------
 
-    def _note(self, job: Current, progress: Progress) -> None:
+    def _take_progress(self, job: Current, progress: Progress) -> None:
         """Take the progress that a process of the pool has sent for its job."""
         job.last_progress = progress
-        self._report(job, progress)
+        self._report_progress(job, progress)
 
-    def _report(self, job: Current, progress: Progress) -> None:
+    def _report_progress(self, job: Current, progress: Progress) -> None:
         """Pass a job's progress to its writer, in place of an earlier report. Any thread may call it."""
         key = progress_key(job.id, job.attempt)
         is_first = key not in self._progress
@@ -497,21 +499,21 @@ class Dispatch:
     async def _write_starts(self) -> None:
         """Store when each attempt began, once it has run for `START_MS`."""
         while True:
-            if not self._begun:
-                self._has_begun.clear()
-                await self._has_begun.wait()
+            if not self._unstored_starts:
+                self._has_starts.clear()
+                await self._has_starts.wait()
             await asyncio.sleep(START_MS / 1000)
             before_ms = self._port.now_ms() - START_MS
             writes = {
                 job: Put(start_key(job.id, job.attempt), encode(at_ms), None, _start_ttl_ms(limit_s))
-                for job, (at_ms, limit_s) in self._begun.items()
+                for job, (at_ms, limit_s) in self._unstored_starts.items()
                 if at_ms <= before_ms
             }
             if writes:
                 with suppress(MillpondError):  # the next round repeats it
                     await self._port.put(list(writes.values()))
                     for job in writes:
-                        self._begun.pop(job, None)
+                        self._unstored_starts.pop(job, None)
 
     async def _write_progress(self) -> None:
         """Store the latest progress of all attempts together, at most once in `PROGRESS_SECONDS`."""

@@ -157,12 +157,12 @@ class _Relay:
             failures = await app.session.acall(partial(send_rows, app, rows))
         except MillpondError as error:  # it could not connect
             failures = dict.fromkeys(rows, error)
-        transient = [error for error in failures.values() if _may_pass(error)]
+        transient = [error for error in failures.values() if _is_transient(error)]
         if transient and not self._is_away:
             _log.warning("the jobs in the outbox of app %s have to wait: %s", app.name, transient[0])
         self._is_away = bool(transient)
         for row, failure in failures.items():
-            if not _may_pass(failure):
+            if not _is_transient(failure):
                 template = "row %d of the outbox of app %s in %s cannot be sent, and stays there: %s"
                 _log.error(template, row.id, app.name, self._outbox.name, reason_of(failure))
         await self._in_database(partial(settle_rows, self._outbox, rows, failures))
@@ -214,7 +214,7 @@ async def send_rows(app: App, rows: Sequence[Row], jobs: Jobs) -> dict[Row, Exce
                 await note_original(job.call, enqueued.id, jobs)
             except Exception as error:  # no row may hold up the others, whatever it has
                 failures[row] = error
-                if _may_pass(error):  # the row is sent again soon, and later ones must not overtake it
+                if _is_transient(error):  # the row is sent again soon, and later ones must not overtake it
                     failures.update((later, error) for later, _ in sequence[index:])
                     return
 
@@ -226,7 +226,7 @@ def settle_rows(outbox: Outbox, rows: Sequence[Row], failures: dict[Row, Excepti
     """Delete the rows that were sent, and postpone the others, for longer after each failure."""
     postponed = []
     for row, error in failures.items():
-        seconds_max = AGAIN_SECONDS_MAX if _may_pass(error) else REFUSED_SECONDS_MAX
+        seconds_max = AGAIN_SECONDS_MAX if _is_transient(error) else REFUSED_SECONDS_MAX
         seconds = _pause(1.0, row.failures, seconds_max)
         text = reason_of(error).replace("\0", " ")  # PostgreSQL refuses that character
         postponed.append(Postponed(row.id, now_ms() + round(seconds * 1000), row.failures + 1, text))
@@ -244,7 +244,7 @@ def for_statements(ids: Sequence[int], *, is_mysql: bool) -> list[Sequence[int]]
     return [ids] if ids else []
 
 
-def _may_pass(error: Exception) -> bool:
+def _is_transient(error: Exception) -> bool:
     """Whether an error is transient."""
     return isinstance(error, TimeoutError) or (isinstance(error, MillpondError) and error.retriable)
 

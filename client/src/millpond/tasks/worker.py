@@ -266,7 +266,7 @@ class Worker:
                 await session.acall(lambda jobs: self._serve(jobs, loop))
             except Exception as error:  # the caller raises it, unless the start is tried again
                 may_start_again = self.waits_for_cluster and bool(self._obstacle)
-                if not (may_start_again and _may_pass(error)):
+                if not (may_start_again and _is_transient(error)):
                     return error
                 if not has_warned:
                     _log.warning("the worker of app %s cannot start; trying again: %s", self._app.name, error)
@@ -362,7 +362,7 @@ class Worker:
             async def open_new_lanes() -> None:
                 for lane in await self._lanes(backend):
                     if lane not in self._lane_workers:
-                        opening = self._opened(backend, lane, budget_of_queue(queue_of(lane)), pool)
+                        opening = self._open_lane(backend, lane, budget_of_queue(queue_of(lane)), pool)
                         lane_worker, gate = await leases.enter_async_context(opening)
                         lanes.start(take(lane_worker, gate), "lane")
 
@@ -375,7 +375,7 @@ class Worker:
             await open_new_lanes()
             self._obstacle = ""
             _reach(self._started)
-            periodic = [lanes.start(self._beat(release, open_new_lanes), "release")]
+            periodic = [lanes.start(self._keep_declared(release, open_new_lanes), "release")]
             if self._is_burst:
                 periodic.append(lanes.start(self._stop_when_empty(backend), "burst"))
             await _reached(self._stopping)
@@ -427,7 +427,7 @@ class Worker:
             lane_worker.pause(True)
 
     @asynccontextmanager
-    async def _opened(
+    async def _open_lane(
         self, backend: Backend, lane: str, queue: Budget, pool: Budget
     ) -> AsyncIterator[tuple[LaneWorker, Gate]]:
         """Open a lane's worker and its gate, with the concurrency, rate and fairness that its
@@ -448,7 +448,7 @@ class Worker:
             self._gates[lane] = gate
             yield lane_worker, gate
 
-    async def _beat(self, release: Declarer, open_lanes: Callable[[], Awaitable[None]]) -> None:
+    async def _keep_declared(self, release: Declarer, open_lanes: Callable[[], Awaitable[None]]) -> None:
         """Renew the declaration of this release at intervals, and open the lanes that have appeared since."""
         has_failed = False
         while True:
@@ -489,7 +489,7 @@ def _lanes_of(task: TaskInfo, queue: str) -> list[str]:
     return [lane_of(replace(task, name=name), queue) for name in (task.name, *task.aliases)]
 
 
-def _may_pass(error: Exception) -> bool:
+def _is_transient(error: Exception) -> bool:
     """Whether the error of a start is transient: it is retriable, or a timeout without a known cause."""
     is_silence = isinstance(error, TimeoutError) and error.__cause__ is None
     return isinstance(error, MillpondError) and (error.retriable or is_silence)

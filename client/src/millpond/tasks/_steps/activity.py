@@ -25,7 +25,7 @@ class Activity:
         """How many calls have begun."""
         self.changes = 0
         """It grows whenever a call becomes active. While it stays the same, the pass has been quiet."""
-        self.looks = 0
+        self.checks = 0
         """How many calls are finding out whether their waits are over."""
 
     @contextmanager
@@ -52,15 +52,15 @@ class Activity:
             self._count_active(1)
 
     @contextmanager
-    def looking(self) -> Iterator[None]:
+    def checking(self) -> Iterator[None]:
         """Surround the part of a call in which it checks whether its wait is over."""
         with self._lock:
-            self.looks += 1
+            self.checks += 1
         try:
             yield
         finally:
             with self._lock:
-                self.looks -= 1
+                self.checks -= 1
 
     def _count_active(self, change: int) -> None:
         with self._lock:

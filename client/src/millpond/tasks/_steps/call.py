@@ -133,7 +133,7 @@ class Branch(Protocol):
         yields it.
         """
 
-    async def until_worth_a_look(self, name: str) -> None:
+    async def until_maybe_over(self, name: str) -> None:
         """Wait until a wait may be over. Raises Suspended if the pass ends first."""
 
     async def give_way(self) -> None:
@@ -380,8 +380,8 @@ class StepCall:
         """Return an outcome with JobCancelled. The first one of a pass waits until all children have stopped:
         any branch may end the body, which then undoes the work of the other branches' children too.
         """
-        while not self.stepper.undoing.has_told and self._rules.waits_for_children(self.name):
-            await self.branch.until_worth_a_look(self.name)
+        while not self.stepper.undoing.has_refused and self._rules.waits_for_children(self.name):
+            await self.branch.until_maybe_over(self.name)
         self._rules.waits.pop(self.name, None)
         return await self._fail(JobCancelled(f"job {self.stepper.call.id} is cancelled"))
 
@@ -426,13 +426,13 @@ class StepCall:
         while await self.branch.ask(rule) is None:
             await self.branch.ask(partial(self._rules.cancel_children, name=self.name))
             self.branch.raise_cancellation()
-            await self.branch.until_worth_a_look(self.name)
+            await self.branch.until_maybe_over(self.name)
         self.branch.raise_cancellation()
 
     async def _until_over(self, rule: Rule) -> Entry | None:
         """Return how a wait has ended, or None if the job's cancellation ends it."""
         while not self._must_raise_job_cancelled:
-            with self.stepper.activity.looking():
+            with self.stepper.activity.checking():
                 ended = await self.branch.ask(rule)
             self.branch.raise_cancellation()
             if self._must_raise_job_cancelled:
@@ -440,7 +440,7 @@ class StepCall:
             if ended is not None:
                 self._rules.waits.pop(self.name, None)
                 return ended
-            await self.branch.until_worth_a_look(self.name)
+            await self.branch.until_maybe_over(self.name)
         return None
 
     async def _settle(self, entry: Entry) -> Outcome | None:
@@ -486,7 +486,9 @@ class StepCall:
                 if not step.is_late:
                     return await self._succeed(stored)
                 error = step_timeout(self.name, function)
-                if not step.was_told:  # otherwise the function may have returned before its work was done
+                if (
+                    not step.has_seen_cancelled
+                ):  # otherwise the function may have returned before its work was done
                     late_result = {"has_result": True, **stored._asdict()}
 
             tries = 1 if waiting is None else waiting.tries + 1

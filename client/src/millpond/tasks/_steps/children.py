@@ -82,9 +82,9 @@ class Children:
         if len(calls) == len(self._indexes):  # put the calls into the order of their children
             for call, index in zip(self._calls, self._indexes, strict=True):
                 calls[index] = call
-        return await self._call.wait(partial(self._look, calls))
+        return await self._call.wait(partial(self._check, calls))
 
-    async def _look(self, calls: list[TaskCall], jobs: Jobs) -> Entry | None:
+    async def _check(self, calls: list[TaskCall], jobs: Jobs) -> Entry | None:
         """The rule of the wait. With `errors="collect"`, a child without a result does not fail the step."""
         digests = [digest for digest, *_ in self._digests]
         ended = await self._call.stepper.rules.call(jobs, self._call.name, calls, digests, self._timeout_ms)

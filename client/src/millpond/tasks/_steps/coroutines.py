@@ -82,7 +82,7 @@ async def let_branches_undo(stepper: Stepper) -> BaseException | None:
             break
         changes = activity.changes
         awaited.update(undoing.open_branches)
-        await asyncio.wait(tasks, timeout=stepper.patience_s(BRANCH_SECONDS))
+        await asyncio.wait(tasks, timeout=stepper.bounded_keep_open_s(BRANCH_SECONDS))
         await let_others_run()
     errors = (task.exception() for task in awaited if task.done() and not task.cancelled())
     failures = (error for error in errors if isinstance(error, Exception) and not stepper.is_undone_by(error))
@@ -254,7 +254,7 @@ class TaskBranch:
         finally:
             turns.release()
 
-    async def until_worth_a_look(self, name: str) -> None:
+    async def until_maybe_over(self, name: str) -> None:
         await self._on_loop.suspension.wait(name, self.task)
 
     async def give_way(self) -> None:

@@ -113,7 +113,7 @@ class Expiries:
         """
         self._expired_at = -math.inf
         """When a timeout was last seen to expire."""
-        self._looks: list[tuple[float, int, _Watched]] = []
+        self._checks: list[tuple[float, int, _Watched]] = []
         """A heap of the next check of each running timeout: its time, a number that breaks ties, and the
         timeout.
         """
@@ -126,7 +126,7 @@ class Expiries:
 
     def close(self) -> None:
         """Stop checking timeouts."""
-        self._looks.clear()
+        self._checks.clear()
         self._set_alarm()
 
     # --- finding timeouts -------------------------------------------------------------------------------
@@ -135,7 +135,7 @@ class Expiries:
     def watching(self, step: str, task: asyncio.Task[Any]) -> Iterator[None]:
         """Surround a call, in its own task, and watch the timeouts around it."""
         is_branch = task is not self._body_task
-        self._look_at_due()
+        self._check_due()
         self._calls[step] = task
         if self.sleeps.note_call(task):
             self._raced[step] = None
@@ -215,7 +215,7 @@ class Expiries:
                 if deadline is None:
                     continue
                 self._watched[timer] = watched = _Watched(timer, loop_time())
-                self._plan_look(watched, deadline)
+                self._plan_check(watched, deadline)
                 self._set_alarm()
             watched.names.setdefault(step, name)
             if step in self._stepper.rules.history.expiries:
@@ -227,44 +227,44 @@ class Expiries:
 
     # --- seeing them expire -----------------------------------------------------------------------------
 
-    def _plan_look(self, watched: _Watched, deadline: float) -> None:
+    def _plan_check(self, watched: _Watched, deadline: float) -> None:
         """Plan the next check of a timeout: shortly before its deadline, or at the deadline if
         that is near.
         """
         watched.is_near = deadline - loop_time() < 2 * NEAR_SECONDS
         at = deadline if watched.is_near else deadline - NEAR_SECONDS
-        heappush(self._looks, (at, next(self._numbers), watched))
+        heappush(self._checks, (at, next(self._numbers), watched))
 
     def _set_alarm(self) -> None:
         if self._alarm is not None:
             self._alarm.cancel()
         self._alarm = None
-        if self._looks:
-            self._alarm = self._loop.call_at(self._next_check_at, self._look_at_due)
+        if self._checks:
+            self._alarm = self._loop.call_at(self._next_check_at, self._check_due)
 
     @property
     def _next_check_at(self) -> float:
         """The time of the first planned check, or infinity."""
-        if not self._looks:
+        if not self._checks:
             return math.inf
-        at, _, _ = self._looks[0]
+        at, _, _ = self._checks[0]
         return at
 
-    def _look_at_due(self) -> None:
+    def _check_due(self) -> None:
         """Check the timeouts whose checks are due. Those that still run get another check, and those that
         have expired are noted.
         """
-        if not self._looks:
+        if not self._checks:
             return
         due: list[_Watched] = []
-        while self._looks and self._next_check_at < loop_time() + NEAR_SECONDS:
-            _, _, watched = heappop(self._looks)
+        while self._checks and self._next_check_at < loop_time() + NEAR_SECONDS:
+            _, _, watched = heappop(self._checks)
             due.append(watched)
         now_ms = self._stepper.now_ms()
         for watched in due:
             deadline = watched.timer.deadline()
             if deadline is not None:
-                self._plan_look(watched, deadline)
+                self._plan_check(watched, deadline)
                 continue
             del self._watched[watched.timer]
             has_expired = watched.is_near and watched.timer.has_expired()
@@ -291,8 +291,8 @@ class Expiries:
         """Return how long an outcome has to wait, so that it does not tie with a timeout. A later pass could
         not repeat a tie.
         """
-        self._look_at_due()
-        is_about_to_expire = bool(self._looks) and self._next_check_at < loop_time() + 2 * NEAR_SECONDS
+        self._check_due()
+        is_about_to_expire = bool(self._checks) and self._next_check_at < loop_time() + 2 * NEAR_SECONDS
         if is_about_to_expire or loop_time() - self._expired_at < NEAR_SECONDS:
             return 3 * NEAR_SECONDS
         return 0.0
@@ -381,7 +381,7 @@ class Expiries:
         if not expiry.is_beside_call:
             expires_at = max(self._changed_at, watched.found_at) + expiry.after_ms / 1000
             await asyncio.sleep(expires_at - loop_time())
-            self._look_at_due()
+            self._check_due()
             if not self._can_stand_for_expiry(watched):
                 return False
         together = self._expired_together_with(entry, watched)
@@ -442,7 +442,7 @@ class Expiries:
             if task is not None:
                 self._watch(step, timers.above(task, self._body_task))
                 self._watch_sleeps(step)
-            self._look_at_due()
+            self._check_due()
             watched = self._by_name.get((step, expiry.timer))
             if watched is not None and self._can_stand_for_expiry(watched):
                 return watched

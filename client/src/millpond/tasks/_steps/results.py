@@ -36,7 +36,7 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
     error = error or _decoded(call, lambda: revived(raised, call.name, stepper.refuse))
     if isinstance(error, JobCancelled):
         branch = call.branch
-        stepper.undoing.note_told(entry, error, branch.task, branch.others(), branch.parents)
+        stepper.undoing.note_refused(entry, error, branch.task, branch.others(), branch.parents)
         stepper.undoing.siblings.update(branch.siblings())
     elif entry.kind == "jobs":  # the timeout of children stays over, however often the job is attempted
         stepper.failures.fails_at_once(error)

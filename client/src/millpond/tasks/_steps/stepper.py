@@ -48,9 +48,9 @@ DELIVERIES_MAX: Final = 100
 """A job that makes progress after this many deliveries of one message continues with a new message. Its
 task's count of retries starts again at each result, but its queue counts all failures of a message.
 """
-PATIENCE_SECONDS_MAX: Final = 60.0
+KEEP_OPEN_SECONDS_MAX: Final = 60.0
 """The longest that a pass whose calls all wait is kept open for branches that are busy outside steps."""
-THREAD_LOOK_MS: Final = 1000
+THREAD_NEXT_PASS_MS: Final = 1000
 """If a thread has come to its step after the pass had ended, another pass follows after this time, or after
 as long as the job has waited if that is longer.
 """
@@ -174,7 +174,7 @@ class Stepper:
     @property
     def is_job_cancelled(self) -> bool:
         """Whether the job is known to be cancelled gracefully (rule J13)."""
-        return self.rules.is_undoing or self.undoing.has_told
+        return self.rules.is_undoing or self.undoing.has_refused
 
     def now_ms(self) -> int:
         """Return the time by the clock of the job's owner, by which waits end."""
@@ -243,10 +243,10 @@ class Stepper:
         self._suspended_threads.add(threading.get_ident())
         raise Suspended
 
-    def suspend(self, look_again_ms: int | None = None) -> NoReturn:
+    def suspend(self, next_pass_ms: int | None = None) -> NoReturn:
         """End the pass in an orderly way, because all its branches wait or give way. Raises Suspended.
 
-        `look_again_ms`: the next pass begins after this time at the latest.
+        `next_pass_ms`: the next pass begins after this time at the latest.
         """
         if self.has_ended:
             self.raise_suspended()
@@ -254,19 +254,19 @@ class Stepper:
         now_ms = self.now_ms()
         if self._needs_new_message:  # a sleep of no time, after which the owner produces a new message
             self.end(Stop("snooze", pause=Pause("sleep", "", now_ms, now_ms, 0, ""), is_orderly=True))
-        can_go_on_at_once = look_again_ms == 0 or not self.rules.waits
+        can_go_on_at_once = next_pass_ms == 0 or not self.rules.waits
         if can_go_on_at_once and self.environment.is_worker_stopping():  # the message goes back to its queue
             self.end(Stop("snooze", is_orderly=True))
         pause = self.rules.pause(now_ms)
-        if look_again_ms is not None:
-            pause = _not_after(pause, now_ms + look_again_ms)
+        if next_pass_ms is not None:
+            pause = _not_after(pause, now_ms + next_pass_ms)
         awaits_try = any(wait.kind == "step" for wait in list(self.rules.waits.values()))
         is_retrying = awaits_try and not self.has_advanced
         self.end(Stop("snooze", pause=pause, is_orderly=True, is_retrying=is_retrying))
 
-    def patience_s(self, wanted_s: float) -> float:
+    def bounded_keep_open_s(self, wanted_s: float) -> float:
         """Bound the time for which a pass is kept open for branches that are busy outside steps."""
-        return min(wanted_s, PATIENCE_SECONDS_MAX, self.environment.limit_s / 4)
+        return min(wanted_s, KEEP_OPEN_SECONDS_MAX, self.environment.limit_s / 4)
 
     def refuse(self, reason: str) -> NoReturn:
         """Stop the job, because its body uses a value that is not stored."""
@@ -332,7 +332,7 @@ class Stepper:
         """Whether this end of the body makes the job cancelled: a call has raised JobCancelled, and the body
         has returned, or has raised nothing else.
         """
-        if not self.undoing.has_told:
+        if not self.undoing.has_refused:
             return False
         return error is None or _is_cancellation_of_job(error)
 
@@ -377,7 +377,7 @@ class Stepper:
             self.rules.end_failures()
         elif stop.pause is not None and self._has_cut_off_thread:
             now_ms = self.now_ms()
-            pause = _not_after(stop.pause, now_ms + max(THREAD_LOOK_MS, self._waited_ms))
+            pause = _not_after(stop.pause, now_ms + max(THREAD_NEXT_PASS_MS, self._waited_ms))
             self.stop = stop._replace(pause=replace(pause, has_threads=True))
 
         # A job that only goes back to its queue sends its owner no command that could carry the entries.

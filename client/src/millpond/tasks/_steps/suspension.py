@@ -30,11 +30,11 @@ outside steps.
 """
 LIBRARY_SECONDS: Final = 0.2
 """How long a pass waits for any other busy branch, such as the reader of a connection."""
-PATIENCE_SHARE: Final = 0.1
+KEEP_OPEN_SHARE: Final = 0.1
 """A pass waits for a busy branch for at least this share of the time that the job has waited so far."""
-LOOK_AGAIN_MS: Final = 5000
+NEXT_PASS_MS: Final = 5000
 """After a pass has cut off a branch, a further pass is planned at least this far ahead."""
-LOOK_AGAIN_FACTOR: Final = 3
+NEXT_PASS_FACTOR: Final = 3
 """That pass is planned this many times as far ahead as the job has waited so far, if that is later."""
 NEWS_SECONDS: Final = 1.0
 """How often a pass that goes on asks the job's owner for signals, messages and children."""
@@ -138,10 +138,10 @@ class Suspension:
                 continue
             if activity.active:
                 await self._keep_up(shows_waits=True)
-                await until_idle(activity, self._has_new_wait, self._seconds_to_next_look())
+                await until_idle(activity, self._has_new_wait, self._seconds_to_next_check())
                 continue
             if None in self._waiting.values():  # a call gives way
-                stepper.suspend(look_again_ms=0)
+                stepper.suspend(next_pass_ms=0)
 
             # All calls wait. Only a branch that is busy outside steps can keep the pass open.
             if changes != activity.changes:
@@ -151,7 +151,7 @@ class Suspension:
             has_call_been_active = activity.active or changes != activity.changes
             if has_call_been_active or not self._waiting:  # during the search
                 continue
-            self._suspend_unless_patient(busy, loop_time() - quiet_since)
+            self._suspend_unless_busy(busy, loop_time() - quiet_since)
             await self._keep_up(shows_waits=False)
             await asyncio.sleep(POLL_SECONDS)
 
@@ -167,7 +167,7 @@ class Suspension:
                 has_woken = True
         return has_woken
 
-    def _seconds_to_next_look(self) -> float:
+    def _seconds_to_next_check(self) -> float:
         now_ms = self._stepper.now_ms()
         waits = list(self._stepper.rules.waits.values())
         ends = [(wait.wake_ms - now_ms) / 1000 for wait in waits if wait.wake_ms]
@@ -183,7 +183,7 @@ class Suspension:
             await self._stepper.aask(rules.refresh)
             self._asked_at = loop_time()
 
-    def _suspend_unless_patient(self, busy: Busy, quiet_s: float) -> None:
+    def _suspend_unless_busy(self, busy: Busy, quiet_s: float) -> None:
         """End the pass, unless a busy branch still deserves time. No call has been active for `quiet_s`."""
         stepper = self._stepper
         awaits_people = any(wait.kind in ("signal", "message") for wait in list(stepper.rules.waits.values()))
@@ -194,19 +194,19 @@ class Suspension:
             self._warn_of_timers()
             stepper.suspend()
         if stepper.environment.is_worker_stopping():
-            stepper.suspend(look_again_ms=0)
+            stepper.suspend(next_pass_ms=0)
 
         waited_ms = stepper.rules.waited_ms(stepper.now_ms())
         is_program_busy = busy.of_program is not None and stepper.has_news
-        patience_s = BRANCH_SECONDS if is_program_busy else LIBRARY_SECONDS
+        keep_open_s = BRANCH_SECONDS if is_program_busy else LIBRARY_SECONDS
         if stepper.session.has_real_time:
-            patience_s = max(patience_s, PATIENCE_SHARE * waited_ms / 1000)
-        if quiet_s >= stepper.patience_s(patience_s):
+            keep_open_s = max(keep_open_s, KEEP_OPEN_SHARE * waited_ms / 1000)
+        if quiet_s >= stepper.bounded_keep_open_s(keep_open_s):
             if is_program_busy:
                 template = "job %s cuts off a branch that is busy outside steps: %s"
                 _log.warning(template, stepper.call.id, busy.of_program)
             self._warn_of_timers()
-            stepper.suspend(max(LOOK_AGAIN_MS, LOOK_AGAIN_FACTOR * waited_ms))
+            stepper.suspend(max(NEXT_PASS_MS, NEXT_PASS_FACTOR * waited_ms))
 
     def _warn_of_timers(self) -> None:
         """Warn once if a call waits within a timeout of the event loop, which cannot outlast the pass."""

@@ -31,7 +31,7 @@ SECONDS_IN_TESTS: Final = 1.0
 """The longest that a waiting thread keeps the pass open for other threads in tests, where waits
 take no time.
 """
-LOOK_SECONDS: Final = 1.0
+REFRESH_SECONDS: Final = 1.0
 """How often a waiting thread asks the job's owner for news while other threads keep the pass going."""
 
 
@@ -108,21 +108,21 @@ class ThreadBranch:
         with self._stepper.settling:  # so that two threads do not take the same message
             yield self._stepper.order.claim_next()
 
-    async def until_worth_a_look(self, name: str) -> None:
+    async def until_maybe_over(self, name: str) -> None:
         stepper = self._stepper
         if not self._may_block():  # no other thread can go on meanwhile, so the pass ends at once
             stepper.suspend()
-        patience_s = QUIET_SECONDS
+        keep_open_s = QUIET_SECONDS
         if stepper.call.has_threads:  # an earlier pass has ended too soon for a thread, so allow more time
             waited_s = stepper.rules.waited_ms(stepper.now_ms()) / 1000
             longest_s = math.inf if stepper.session.has_real_time else SECONDS_IN_TESTS
-            patience_s = stepper.patience_s(min(max(patience_s, waited_s), longest_s))
-        self._block(patience_s, lambda: stepper.rules.may_be_over(name, stepper.now_ms()))
+            keep_open_s = stepper.bounded_keep_open_s(min(max(keep_open_s, waited_s), longest_s))
+        self._block(keep_open_s, lambda: stepper.rules.may_be_over(name, stepper.now_ms()))
 
     async def give_way(self) -> None:
         if self._may_block():
-            self._block(0.0, lambda: False, look_again_ms=0)
-        self._stepper.suspend(look_again_ms=0)
+            self._block(0.0, lambda: False, next_pass_ms=0)
+        self._stepper.suspend(next_pass_ms=0)
 
     def _may_block(self) -> bool:
         """Whether to keep the pass open by blocking this thread. That is only of use if the body has other
@@ -133,9 +133,9 @@ class ThreadBranch:
         return self._stepper.has_threads and not has_loop
 
     def _block(
-        self, patience_s: float, is_over: Callable[[], bool], look_again_ms: int | None = None
+        self, keep_open_s: float, is_over: Callable[[], bool], next_pass_ms: int | None = None
     ) -> None:
-        """Block until `is_over()`. End the pass instead once no call has been active for `patience_s`."""
+        """Block until `is_over()`. End the pass instead once no call has been active for `keep_open_s`."""
         stepper = self._stepper
         activity = self._stepper.activity
         changes = -1
@@ -149,9 +149,9 @@ class ThreadBranch:
                 if activity.active or changes != activity.changes:
                     changes = activity.changes
                     quiet_since = now
-                elif now - quiet_since >= patience_s:
-                    stepper.suspend(look_again_ms)
-                if now - refreshed_at >= LOOK_SECONDS:
+                elif now - quiet_since >= keep_open_s:
+                    stepper.suspend(next_pass_ms)
+                if now - refreshed_at >= REFRESH_SECONDS:
                     stepper.ask(stepper.rules.refresh)
                     refreshed_at = time.monotonic()
                 time.sleep(QUIET_SECONDS / 5)

@@ -166,7 +166,7 @@ class Turns:
                 order.skip(earlier)
             if self._waiters[0] is not first or stepper.has_ended:
                 return False
-        if first.is_new and stepper.activity.looks:  # another wait may have ended before this one
+        if first.is_new and stepper.activity.checks:  # another wait may have ended before this one
             await self._until_changed()
             return False
         return self._waiters[0] is first

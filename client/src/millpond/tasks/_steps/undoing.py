@@ -66,7 +66,7 @@ class Undoing:
         self._mark = object()
         """Stands for this pass in the context variables above."""
         self.refusals = Refusals(body_task, body_thread, outer_error)
-        self._told_turn: int | None = None
+        self._refused_turn: int | None = None
         """The turn of the first JobCancelled."""
         self._callers = WeakSet[Any]()
         """The asyncio tasks beside the body's own that have made a call, or have waited for one that has."""
@@ -80,7 +80,7 @@ class Undoing:
         """How many blocks of `undoing()` are open, in all branches."""
         self._informed = WeakSet[Any]()
         """The asyncio tasks whose contexts have the mark for good."""
-        self._told: dict[Any, str] = {}
+        self._refused: dict[Any, str] = {}
         """The asyncio tasks beside the body's own that have got JobCancelled, and in which step."""
         self._undoers: dict[Any, str] = {}
         """Those of these tasks that have made another call since."""
@@ -92,9 +92,9 @@ class Undoing:
         """Whether the pass has stopped waiting for a branch that was busy outside steps."""
 
     @property
-    def has_told(self) -> bool:
+    def has_refused(self) -> bool:
         """Whether any call has raised JobCancelled."""
-        return self._told_turn is not None
+        return self._refused_turn is not None
 
     @property
     def open_branches(self) -> list[Any]:
@@ -130,9 +130,9 @@ class Undoing:
         if task is not None:
             branches = [task, *(parent.task for parent in parents)]
             self._callers.update(branch for branch in branches if branch is not self._body_task)
-            if not (caught or self.has_told):
+            if not (caught or self.has_refused):
                 self._forward.update(branches)
-        if self.has_told:
+        if self.has_refused:
             self._note_late_call(task, [error for error in (handled, *caught) if has_cancellation(error)])
         may_be_refund = task is None and self._is_new_thread_beside_undoing()
         with self.refusals.calling(task, may_be_refund=may_be_refund):
@@ -142,8 +142,8 @@ class Undoing:
         """Note a call after the first JobCancelled. `caught`: the cancellations in whose `except` blocks it
         is made.
         """
-        if task in self._told:
-            self._undoers[task] = self._told[task]
+        if task in self._refused:
+            self._undoers[task] = self._refused[task]
         if caught:
             self._mark_branch(task)
             self.refusals.note_caught(caught)
@@ -197,7 +197,7 @@ class Undoing:
             task for task in (self._body_task, *self._callers) if task is not None and not task.done()
         ]
 
-    def note_told(
+    def note_refused(
         self,
         entry: Entry,
         error: BaseException,
@@ -206,16 +206,16 @@ class Undoing:
         parents_of: ParentsOf,
     ) -> None:
         """Note that a call raises JobCancelled. `others`: the job's other asyncio tasks."""
-        is_late = self._told_turn is not None and entry.after >= self._told_turn
+        is_late = self._refused_turn is not None and entry.after >= self._refused_turn
         is_new = task not in self._forward
         parents = [parent.task for parent in parents_of(task)]
         self.refusals.note(entry, error, task, parents, is_late=is_late, is_new=is_new)
 
         self.note_failure(others, parents_of)
-        self._told_turn = min(entry.turn, self._told_turn or entry.turn)
+        self._refused_turn = min(entry.turn, self._refused_turn or entry.turn)
         self._mark_branch(task)
         if task is not None and task is not self._body_task:
-            self._told[task] = entry.name
+            self._refused[task] = entry.name
 
     def _caught_by_starter(self, task: object, parents: Sequence[Parent]) -> list[BaseException]:
         """Return the exceptions in whose `except` blocks an asyncio task was started, if that is certain."""

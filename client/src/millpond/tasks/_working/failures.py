@@ -94,7 +94,7 @@ def _cause_of(status: Status) -> Cause:
     return "error"
 
 
-async def claim_telling(port: Port, status: Status) -> bool:
+async def claim_report(port: Port, status: Status) -> bool:
     """Return True to only one of the workers that see a job fail for good: the first to write a key."""
     call = status.call
     own_id = port.new_id().encode()

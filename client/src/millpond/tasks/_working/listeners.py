@@ -49,7 +49,7 @@ class Listeners:
         self._listeners: dict[int, _Listener] = {}
         """By the `id` of the hook."""
 
-    def tell(self, failure: FailedAttempt, context: Context) -> None:
+    def report(self, failure: FailedAttempt, context: Context) -> None:
         """Pass on a failure, without waiting. The log and the trackers get it in `context`, which has the
         context variables of its job.
         """

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LAST_LOOK_SECONDS: Final = 0.5
+LAST_READ_SECONDS: Final = 0.5
 """How long after its timeout a wait may take to read the job for the last time."""
 
 _open: Final[dict[ThreadSession, None]] = {}
@@ -108,7 +108,7 @@ class _Connection:
         """
         limit_s = None
         if seconds:
-            limit_s = seconds - spent_s + LAST_LOOK_SECONDS
+            limit_s = seconds - spent_s + LAST_READ_SECONDS
         limit = asyncio.timeout(limit_s)
         try:
             async with limit:
