@@ -1,8 +1,11 @@
 """What the body of a task can use: `current()`, and the exceptions `Fail` and `Snooze`.
 
 A `Current` stands for one attempt. `handling` makes it, or `body` in a process of the pool, and `body` puts
-it into the context variable `running` while the task's function runs. Its calls for steps are in
-`_steps.api`.
+it into the context variable `running` while the task's function runs.
+
+A job with steps runs from its first line in each pass, and a call whose name has an outcome returns that at
+once. `_steps` does that work. The calls for functions and children are inherited from `_steps.api.StepCalls`,
+which `using` also returns.
 """
 
 from __future__ import annotations
@@ -11,23 +14,32 @@ import math
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 from millpond._core.durations import is_number
-from millpond._core.tasks.call import TaskCall
+from millpond._core.tasks.attempts import NextRun
+from millpond._core.tasks.call import VALUE_BYTES_MAX, TaskCall, encode
 from millpond._core.tasks.describing import member_ids
+from millpond._core.tasks.history import Kind
 from millpond._core.tasks.owner.commands import Delivery
 from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress, time_of
 from millpond._core.worker.messages import safe_text
 from millpond.tasks._raised import Snooze, running_job, running_step
-from millpond.tasks._steps.api import Steps
-from millpond.tasks._steps.stepper import BodyEnvironment, Stepper
+from millpond.tasks._steps import results, waits
+from millpond.tasks._steps.api import NO_OPTIONS, StepCalls, is_call_of
+from millpond.tasks._steps.call import Branch, Outcome, StepCall
+from millpond.tasks._steps.refusals import CONTINUE_AS
+from millpond.tasks._steps.stepper import BodyEnvironment, Stepper, Stop
+from millpond.tasks._steps.threads import ThreadBranch, blocking
+from millpond.tasks._steps.waits import Until
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.session import new_id
+from millpond.tasks.task import Prepared
 from millpond.wire.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -36,6 +48,8 @@ if TYPE_CHECKING:
     from millpond.tasks.app import App
 
 __all__ = ["Current", "Fail", "Snooze", "current", "running"]
+
+T = TypeVar("T")
 
 NOTE_CHARACTERS_MAX: Final = 1000
 
@@ -48,13 +62,15 @@ class Fail(Exception):
     """Raised by a task to fail its job at once, without retries."""
 
 
-class Current(Steps):
+class Current(StepCalls):
     """The job that is running, as `current()` returns it."""
 
     __slots__ = (
         "_admission",
+        "_app",
         "_body_task",
         "_body_thread",
+        "_call",
         "_is_worker_stopping",
         "_lease",
         "_outer_error",
@@ -82,7 +98,9 @@ class Current(Steps):
         report: Callable[[Current, Progress], None],
         admission: Admission | None = None,
     ) -> None:
-        super().__init__(app, call)
+        super().__init__(None, NO_OPTIONS)
+        self._app = app
+        self._call = call
         self.attempt = attempt
         """The number of this attempt, from 1."""
         # The attempt as the job's message counts it. It is 0 if no earlier delivery can have begun.
@@ -146,6 +164,7 @@ class Current(Steps):
         return self.is_stopped or (self._lease is not None and self._lease.is_cancelled)
 
     def _is_lasting(self, error: BaseException) -> bool:
+        """Whether an exception would fail the job without retries."""
         task = self._app.find_task(self.task)
         if isinstance(error, Fail):
             return True
@@ -170,6 +189,7 @@ class Current(Steps):
         return self._stepper() if has_steps else None
 
     def _stepper(self) -> Stepper:
+        """Return the state of the pass, which is made at the first call."""
         if self.stepper is not None:
             return self.stepper
         task = self._app.find_task(self.task)
@@ -208,6 +228,153 @@ class Current(Steps):
         ids = app.session.call(lambda jobs: member_ids(jobs.port, call), repeats=True)
         members: list[Job[Any]] = [Job(app, member_id) for member_id in ids]
         return Batch(app, members, Job(app, call.id), collects=True, since_ms=0)
+
+    # --- steps ------------------------------------------------------------------------------------------
+
+    def _begin(self) -> Stepper:
+        """Return the state of the pass, if a call may begin here. Raises Suspended otherwise."""
+        stepper = self._stepper()
+        stepper.check()
+        step = running_step.get()
+        if step is not None and step.job is self:
+            reason = f"steps do not nest, and the function of {step.name!r} begins one"
+            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        return stepper
+
+    def _in_thread(self, name: str, kind: Kind) -> StepCall:
+        stepper = self._begin()
+        return StepCall(self, stepper, ThreadBranch(stepper), name, kind)
+
+    def _in_task(self, name: str, kind: Kind) -> StepCall:
+        from millpond.tasks._steps.coroutines import TaskBranch  # noqa: PLC0415 - it loads asyncio
+
+        stepper = self._begin()
+        branch: Branch = TaskBranch(self, stepper, self._app._step_hooks)  # noqa: SLF001 - not for users
+        return StepCall(self, stepper, branch, name, kind)
+
+    @property
+    def step_id(self) -> str:
+        """In a step's function: an id that is the same each time that the step runs, for idempotency keys."""
+        step = running_step.get()
+        if step is None or step.job is not self:
+            raise InvalidRequest(reason="step_id is only known in the function of a step")
+        return self._stepper().rules.step_id(step.name)
+
+    def undoing(self) -> AbstractContextManager[None]:
+        """Return a context manager for steps that undo others. Its calls do not raise JobCancelled, and
+        neither do those of the asyncio tasks and copied contexts that begin within it.
+        """
+        return self._stepper().undoing.block()
+
+    # --- waits ------------------------------------------------------------------------------------------
+
+    def sleep(self, name: str, until: Until, /) -> None:
+        """Go on after a duration, which counts from when a pass first gets here, or at an aware datetime.
+        Meanwhile the job holds no worker. `asleep` is the twin for coroutines.
+        """
+        call = self._in_thread(name, "sleep")
+        results.raise_if_failed(call, blocking(waits.for_time(call, until)))
+
+    async def asleep(self, name: str, until: Until, /) -> None:
+        call = self._in_task(name, "sleep")
+        results.raise_if_failed(call, await waits.for_time(call, until))
+
+    @overload
+    def wait(self, name: str, kind: type[T], /, *, timeout: Until | None = None) -> T: ...
+
+    @overload
+    def wait(self, name: str, kind: Any = ..., /, *, timeout: Until | None = None) -> Any: ...
+
+    def wait(self, name: str, kind: Any = Any, /, *, timeout: Until | None = None) -> Any:
+        """Return the value of the signal with this name, as the type `kind`, when it has come. Raises
+        SignalTimeout. `await_signal` is the twin for coroutines.
+        """
+        call = self._in_thread(name, "signal")
+        return results.of_sender(call, blocking(waits.for_signal(call, timeout)), kind)
+
+    @overload
+    async def await_signal(self, name: str, kind: type[T], /, *, timeout: Until | None = None) -> T: ...
+
+    @overload
+    async def await_signal(self, name: str, kind: Any = ..., /, *, timeout: Until | None = None) -> Any: ...
+
+    async def await_signal(self, name: str, kind: Any = Any, /, *, timeout: Until | None = None) -> Any:
+        call = self._in_task(name, "signal")
+        return results.of_sender(call, await waits.for_signal(call, timeout), kind)
+
+    @overload
+    def receive_message(
+        self, name: str, kind: type[T], /, *, channel: str, timeout: Until | None = None
+    ) -> T: ...
+
+    @overload
+    def receive_message(
+        self, name: str, kind: Any = ..., /, *, channel: str, timeout: Until | None = None
+    ) -> Any: ...
+
+    def receive_message(
+        self, name: str, kind: Any = Any, /, *, channel: str, timeout: Until | None = None
+    ) -> Any:
+        """Take the next message of a channel, as the type `kind`, when there is one. Raises InvalidMessage,
+        and SignalTimeout without taking one. `areceive_message` is the twin for coroutines.
+        """
+        call = self._in_thread(name, "message")
+        return results.of_sender(call, blocking(waits.for_message(call, channel, kind, timeout)), kind)
+
+    @overload
+    async def areceive_message(
+        self, name: str, kind: type[T], /, *, channel: str, timeout: Until | None = None
+    ) -> T: ...
+
+    @overload
+    async def areceive_message(
+        self, name: str, kind: Any = ..., /, *, channel: str, timeout: Until | None = None
+    ) -> Any: ...
+
+    async def areceive_message(
+        self, name: str, kind: Any = Any, /, *, channel: str, timeout: Until | None = None
+    ) -> Any:
+        call = self._in_task(name, "message")
+        return results.of_sender(call, await waits.for_message(call, channel, kind, timeout), kind)
+
+    # --- new runs ---------------------------------------------------------------------------------------
+
+    def continue_as(self, job: Prepared, /) -> NoReturn:
+        """End this run of the job, and begin one of `task.later(…)` without any steps. The job keeps its id,
+        its unique key, its unread messages and its unused signals. `acontinue_as` is the twin for coroutines.
+        """
+        call = self._in_thread(CONTINUE_AS, "step")
+        self._continue(call, blocking(call.before_new_run()), job)
+
+    async def acontinue_as(self, job: Prepared, /) -> NoReturn:
+        call = self._in_task(CONTINUE_AS, "step")
+        self._continue(call, await call.before_new_run(), job)
+
+    def _continue(self, call: StepCall, cancelled: Outcome | None, job: Prepared) -> NoReturn:
+        """End the pass, so that the job begins a new run. `cancelled`: the JobCancelled to raise instead."""
+        stepper = call.stepper
+        if cancelled is not None:
+            results.raise_if_failed(call, cancelled)
+        if not is_call_of(self._app, job):
+            reason = f"continue_as takes `task.later(…)` of a task of app {self._app.name}"
+            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        # A cancelled job begins no new run. If the cancellation has come too recently to be known here, the
+        # owner gives the old run another pass (rule J14).
+        if call.undoes_steps and stepper.is_job_cancelled:
+            if job.call.task == self._call.task:
+                stepper.end(stepper.stop_after_undoing(None))
+            advice = f"If {job.call.task} undoes its steps, `call` that task"
+            stepper.end(Stop("fail", InvalidRequest(reason=f"a cancelled job begins no new run. {advice}")))
+        signals = stepper.rules.unused_signals
+        if len(job.call.arguments) + len(encode(signals)) > VALUE_BYTES_MAX:
+            reason = (
+                f"the arguments of a new run and the job's unused signals can have {VALUE_BYTES_MAX} bytes"
+            )
+            stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        task = self._app.find_task(job.call.task)
+        is_graceful = task is not None and task.settings.is_graceful
+        next_run = NextRun(job.call, signals, stepper.rules.seen_signals, is_graceful)
+        stepper.end(Stop("snooze", is_orderly=True, next_run=next_run))
 
 
 def current() -> Current:
