@@ -1,6 +1,6 @@
 """The exceptions that bodies and steps raise, and the context variables with the running job and step.
 
-It also turns an exception into the text that is stored. Most modules of this package import it, so it imports
+It also turns an exception into the text that is stored. Many modules of this package import it, so it imports
 none of them. Stored errors name their classes by this module, so the classes must stay here.
 """
 

@@ -47,9 +47,8 @@ class Schedules:
             raise InvalidConfig(key="using", reason="id=, delay=, at= and debounce= are for single jobs")
         schedule = schedule_of(job.call, times)
         task = self._app.find_info(job.call.task)
-        if (
-            task is not None
-        ):  # store only what `using` has changed, so that runs follow the task's own options
+        if task is not None:
+            # Store only what `using` has changed, so that runs follow the task's own options.
             queue = None if job.call.queue == task.queue else job.call.queue
             priority = None if job.call.priority == task.priority else job.call.priority
             schedule = replace(schedule, queue=queue, priority=priority)

@@ -114,7 +114,7 @@ async def attempt(
     run: runs the body.
     report: gets the body's progress.
     enter: waits for the job's places in the worker, given whether it needs a process. It returns False if it
-    has given the message back instead.
+        has given the message back instead.
     """
     if purpose_of(call):  # a control message in the form of a job
         await attempts.handle_other(call, lease, call.due_ms or 0)

@@ -65,9 +65,8 @@ class Job(Generic[R]):
         """The id, with which `app.job` finds the job in any process."""
         self.is_new = is_new
         """Whether `enqueue` has made this job, and has not found it by `id=`, `unique=` or `debounce=`."""
-        self.is_coming = (
-            False  # whether it may not be sent yet, as in an outbox; `result` then waits for that
-        )
+        # Whether the job may not be sent yet, as in an outbox. `result` then also waits for that.
+        self.is_coming = False
 
     def __repr__(self) -> str:
         return f"<Job {self.id} of {self._app.name}>"

@@ -234,9 +234,8 @@ class Worker:
                 _log.error("the worker of app %s has stopped: %s", self._app.name, error)
             return error
         finally:
-            loop.call_soon(
-                _reach, self._started
-            )  # in the next turn, so that `__aenter__` finds this task done
+            # In the next turn, so that `__aenter__` finds this task done.
+            loop.call_soon(_reach, self._started)
         return None
 
     async def _serve_until_stopped(self, session: ThreadSession, loop: asyncio.AbstractEventLoop) -> None:

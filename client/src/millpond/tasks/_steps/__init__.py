@@ -16,7 +16,7 @@ The terms of this package:
 
 The modules, from the outside in:
 
-- `api`, `waits`: the calls of `current()`. Each makes one `call.StepCall`, which takes it to its outcome.
+- `api`, `waits`: functions, children and waits, for `Current`. Each call makes one `call.StepCall`.
 - `threads`, `coroutines`: how a call blocks in a thread, and how it waits in an asyncio task.
 - `turns`, `suspension`: for an event loop, the order of outcomes, and when waiting branches end the pass.
 - `expiries`: for an event loop, the timeouts that have expired around a step without cancelling it.

@@ -486,9 +486,8 @@ class StepCall:
                 if not step.is_late:
                     return await self._succeed(stored)
                 error = step_timeout(self.name, function)
-                if (
-                    not step.has_seen_cancelled
-                ):  # otherwise the function may have returned before its work was done
+                # A function that has seen `cancelled` may have returned before its work was done.
+                if not step.has_seen_cancelled:
                     late_result = {"has_result": True, **stored._asdict()}
 
             tries = 1 if waiting is None else waiting.tries + 1

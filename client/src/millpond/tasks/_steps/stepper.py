@@ -39,9 +39,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 OUTAGE_MS: Final = 300_000
-"""How long a pass tries to reach the backend, as to store a step. Then the pass ends, and the step runs
-again.
-"""
+"""How long a pass tries to reach the backend. Then the pass ends, and its unstored steps run again."""
 AGAIN_SECONDS: Final = 1.0
 """The pause between those tries, and before the pass that follows them."""
 DELIVERIES_MAX: Final = 100
@@ -445,9 +443,8 @@ class Stepper:
             while True:
                 try:
                     async with self._backend_lock:
-                        if (
-                            self.stop is not None and self.stop.seconds
-                        ):  # another branch has given up: see `_stop_for`
+                        # Another branch has given up (see `_stop_for`).
+                        if self.stop is not None and self.stop.seconds:
                             raise Overtaken
                         return await work(jobs)
                 except MillpondError as error:
