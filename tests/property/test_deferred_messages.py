@@ -141,14 +141,14 @@ def test_a_bad_batch_takes_no_other_job_with_it(options, is_lost, is_deferred):
                 await asyncio.sleep(1)
                 for message in held:
                     message.release()
-            assert 70 in table_of(world).changes.progress.deferred
+            assert 70 in table_of(world).progress.deferred
         struck = world.hosts if is_lost else state_of(world, "orders").replicas[:2]
         await damage(world, dict.fromkeys(struck, (60,)))
         if is_lost:
             assert await client.admin.give_up_damaged("orders", partition=0) == [range(60, 90)]
         left = [at for at in range(120) if not (is_lost and 60 <= at < 90)]
         async with working(client, **options) as begun:
-            await within(60, lambda: len(begun) >= len(left) and table_of(world).changes.progress.head == 120)
+            await within(60, lambda: len(begun) >= len(left) and table_of(world).progress.head == 120)
         assert_each_once(begun, left, options)
 
     play(story)

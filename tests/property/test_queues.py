@@ -69,11 +69,11 @@ def new_leaders_do_not_wait_for_workers(self, progress, **others):
 
 def leases_are_not_announced(self, worker, records_max, now):
     """`leased_to` is stored before anything below it is leased."""
-    stored, self._progress.leased_to = self._progress.leased_to, 1 << 60
+    stored, self.progress.leased_to = self.progress.leased_to, 1 << 60
     try:
         return _take(self, worker, records_max, now)
     finally:
-        self._progress.leased_to = stored
+        self.progress.leased_to = stored
 
 
 def void_tickets_count(self, worker, ticket, records):

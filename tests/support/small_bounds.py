@@ -20,7 +20,7 @@ from millpond_broker.storage import journal
 SMALL_BOUNDS = (
     (available_records, "OPEN_MAX", 40),
     (available_records, "TURN_RECORDS", 2),
-    (available_records, "SORTED_MAX", 7),
+    (available_records, "PLACED_MAX", 7),
     (pending_changes, "STEP_RECORDS_MAX", 9),
     (deferring, "WAITING_MAX", 8),
     (deferring, "SPARE_PARKED", 0),

@@ -11,7 +11,8 @@ from contextlib import contextmanager
 from typing import Any, Final
 from unittest.mock import patch
 
-from millpond_broker.core.queues.lease_table import LeaseTable, Picked
+from millpond_broker.core.queues.available_records import Picked
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Move, Progress
 from tests.sim.cluster.world import Anomaly, World
@@ -68,7 +69,7 @@ def _differences(world: World) -> Iterator[Anomaly]:
                 continue
             if (theirs := stored.get((key, dispatcher._load, dispatcher._step))) is not None:
                 world.count("states compared")
-                if (ours := _essence(table.changes.progress)) != _essence(theirs):
+                if (ours := _essence(table.progress)) != _essence(theirs):
                     told = f"at {world.loop.time():.3f}, {key} has {ours}, and stored is {_essence(theirs)}"
                     yield Anomaly("states-differ", told)
 

@@ -257,7 +257,7 @@ class QueueJudge:
                 if end:
                     yield f"{_named(key)} has no delivery"
                 continue
-            head = delivery.changes.progress.head
+            head = delivery.progress.head
             if head < end or len(delivery.letters) or delivery.changes.has_changes:
                 yield f"{_named(key)} is at {head} of {end}, {len(delivery.letters)} letters"
 
@@ -265,7 +265,7 @@ class QueueJudge:
         """The most messages that can still be unsettled."""
         deliveries = {key: self._delivery(key) for key in self._partitions()}
         return sum(
-            committed_end(key) - (0 if delivery is None else delivery.changes.progress.head)
+            committed_end(key) - (0 if delivery is None else delivery.progress.head)
             for key, delivery in deliveries.items()
         )
 

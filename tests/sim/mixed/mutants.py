@@ -40,6 +40,7 @@ from millpond_broker.core.keys.ages import Ages
 from millpond_broker.core.keys.writes import Round
 from millpond_broker.core.metadata import topics
 from millpond_broker.core.queues import cancelling, filter_verdicts, progress
+from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.events import PageStored
 from millpond_broker.core.queues.key_rates import KeyRates
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -845,13 +846,13 @@ BACKLOGS: Final = (
     Mutant(
         "all keys share one turn (rule Q19)",
         ("unfair",),
-        (around(InTurns, "sort", _with_one_key),),
+        (around(InTurns, "place_new", _with_one_key),),
         backlog_of("turns"),
     ),
     Mutant(
         "a filter frees records without settling those that it rejects (rule Q21)",
         ("filtered-out",),
-        ((LeaseTable, "_pass_over", _nothing),),
+        ((AvailableRecords, "_pass_over", _nothing),),
         backlog_of("outage", filter=True),
     ),
     Mutant(

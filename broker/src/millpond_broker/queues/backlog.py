@@ -272,7 +272,7 @@ class Backlogs:
             state = self.state(group, partition)
             if state is None:
                 is_needed = True
-            elif state.first_accepted(state.changes.progress.head) < end:
+            elif state.first_accepted(state.progress.head) < end:
                 is_needed = is_needed or not self._is_given_up(group, settings, partition, end)
                 behind.append((group, state))
         if is_cut or not is_needed:
@@ -315,7 +315,7 @@ class Backlogs:
     def _count_deleted_unsettled(self, group: str, partition: Partition, state: LeaseTable, end: int) -> None:
         """Count and log the unsettled messages that a deletion up to `end` takes, each only once."""
         place = (group, partition.topic_id, partition.name.partition)
-        progress = state.changes.progress
+        progress = state.progress
         start = max(progress.head, self._cut_to.get(place, 0))
         self._cut_to[place] = max(start, end)
         hidden = state.hidden_counter(hidden_offset_counter(partition))
@@ -343,7 +343,7 @@ class Backlogs:
             state = self.state(group, partition)
             if state is None:
                 return None
-            ends.append(state.changes.progress.head)
+            ends.append(state.progress.head)
         return min(ends, default=None)
 
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:
@@ -422,7 +422,7 @@ class Backlogs:
         state = self.state(group, partition)
         if state is None:
             return 0
-        progress = state.changes.progress
+        progress = state.progress
         bounds = partition.bounds()
         settled = progress.passed.count - progress.deferred.count
         end = bounds.log_end
@@ -456,7 +456,7 @@ def _first_unfinished(letters: Partition, states: list[LeaseTable]) -> int:
 
     Each queue finishes only its own letters, so `states` has those of all queues that share the topic.
     """
-    finished = OffsetSet(part for state in states for part in state.changes.progress.finished)
+    finished = OffsetSet(part for state in states for part in state.progress.finished)
     bounds = letters.stable_bounds()
     unfinished = finished.missing(bounds.log_start, bounds.high_watermark)
     return next((part.start for part in unfinished), bounds.high_watermark)

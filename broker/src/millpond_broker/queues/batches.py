@@ -45,7 +45,7 @@ RUN_READ_BYTES: Final = 64 << 10
 
 def next_read(table: LeaseTable, now: float) -> tuple[int, int]:
     """Return the offset and the size of the first read for a payload."""
-    first = table.first_due(now)
+    first = table.records.first_due(now)
     return (table.next_offset, RUN_READ_BYTES) if first is None else (first, 1)
 
 
@@ -88,7 +88,7 @@ class SentBatches:
             if not (lost := list(takewhile(lambda each: is_lost(each.batch.header), stored))):
                 return list(takewhile(lambda each: not is_lost(each.batch.header), stored))
             end = lost[-1].batch.header.next_offset
-            table.skip_to(end)
+            table.records.skip_to(end)
             self._on_lost(Range(first, end))
 
     def send(self, first: int, batches: Sequence[Batch]) -> bytes:
@@ -163,7 +163,7 @@ class LeasePayload:
         if isinstance(piece.batch, Unpacked):
             return piece.batch.header.next_offset
         if offset == table.next_offset and is_lost(piece.batch.header):
-            table.skip_to(piece.run_end)  # in one piece, since a loss may span millions of offsets
+            table.records.skip_to(piece.run_end)  # in one piece, since a loss may span millions of offsets
             return None
         return piece.run_end
 

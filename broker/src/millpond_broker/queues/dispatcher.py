@@ -216,8 +216,7 @@ class Dispatcher:
         """
         if self.table is None:
             return
-        for worker in list(self.table.interrupted):
-            del self.table.interrupted[worker]
+        for worker in self.table.take_interrupted():
             if (subscription := self._subscriptions.get(worker)) is not None:
                 subscription.end(
                     BrokerNotReady(reason="the queue has changed, or takes back messages that cannot begin")
@@ -236,7 +235,7 @@ class Dispatcher:
         if (
             table is None
             or table.is_in_order
-            or table.placement.source
+            or table.records.key_source
             or table.filter_verdicts is not None
             or self._has_room_at
             or partition.leader is not self.leader
@@ -248,7 +247,7 @@ class Dispatcher:
         partition.watch(self)
         table.advance(table.log_start, partition.stable_end)
         now = self._clock.monotonic()
-        self._offer(table, table.available(now), now)
+        self._offer(table, table.records.available(now), now)
         if self._offer_timer is None:
             self._offer_timer = asyncio.get_running_loop().call_later(OFFER_SECONDS, self._offer_again)
 
@@ -277,7 +276,7 @@ class Dispatcher:
         bounds = self.partition.stable_bounds()
         table.advance(bounds.log_start, bounds.high_watermark)
         self._tick(table, now)
-        table.look_ahead(now)
+        table.records.look_ahead(now)
         self._wake.set()
 
     def changed(self) -> None:
@@ -285,28 +284,16 @@ class Dispatcher:
         stored.
         """
         table = self.table
-        if (
-            table is None
-            or table.is_in_order
-            or table.is_full
-            or table.placement.needs_tick
-            or table.filter_verdicts
-        ):
+        if table is None or table.records.needs_tick:
             self._wake.set()
         elif table.changes.has_changes:
             self._store_soon(table)
 
     def _store_soon(self, table: LeaseTable) -> None:
         self._has_changes.set()
-        pending = table.changes.pending
-        if (
-            table.is_urgent
-            or pending.redeliveries
-            or pending.moves
-            or (pending.has_claims and table.parked.count)
-        ):
+        if table.is_urgent or table.does_step_free_records:
             self.flush_timer.hurry(AWAITED_MS)
-        elif table.is_in_order or table.is_full or pending.leased_to or pending.letter_producer is not None:
+        elif table.may_step_hold_up_others:
             self.flush_timer.hurry(NEEDED_MS)
         elif table.settings.depth is not None:  # a stored outcome makes room for a send (rule Q13)
             self.flush_timer.hurry(UNHURRIED_MS)
@@ -400,9 +387,9 @@ class Dispatcher:
             is_quiet=self.is_quiet,
             holders=loaded.holders,
             truncations=loaded.truncations,
+            key_of=self.keys.find,
+            gaps=lambda: gaps_of(self.partition),
         )
-        table.key_of = self.keys.find
-        table.gaps = lambda: gaps_of(self.partition)
         table.follow(self._settings())
         if self._level() >= DEFERRED_LEVEL:
             table.allow_deferring()
@@ -433,13 +420,12 @@ class Dispatcher:
                     working.append(tasks.create_task(self._keep_keys(table), name="keys"))
                 table.advance(bounds.log_start, bounds.high_watermark)
                 self._tick(table, now)
-                if table.holders.plan(table.workers, may_store=self._level() >= HOLDERS_LEVEL):
-                    table.changes.pending.has_claims = True
+                table.plan_holders(may_store=self._level() >= HOLDERS_LEVEL)
                 has_letters = table.letters.has_next
                 if self._subscriptions or table.changes.has_changes or has_letters or len(table.receipts):
                     idle_since = now
                 elif now - idle_since >= IDLE_SECONDS and not (
-                    table.changes.progress.deferred.count or table.filter_verdicts
+                    table.progress.deferred.count or table.filter_verdicts
                 ):
                     self.is_quiet = not table.workers and not table.doubtful
                     break
@@ -449,9 +435,9 @@ class Dispatcher:
                     self._letter_writer.wake()
                 if self._has_room_at <= now:
                     self._has_room_at = 0.0
-                    self._offer(table, table.available(now), now)
+                    self._offer(table, table.records.available(now), now)
                 self.partition.watch(self)
-                has_offered = self._subscriptions and table.available(now)
+                has_offered = self._subscriptions and table.records.available(now)
                 latest = now + (OFFER_SECONDS if has_offered else IDLE_SECONDS)
                 if self._subscriptions and table.is_full:
                     latest = now + OFFER_SECONDS  # to notice that it may defer messages
@@ -468,20 +454,24 @@ class Dispatcher:
     def _tick(self, table: LeaseTable, now: float) -> None:
         if self._level() >= DEFERRED_LEVEL:
             table.allow_deferring()
-        table.partitions = self._count()
+        partitions = self._count()
         now_ms = self._clock.now_ms()
-        table.tick(now, now_ms)
+        table.tick(now, now_ms, partitions)
         self.interrupt()
         self._tell_cancelled(table)
         try:
             if table.filter_verdicts is not None:
-                self._filter_reader.feed(table, now)
-            self._key_reader.feed(table, now, now_ms)
-            if table.filter_verdicts is not None and table.wanted_key is None and table.may_settle_rejected:
+                self._filter_reader.feed(table.records, now)
+            self._key_reader.feed(table.records, now, now_ms)
+            if (
+                table.filter_verdicts is not None
+                and table.records.wanted_key is None
+                and table.records.may_settle_rejected
+            ):
                 # The keys were taken up to where the filter had freed them.
                 asyncio.get_running_loop().call_soon(self.look)
         except MillpondError as error:
-            if not table.available(now):  # what lies before the damage is done first
+            if not table.records.available(now):  # what lies before the damage is done first
                 self._end_subscriptions(
                     [it for it in self._subscriptions.values() if it.worker in table.workers], error
                 )
@@ -492,7 +482,7 @@ class Dispatcher:
             self.leave(subscription)
 
     def _tell_cancelled(self, table: LeaseTable) -> None:
-        for worker, ticket, offset in to_be_stopped(table) if table.changes.cancelled else ():
+        for worker, ticket, offset in to_be_stopped(table):
             if (subscription := self._subscriptions.get(worker)) is not None:
                 subscription.cancelled(ticket, offset)
 
@@ -540,7 +530,7 @@ class Dispatcher:
         worker specifies it, as it does the `weight` of this priority.
         """
         table = self.table
-        if table is None or subscription.worker in table.holders.unlisted:
+        if table is None or table.is_unlisted(subscription.worker):
             return 0
         if table.is_in_order and not self._ownership.may_take(table, subscription, now):
             return 0
@@ -551,7 +541,7 @@ class Dispatcher:
         if now < self._has_room_at:
             return 0
         self._bucket, share = self._find_bucket(rate, now)
-        backlog = table.available(now)
+        backlog = table.records.available(now)
         weight = weight or self._weight
         if not (wanted := min(subscription.credit, backlog)):
             return 0
@@ -607,22 +597,18 @@ class Dispatcher:
                 self.flush_timer.hurry(BUSY_MS)
             if not table.is_urgent:
                 # Other partitions may wait for a slot that this step frees.
-                await self.flush_timer.wait(
-                    is_small=0 < last < TRICKLE_MESSAGES and not table.changes.progress.slots
-                )
+                await self.flush_timer.wait(is_small=0 < last < TRICKLE_MESSAGES and not table.progress.slots)
             change = table.next_change()
             if change is not None and self._level() < RECEIPTS_LEVEL:
                 change = change._replace(expired=0, dead=())  # older brokers have no field for them
-            if change is None or not await self._store_step(change, table.holders.next_change()):
+            if change is None or not await self._store_step(change, table.next_holders_change()):
                 continue
-            assert table.changes.storing is not None, "it was under way"
-            self.counters.count(change, table.changes.storing.rejected)
+            self.counters.count(change, table.changes.rejected_in_flight)
             if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms(), *self._granted):
                 self.counters.count_deaths(deaths)
                 self._died(self.partition, self.key[0], deaths)
-            answers = table.changes.answers
-            while answers:
-                answer: Any = answers.popleft()
+            answer: Any
+            for answer in table.changes.pop_answers():
                 subscription, number = answer.caller
                 subscription.settled(type(answer)(number, *answer[1:]))
             self._wake.set()

@@ -19,7 +19,7 @@ from millpond.wire.compacted import is_lost
 from millpond.wire.errors import CorruptBatch, MillpondError, UnsupportedFormat
 from millpond.wire.filters import Filter
 from millpond.wire.record import Headers
-from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.placement.record_keys import has_records
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.key_reader import BATCH_WORK, READ_BACKOFF, READ_BYTES
@@ -107,32 +107,32 @@ class FilterReader:
         self.retry_at = -math.inf
         """When to read again after an error."""
 
-    def feed(self, table: LeaseTable, now: float) -> None:
+    def feed(self, records: AvailableRecords, now: float) -> None:
         """Pass verdicts while the table wants them, without waiting for the disk. Raises errors of reads."""
         try:
             if now >= self.retry_at:
-                self._feed(table)
+                self._feed(records)
         except MillpondError:
             self.retry_at = now + READ_BACKOFF.fixed_s
             raise
         finally:
-            table.settle_rejected(now)
+            records.settle_rejected(now)
 
     def _begin_turn(self) -> None:
         self._has_turn = True
         self._wake()
 
-    def _feed(self, table: LeaseTable) -> None:
+    def _feed(self, records: AvailableRecords) -> None:
         """Repeat the first of three steps that applies: pass verdicts, read batches, or take the next."""
         partition = self._partition
         work = 0
         has_turn = self._has_turn
         self._has_turn = False
-        while verdicts := table.filter_verdicts:
-            offset = table.unjudged
+        while verdicts := records.filter_verdicts:
+            offset = records.unjudged
             if offset is None:
                 return
-            work_left = (table.high_watermark - offset) * verdicts.filter.cost
+            work_left = (records.high_watermark - offset) * verdicts.filter.cost
             needs_turn = work_left > AT_ONCE_MAX and not has_turn
             if work >= WORK_MAX or needs_turn:
                 self._turns.ask(self._begin_turn, work_left, has_worked=work >= WORK_MAX)
@@ -146,7 +146,7 @@ class FilterReader:
             judged = next(self._judging, None)
             if judged is not None:
                 start, accepted, cost = judged
-                table.take_verdicts(start, accepted)
+                records.take_verdicts(start, accepted)
                 self._next_offset = start + len(accepted)
                 work += cost
             elif not self._read:

@@ -125,7 +125,7 @@ class Growth:
         try:
             table = await self._dispatchers.view(request.group, *place)
             # After a change of leader, a worker that has not come back yet may ask for an order (rule Q3).
-            awaits_workers = table.doubtful and table.holders.awaited
+            awaits_workers = table.awaits_earlier_workers
             is_order_unknown = awaits_workers and not table.is_in_order
             if is_order_unknown:
                 self._dispatchers.of(request.group, *place)  # starts a dispatcher, which ends that wait

@@ -16,7 +16,7 @@ from millpond.wire.compacted import is_lost
 from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond.wire.ranges import Range
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.core.queues.placement.record_keys import (
     NO_RECORD,
     ONE_KEY,
@@ -37,7 +37,7 @@ READ_BACKOFF: Final = Backoff.fixed(1.0)
 READ_BYTES: Final = 128 << 10
 """How much of the log is read at a time."""
 WORK_MAX: Final = 8000
-"""How many records one call decodes or sorts before the event loop gets its turn."""
+"""How many records one call decodes or places before the event loop gets its turn."""
 BATCH_WORK: Final = 20
 """The fixed cost of a batch, counted in records. Its own records and its size in KiB add to that."""
 
@@ -58,27 +58,27 @@ class KeyReader:
         self.retry_at = -math.inf
         """When to read again after an error."""
 
-    def feed(self, table: LeaseTable, now: float, now_ms: int) -> None:
+    def feed(self, records: AvailableRecords, now: float, now_ms: int) -> None:
         """Pass keys while the table wants them, without waiting for the disk. Raises the errors of reads."""
         try:
             if now >= self.retry_at:
-                self._feed(table, now, now_ms)
+                self._feed(records, now, now_ms)
         except MillpondError:
             self.retry_at = now + READ_BACKOFF.fixed_s
             raise
 
-    def _feed(self, table: LeaseTable, now: float, now_ms: int) -> None:
+    def _feed(self, records: AvailableRecords, now: float, now_ms: int) -> None:
         """Repeat the first of three steps that applies: pass decoded keys, read batches, or decode one."""
         partition = self._partition
         work = 0
         undecoded: deque[StoredBatch] = deque()
-        while (offset := table.wanted_key) is not None and offset < partition.stable_end:
+        while (offset := records.wanted_key) is not None and offset < partition.stable_end:
             if work >= WORK_MAX:
                 self._wake()
                 return
-            has_same_source = self._source == table.placement.source
+            has_same_source = self._source == records.key_source
             if has_same_source and self._keys.start <= offset < self._keys.end:
-                work += BATCH_WORK + table.take_keys(self._keys, now, now_ms)
+                work += BATCH_WORK + records.take_keys(self._keys, now, now_ms)
             elif not undecoded or undecoded[0].batch.header.base_offset > offset:
                 if not partition.is_cached(offset, READ_BYTES, self._wake):
                     return
@@ -91,17 +91,17 @@ class KeyReader:
                 next_batch = undecoded.popleft()
                 header = next_batch.batch.header
                 if header.next_offset > offset:
-                    self._decode(table, next_batch, offset)
+                    self._decode(records, next_batch, offset)
                     work += 1 + len(self._keys.hashes) // 2 + (header.size_bytes >> 10)
 
-    def _decode(self, table: LeaseTable, stored: StoredBatch, offset: int) -> None:
+    def _decode(self, records: AvailableRecords, stored: StoredBatch, offset: int) -> None:
         """Decode the keys of a batch into `_keys`. Markers, aborted batches and gaps have NO_RECORD."""
         header = stored.batch.header
-        self._source = table.placement.source
+        self._source = records.key_source
         if not has_records(stored.batch) or self._partition.aborted_among([stored]):
             self._keys = RecordKeys(offset, [NO_RECORD] * min(header.next_offset - offset, WORK_MAX))
-            if is_lost(header) and offset == table.next_offset:
-                table.skip_to(header.next_offset)
+            if is_lost(header) and offset == records.next_offset:
+                records.skip_to(header.next_offset)
                 self._on_lost(Range(offset, header.next_offset))
             return
         try:
@@ -113,5 +113,5 @@ class KeyReader:
                     _log, logging.WARNING, "keys_unreadable", log=str(self._partition.name), error=str(error)
                 )
             # This broker cannot decompress the batch, so the queue goes on without keys (rule Q18).
-            table.give_up_keys()
+            records.give_up_keys()
             self._keys = record_keys(stored.batch, ONE_KEY)

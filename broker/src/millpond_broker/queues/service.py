@@ -227,7 +227,7 @@ class WorkQueues:
         _, leader = partition.leading()
         log_end = partition.stable_end
         table = await self._dispatchers.view(*queue, leader.epoch_start)
-        unjudged = table.unjudged
+        unjudged = table.records.unjudged
         is_filter_behind = unjudged is not None and unjudged < log_end
         listed = list[Listed]()
         limit = min(limit, LISTED_MAX)
@@ -339,7 +339,7 @@ class WorkQueues:
         async with ReceiptCall(dispatcher, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s
             table = await call.wait_for_table()
-            table.look_ahead(self._clock.monotonic())
+            table.records.look_ahead(self._clock.monotonic())
             dispatcher.look()
             end = dispatcher.partition.stable_end
             prepared_by = max(until, self._clock.monotonic()) + PREPARE_SECONDS
@@ -352,7 +352,7 @@ class WorkQueues:
                 is_admitted = table.admit(redriven_only=wanted.redriven_only)
                 call.credit = max(1, wanted.messages_max) if is_admitted else 0
                 room = 0
-                if is_admitted and table.available(now):
+                if is_admitted and table.records.available(now):
                     room = dispatcher.room(call, 0.0, now)
                 if room:
                     if not wanted.messages_max:
@@ -365,7 +365,7 @@ class WorkQueues:
                     preloaded = None
                     leased = await self._hand_out(dispatcher, table, call, room, wanted)
                     if leased:
-                        return leased, table.available(self._clock.monotonic()) > 0
+                        return leased, table.records.available(self._clock.monotonic()) > 0
                 if now >= until:
                     may_take = is_admitted and wanted.messages_max > 0
                     if not (may_take and self._expects_messages(dispatcher, table, call, end)):
@@ -383,9 +383,9 @@ class WorkQueues:
         """Whether a call that has got nothing may yet get a message that is ready, from before `end`."""
         now = self._clock.monotonic()
         dispatcher.catch_up(table, now)
-        if table.available(now):
+        if table.records.available(now):
             return dispatcher.room(call, 0.0, now) > 0
-        return table.is_preparing(end, self._clock.now_ms())
+        return table.records.is_preparing(end, self._clock.now_ms())
 
     async def _hand_out(
         self, dispatcher: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
@@ -398,14 +398,14 @@ class WorkQueues:
         leased = list[Leased]()
         answers = 0
         try:
-            while room > 0 and not payload.is_full and table.available(now):
+            while room > 0 and not payload.is_full and table.records.available(now):
                 offset, _ = next_read(table, now)
                 wake = dispatcher.look if leased else None
                 end = payload.reach(table, offset, wake)
                 if end is None:
                     break
                 count = room
-                if table.has_due(now):  # a redelivery goes alone, without new records
+                if table.records.has_due(now):  # a redelivery goes alone, without new records
                     count = 1
                     end = table.next_offset
                 leases = receiving.receive(

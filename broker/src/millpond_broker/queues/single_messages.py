@@ -192,9 +192,10 @@ class SingleMessages:
 
 def _will_be_rejected(table: LeaseTable, message: Message) -> bool:
     """Whether the queue's filter has not judged a message yet, and is going to reject it."""
-    if table.filter_verdicts is None or message.offset < table.filter_verdicts.end:
+    verdicts = table.filter_verdicts
+    if verdicts is None or message.offset < verdicts.end:
         return False
-    return not table.filter_verdicts.filter.accepts([message.key], [message.headers])[0]
+    return not verdicts.filter.accepts([message.key], [message.headers])[0]
 
 
 async def _with_keys(partition: Partition, keys: Mapping[int, bytes], end: int) -> list[int]:
@@ -239,6 +240,6 @@ def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
 
 async def _wait_until_stored(call: ReceiptCall, table: LeaseTable) -> None:
     """Wait until all changes so far are stored, by adding an empty answer to the next step."""
-    table.changes.pending.answers.append(Changed(call.caller, 0, 0))
+    table.changes.answer_when_stored(Changed(call.caller, 0, 0))
     answers = await call.answers()
     answers.clear()  # so that the call's next wait counts from 0

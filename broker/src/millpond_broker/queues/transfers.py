@@ -53,7 +53,7 @@ class Transfers:
         # part of its read (rule 60), so that part has no pages if there are several.
         if isinstance(reply, Loaded):
             is_read = not reply.load
-            if is_read and len(reply.progress.deferred.pages) > 1:
+            if is_read and len(reply.progress.deferred.page_starts) > 1:
                 lines_max = 1
         return self._part_of(reply_parts(reply), lines_max)
 

@@ -157,7 +157,7 @@ class PartitionWork:
         if begin is not None and log is not None:
             begin = min(begin, log.log_end)
         elif log is not None and table.is_new and table.has_letters:
-            self._report_missed_messages(log.log_start - table.changes.progress.head)
+            self._report_missed_messages(log.log_start - table.progress.head)
         terms = options.terms._replace(may_dead_letter=self.may_dead_letter)
         table.connect(self.worker, held, now, terms, begin=begin, redriven_only=redriven_only)
         self.is_connected, self._start = True, Start()
@@ -179,9 +179,7 @@ class PartitionWork:
 
     def cancelled(self, ticket: int, offset: int) -> None:
         if offset not in self._told and (table := self.dispatcher.table) is not None:
-            self._told = OffsetSet(
-                part for told in self._told for part in table.changes.cancelled.within(*told)
-            )
+            self._told = OffsetSet(part for told in self._told for part in table.changes.cancelled_in(told))
             self._told.add(offset, offset + 1)
             self.session.cancelled(self, ticket, offset)
 
@@ -282,7 +280,7 @@ class WorkSession:
         now = self.clock.monotonic()
         for work in self._works.values():
             table = work.dispatcher.table
-            if work.is_connected and table is not None and table.available(now):
+            if work.is_connected and table is not None and table.records.available(now):
                 self.ready(work)
         if self._ready:
             self.wake()
@@ -315,7 +313,7 @@ class WorkSession:
         """
         for work in self._works.values():
             table = work.dispatcher.table
-            if table is not None and table.changes.pending:
+            if table is not None and table.changes.has_pending:
                 work.dispatcher.flush_timer.hurry(interval_ms)
 
     def announce_redrives(self) -> None:
@@ -487,8 +485,8 @@ class WorkSession:
         room = work.dispatcher.room(work, work.rate, now, self.options.weight)
         if room <= 0:
             return []
-        if not table.available(now):
-            table.look_ahead(now)
+        if not table.records.available(now):
+            table.records.look_ahead(now)
             return []
         if _is_fair(table):  # the keys of other partitions must not wait for a whole credit
             room = min(room, max(1, credit // (len(self._ready) + 1)))
@@ -496,7 +494,7 @@ class WorkSession:
             # Whole batches would bring the worker all that a filter rejects.
             found = (
                 None
-                if table.has_due(now) or table.filter_verdicts
+                if table.records.has_due(now) or table.filter_verdicts
                 else self._lease_with_batches(work, table, room, now)
             )
             if found is None:
@@ -507,7 +505,7 @@ class WorkSession:
             return []
         if found:
             work.dispatcher.changed()
-            if table.available(now):
+            if table.records.available(now):
                 self.ready(work)
                 work.dispatcher.look()  # other workers may take the rest
         return found
@@ -529,7 +527,7 @@ class WorkSession:
             if not work.dispatcher.partition.is_cached(first, read_bytes, work.on_preloaded):
                 return []
             batches, size = sent.read(table, read_bytes, bytes_max)
-            if not batches or table.has_due(now):  # passing a loss may have left only redeliveries
+            if not batches or table.records.has_due(now):  # passing a loss may have left only redeliveries
                 return None
             first = table.next_offset
             end = batches[-1].header.next_offset
@@ -554,7 +552,7 @@ class WorkSession:
         # An older worker fails on a lease without a record, if it has the batches of other leases.
         may_share = self.options.terms.follows_order
         while room > 0 and not payload.is_full:
-            if (due := table.first_due(now)) is None and not table.available(now):
+            if (due := table.records.first_due(now)) is None and not table.records.available(now):
                 break
             if (
                 end := payload.reach(table, table.next_offset if due is None else due, work.on_preloaded)
@@ -571,7 +569,7 @@ class WorkSession:
                 room -= lease.records.end - lease.records.start
                 sent_ms = payload.add(lease.records)
                 found.append(self._charge(work, table, lease, b"" if may_share else payload.pack(), sent_ms))
-        table.look_ahead(now)
+        table.records.look_ahead(now)
         if found:
             found[0] = found[0]._replace(batches=payload.pack()) if may_share else found[0]
             found[-1] = found[-1]._replace(is_spent=True)
@@ -591,7 +589,7 @@ class WorkSession:
 
 
 def _is_fair(table: LeaseTable) -> bool:
-    return bool(table.placement.source) and not table.is_in_order
+    return bool(table.records.key_source) and not table.is_in_order
 
 
 def with_dead_letter_right(

@@ -228,7 +228,7 @@ class SingleMessages:
         """Count the unfinished dead letters. One that is being produced may count twice."""
         dying = sum(len(self._work.read(group, place, _dying)) for place in self._work.sources())
         produced = self._work.letters.offsets_of(group)
-        for part in self._work.read(group, LETTERS, lambda table: list(table.changes.progress.finished)):
+        for part in self._work.read(group, LETTERS, lambda table: list(table.progress.finished)):
             produced.discard(*part)
         return dying + produced.count
 
@@ -302,7 +302,7 @@ def _change(records: Sequence[Range], action: _Action, table: LeaseTable) -> int
     administration.change(
         table, None, [] if reopens else records, records if reopens else [], time.monotonic()
     )
-    answer = table.changes.pending.answers.pop()  # the group answers the caller in its own way
+    answer = table.changes.withdraw_answer()  # the group answers the caller in its own way
     assert isinstance(answer, Changed), "it was just added"
     return answer.settled + answer.reopened
 

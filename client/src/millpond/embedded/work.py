@@ -397,14 +397,14 @@ class Group:
         table = self._tables[place]
         give = partial(answer.set_result, function(table))
         if table.changes.has_changes:
-            table.changes.pending.answers.append(Settled(give))
+            table.changes.answer_when_stored(Settled(give))
         else:
             give()
 
     def _tell_cancelled(self) -> None:
         """Mark the cancelled messages that workers hold, and take back those that have not started."""
         for table in self._tables.values():
-            for name, ticket, offset in to_be_stopped(table) if table.changes.cancelled else ():
+            for name, ticket, offset in to_be_stopped(table):
                 worker = next(each for each in self._workers if each.name == name)
                 if (holder := worker.holders.get(ticket)) is not None and offset not in holder.cancelled:
                     holder.cancelled += (offset,)
@@ -444,7 +444,7 @@ class Group:
         self._workers.remove(worker)
         for table in self._tables.values():
             table.leave(worker.name, now_ms)
-            table.changes.pending.answers.append(Settled(worker))
+            table.changes.answer_when_stored(Settled(worker))
 
     def _take_outcome(self, worker: WorkerState, ticket: int, job: Job, now_ms: int) -> None:
         assert job.outcome is not None, "it was settled"
@@ -465,7 +465,7 @@ class Group:
         """Prefetch messages for a worker up to its limit, from its priorities by weight. Return whether it
         got any.
         """
-        worker.is_fair = any(table.placement.source for table in self._tables.values())
+        worker.is_fair = any(table.records.key_source for table in self._tables.values())
         self._leased_bytes = 0
         room = worker.room(now)
         count = len(self._home.places.partitions)
@@ -495,7 +495,7 @@ class Group:
 
     def _pass_keys(self, number: int, table: LeaseTable, now: float, now_ms: int) -> bool:
         """In a fair queue, pass the keys of some new records to their table. Return False if none wait."""
-        if (start := table.wanted_key) is None or number in self._damaged:
+        if (start := table.records.wanted_key) is None or number in self._damaged:
             return False
         try:
             records = self._home.log_at(number).read(start, _READ_BYTES)
@@ -509,23 +509,23 @@ class Group:
             return False
         first = records[0].offset if records else table.high_watermark
         if first > start:  # their files were lost
-            table.skip_to(first)
+            table.records.skip_to(first)
             return True
         records = [record for at, record in enumerate(records, start) if record.offset == at]
-        source = table.placement.source
+        source = table.records.key_source
         name = source.removeprefix(HEADER)
         keys = [record.key if name == source else record.headers.get(name) for record in records]
         span = range(start, start + len(records))
         found = hashed(span, span, keys, source)
-        while (wanted := table.wanted_key) is not None and wanted in span:
-            table.take_keys(found, now, now_ms)
+        while (wanted := table.records.wanted_key) is not None and wanted in span:
+            table.records.take_keys(found, now, now_ms)
         return True
 
     def _count_available(self, places: Sequence[int], now: float) -> int:
         tables = [self._tables[number] for number in places if number not in self._damaged]
         for table in tables:
-            table.look_ahead(now)
-        return sum(table.available(now) for table in tables)
+            table.records.look_ahead(now)
+        return sum(table.records.available(now) for table in tables)
 
     def _lease_messages(
         self, worker: WorkerState, places: Sequence[int], count: int, now: float, share: float
@@ -551,9 +551,9 @@ class Group:
     def _take_leases(self, worker: WorkerState, number: int, count: int, now: float) -> list[Lease]:
         """Lease the next messages of a log, as far as one read reaches."""
         table = self._tables[number]
-        if number in self._damaged or not table.available(now):
+        if number in self._damaged or not table.records.available(now):
             return []
-        due = table.first_due(now)
+        due = table.records.first_due(now)
         end = table.high_watermark
         with suppress(MillpondError, OSError):  # `_read` meets it again, and knows what to do
             offset = table.next_offset if due is None else due
@@ -640,8 +640,7 @@ class Group:
         for number in stored:
             table = self._tables[number]
             table.stored(now, now_ms, *granted.get(number, ()))
-            while table.changes.answers:
-                answer = table.changes.answers.popleft()
+            for answer in table.changes.pop_answers():
                 assert isinstance(answer, Settled), "nobody asks for anything else"
                 if isinstance(answer.caller, tuple):
                     worker, job = answer.caller

@@ -31,7 +31,7 @@ def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatc
     assert backlogs.is_needed(partition, 10, is_cut=False)
     assert not counters
     state.follow(QueueSettings(filter="key = a"))
-    state.take_verdicts(2, [False] * 4 + [True])
+    state.records.take_verdicts(2, [False] * 4 + [True])
     assert [backlogs.is_needed(partition, end, is_cut=False) for end in (6, 7)] == [False, True]
     state.follow(QueueSettings())
     del groups["here"]

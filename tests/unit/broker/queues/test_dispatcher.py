@@ -14,6 +14,7 @@ from millpond.wire.errors import BrokerNotReady, CorruptBatch, NotLeader
 from millpond.wire.ranges import Range
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
+from millpond_broker.core.queues import available_records
 from millpond_broker.core.queues.administration import describe
 from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
@@ -33,6 +34,7 @@ from millpond_broker.storage.options import LogOptions
 from millpond_broker.system import SystemClock
 from tests.support.sessions import taken
 from tests.support.waiting import until
+from tests.unit.broker.core.queues.leasing import Queue
 
 WAIT_SECONDS = 60
 TOPIC = b"t" * 16
@@ -140,7 +142,7 @@ async def test_settled_messages_do_not_come_again_after_a_time_without_workers(b
     first = broker.dispatchers.of("g", TOPIC, 0)
     subscription = FakeSubscription(first)
     first.join(subscription)
-    await until(lambda: first.table is not None and first.table.available(0.0))
+    await until(lambda: first.table is not None and first.table.records.available(0.0))
     (lease,) = first.table.take("w", 10, 0.0)
     for offset in range(10):
         verdict = Verdict.ACK if offset else Verdict.NACK
@@ -181,18 +183,23 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
 
 
 @pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "letter_producer", "depth"])
-async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, what):
-    pending = SimpleNamespace(moves=[], has_claims=False, redeliveries={}, leased_to=0, letter_producer=None)
-    state = SimpleNamespace(
-        parked=SimpleNamespace(count=0), is_urgent=False, is_in_order=False, is_full=False
-    )
-    state.changes, state.settings = SimpleNamespace(pending=pending), SimpleNamespace(depth=None)
-    table, asked = broker.dispatchers.of("g", TOPIC, 0), []
-    table.flush_timer.hurry = asked.append
-    table._store_soon(state)
+async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, monkeypatch, what):
+    queue = Queue()
+    queue.connect()
+    table = queue.table
+    dispatcher, asked = broker.dispatchers.of("g", TOPIC, 0), []
+    dispatcher.flush_timer.hurry = asked.append
+    dispatcher._store_soon(table)
     assert asked == []
-    setattr(next(each for each in (state, pending, state.settings) if hasattr(each, what)), what, 1)
-    table._store_soon(state)
+    if what == "is_in_order":
+        table.is_in_order = True
+    elif what == "is_full":
+        monkeypatch.setattr(available_records, "OPEN_MAX", 0)
+    elif what == "depth":
+        table.settings = replace(DEFAULTS, depth=1)
+    else:
+        setattr(table.changes.pending, what, 1)
+    dispatcher._store_soon(table)
     assert asked == [UNHURRIED_MS if what == "depth" else NEEDED_MS]
 
 
@@ -229,7 +236,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     table = broker.dispatchers.of("g", TOPIC, 0)
     first = FakeSubscription(table)
     table.join(first)
-    await until(lambda: first.is_connected and table.table.available(0.0))
+    await until(lambda: first.is_connected and table.table.records.available(0.0))
     (lease,) = table.table.take("w", 3, time.monotonic())
     broker.has_lease = False
     table.look()
@@ -239,7 +246,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     second = FakeSubscription(table)
     second.worker = "another"
     table.join(second)
-    await until(lambda: second.is_connected and not table.table.holders.unlisted)
+    await until(lambda: second.is_connected and not table.table.is_unlisted("another"))
     now = time.monotonic()
     assert table.table.take("another", 9, now)[0].records == (3, 10)
     table.table.connect("w", [(lease.ticket, lease.records)], now)
@@ -273,7 +280,7 @@ async def _idle_worker(broker, name="w"):
     dispatcher.partition.stable_end = 0
     session.start(1, TOPIC, 0)
     session.grant(10)
-    await until(lambda: dispatcher.table is not None and dispatcher.table.changes.progress.leased_to)
+    await until(lambda: dispatcher.table is not None and dispatcher.table.progress.leased_to)
     await until(lambda: not dispatcher._wake.is_set())
     return session
 

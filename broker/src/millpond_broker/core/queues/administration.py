@@ -28,10 +28,7 @@ from millpond_broker.core.queues.deferred.page import OTHER_REASONS, REASON_CHAR
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
 from millpond_broker.core.queues.order import COLD_KEY
-from millpond_broker.core.queues.placement.basic import Placement
-from millpond_broker.core.queues.placement.record_keys import ONE_KEY
 from millpond_broker.core.queues.progress import (
-    Change,
     Progress,
     Redelivery,
 )
@@ -132,7 +129,7 @@ def describe(
 
     `count_hidden` returns how many offsets of a range are transaction markers or aborted records.
     """
-    progress = table.changes.progress
+    progress = table.progress
     count_hidden = table.hidden_counter(count_hidden)
     held, waiting = _held_and_waiting(table, now_ms)
     letters = table.letters.offsets()
@@ -147,7 +144,7 @@ def describe(
     leased = sum(offset in counted for offset in held)
     free = [part for open_part in open_offsets for part in busy.missing(*open_part)]
     deferred = progress.deferred.count_in(*counted)
-    blocked = _judge_of(table).count_blocked(counted.end, now_ms)
+    blocked = table.count_blocked(counted.end, now_ms)
     # The oldest open record is in the first open range that is not all hidden.
     firsts = (
         table.first_accepted(start)
@@ -227,7 +224,7 @@ def listing_ends(table: LeaseTable, state: State, start: int) -> list[int]:
     """Return offsets that divide a listing into parts, none of which takes long even if nothing matches."""
     if state not in (State.READY, State.WAITING):  # no deferred record is in another state
         return [OFFSET_MAX]
-    pages = table.changes.progress.deferred.pages
+    pages = table.progress.deferred.page_starts
     page_starts = sorted(first for first in pages if first > start)
     return [*page_starts[LISTED_PAGES::LISTED_PAGES], OFFSET_MAX]
 
@@ -244,8 +241,8 @@ def _list_deferred(table: LeaseTable, state: State, now_ms: int, records: Range)
 
     A deferred record waits if it is not due yet, or if its key is blocked.
     """
-    is_blocked = cache(_judge_of(table).is_blocked)
-    for offset, due_ms, key, note in table.changes.progress.deferred.rows(*records):
+    is_blocked = cache(table.is_key_blocked)
+    for offset, due_ms, key, note in table.progress.deferred.rows(*records):
         is_due = due_ms <= now_ms
         is_waiting = not is_due or is_blocked(key, now_ms)
         if is_waiting == (state is State.WAITING):
@@ -258,7 +255,7 @@ def locate(table: LeaseTable, offset: int, now_ms: int) -> Located:
     ended = _ended_state(table, offset)
     if ended is not None:
         return Located(ended, Listed(offset))
-    deferred = table.changes.progress.deferred.rows(offset, offset + 1)
+    deferred = table.progress.deferred.rows(offset, offset + 1)
     return _locate_open(table, offset, now_ms)._replace(
         is_cancelled=offset in table.changes.cancelled,
         is_parked=offset in table.parked or any(row.key & KIND == SLOT for row in deferred),
@@ -289,7 +286,7 @@ def _ended_state(table: LeaseTable, offset: int) -> State | None:
     """Return SETTLED, or DEAD for a dead letter that can be redriven; None if the record is open."""
     changes = table.changes
     steps = list(table.changes.unstored_steps())
-    if offset in changes.progress.finished:
+    if offset in table.progress.finished:
         return State.SETTLED
     if any(offset in part for step in steps for part in step.finished):
         return State.SETTLED
@@ -311,8 +308,8 @@ def change(
     """
     settled = _settle(table, OffsetSet(settle))
     reopened = _reopen(table, OffsetSet(reopen))
-    table.changes.pending.answers.append(Changed(caller, settled, reopened))
-    table.look_ahead(now)
+    table.changes.answer_when_stored(Changed(caller, settled, reopened))
+    table.records.look_ahead(now)
 
 
 def without_redriven(table: LeaseTable, records: Sequence[Range]) -> Sequence[Range]:
@@ -342,13 +339,13 @@ def begin(table: LeaseTable, caller: object, offset: int) -> None:
     settled = 0
     if table.is_new:
         settled = _settle(table, OffsetSet([(0, offset)]))
-    table.changes.pending.answers.append(Changed(caller, settled, 0))
+    table.changes.answer_when_stored(Changed(caller, settled, 0))
 
 
 def _settle(table: LeaseTable, records: OffsetSet) -> int:
     """Settle the unsettled ones of these records, and return how many those were. Changes `records`."""
     changes = table.changes
-    progress = table.changes.progress
+    progress = table.progress
     records.discard(table.high_watermark, OFFSET_MAX)
     if table.is_closed:
         return _finish_dead_letters(table, records)
@@ -370,20 +367,17 @@ def _finish_dead_letters(table: LeaseTable, records: OffsetSet) -> int:
     records.discard(0, table.log_start)
     unfinished = _unfinished(table, records)
     for part in unfinished:  # a step reopens after it settles, which would undo this
-        changes.pending.reopened.discard(*part)
+        changes.undo_reopening(part)
     if unfinished:
         _settle_up_to(table, max(part.end for part in unfinished))
-        changes.pending.settled += unfinished
-        changes.pending.finished += unfinished
+        changes.finish_dead_letters(unfinished)
         table.drop(unfinished)
     return unfinished.count
 
 
 def _unfinished(table: LeaseTable, records: OffsetSet) -> OffsetSet:
     """Leave out the dead letters that are finished, even if that is not stored yet."""
-    unfinished = OffsetSet(
-        part for each in records for part in table.changes.progress.finished.missing(*each)
-    )
+    unfinished = OffsetSet(part for each in records for part in table.progress.finished.missing(*each))
     for part in (each for step in table.changes.unstored_steps() for each in step.finished):
         unfinished.discard(*part)
     return unfinished
@@ -392,7 +386,7 @@ def _unfinished(table: LeaseTable, records: OffsetSet) -> OffsetSet:
 def _reopen(table: LeaseTable, records: OffsetSet) -> int:
     """Reopen the settled ones of these records, and return how many those were. Changes `records`."""
     changes = table.changes
-    progress = table.changes.progress
+    progress = table.progress
     records.discard(0, table.log_start)
     # A record that was never leased is not reopened; it is leased when its turn comes.
     # In a dead-letter topic, any committed letter can be reopened.
@@ -409,39 +403,25 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
     for part in repeated:
         reopened.discard(*part)
     for part in reopened:
-        changes.pending.reopened.add(*part)
-        changes.never_ran.clear()
+        changes.reopen(part)
     return reopened.count
 
 
 def _settle_up_to(table: LeaseTable, end: int) -> None:
     """In a dead-letter topic, count the records before `end` as settled: only reopened ones are leased."""
-    changes = table.changes
     if end > table.next_offset:
         closed = Range(table.next_offset, end)
-        changes.pending.settled.append(closed)
-        changes.pending.leased_to = max(changes.pending.leased_to, end)
-        changes.pending.is_closed = True
-        changes.progress.apply(Change([closed], leased_to=end, is_closed=True))
+        table.changes.close(closed)
         table.drop(OffsetSet([closed]))
 
 
 # --- what is where ------------------------------------------------------------------------------------
 
 
-def _judge_of(table: LeaseTable) -> Placement:
-    """Return the placement that says which deferred records are blocked.
-
-    Without workers, no record counts as blocked by others of its key. So a purge of a stopped queue's waiting
-    records takes only those that have failed.
-    """
-    return table.placement if table.workers else Placement(table.places)
-
-
 def _is_all_blocked(table: LeaseTable, now_ms: int) -> bool:
     """Whether the order is strict, and the first record awaits a retry."""
-    first = table.changes.latest_redelivery(table.changes.progress.head)
-    is_strict = _judge_of(table).source == ONE_KEY
+    first = table.changes.latest_redelivery(table.progress.head)
+    is_strict = table.is_strictly_ordered
     first_awaits_retry = first is not None and first.due_ms > now_ms
     return is_strict and first_awaits_retry
 
@@ -534,8 +514,8 @@ def _offsets_awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
     """Return the sorted offsets of the open records whose next attempt is not due yet."""
     entries = {
         offset: entry
-        for offset, entry in table.changes.progress.redeliveries.items()
-        if offset in table.waiting or offset in table.doubtful
+        for offset, entry in table.progress.redeliveries.items()
+        if table.awaits_lease(offset) or offset in table.doubtful
     }
     for step in table.changes.unstored_steps():
         entries |= step.redeliveries
@@ -559,8 +539,8 @@ def _count_reasons(progress: Progress) -> dict[str, int]:
     """Count dead and failed records by reason. Reasons beyond the REASONS_MAX commonest count together."""
     counts = Counter(progress.dead)
     redeliveries = progress.redeliveries.values()
-    for page in progress.deferred.pages.values():
-        counts.update(page.reasons)
+    for reasons_of_page in progress.deferred.reasons_by_page():
+        counts.update(reasons_of_page)
     counts.update(
         entry.reason[:REASON_CHARACTERS_MAX] for entry in redeliveries if entry.failures and not entry.is_out
     )
@@ -578,7 +558,7 @@ def _list_in_state(
 
     With `has_failed`, the caller wants only records that have failed, and others may be left out.
     """
-    progress = table.changes.progress
+    progress = table.progress
     held, waiting = _held_and_waiting(table, now_ms)
     letters = table.letters.offsets()
     offsets: Iterable[int] = ()
@@ -621,7 +601,7 @@ def _closed_letters(table: LeaseTable, first: int) -> Iterator[int]:
 
     This is lazy, so one page of a listing costs only its own length, however many letters were redriven.
     """
-    progress = table.changes.progress
+    progress = table.progress
     open_end = _unsettled_end(table)
     for start, end in progress.finished.missing(first, table.high_watermark):
         # Three zones: before the head, among the reopened letters, and beyond all that were reopened.

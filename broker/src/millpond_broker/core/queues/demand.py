@@ -40,18 +40,8 @@ def share_of(table: LeaseTable, description: Description, now_ms: int) -> Demand
 
 def count_limited(table: LeaseTable, now_ms: int) -> int:
     """Count the ready records that wait for a slot or a token of their key."""
-    deferred = table.changes.progress.deferred
-    count = table.parked.count
-    if not deferred.count:
-        return count
-    for first, limited_rows in deferred.index.rows[SLOT].items():
-        page = deferred.pages[first]
-        if limited_rows == len(page):
-            count += page.count_due(now_ms)
-        else:
-            rows = zip(page.keys, page.dues, strict=True)
-            count += sum(key & KIND == SLOT and due_ms <= now_ms for key, due_ms in rows)
-    return count
+    deferred = table.progress.deferred
+    return table.parked.count + deferred.count_due_of_kind(SLOT, now_ms)
 
 
 def _count_ordered_keys(table: LeaseTable) -> int | None:
@@ -63,12 +53,12 @@ def _count_ordered_keys(table: LeaseTable) -> int | None:
     if table.settings.order == "strict":
         return 1
     if not table.workers:
-        deferred = table.changes.progress.deferred
-        had_ordered_workers = deferred.count > 0 and deferred.index.distinct[ORDER] > 0
+        deferred = table.progress.deferred
+        had_ordered_workers = deferred.count > 0 and deferred.count_keys(ORDER) > 0
         if table.settings.order == "key" or had_ordered_workers:
             return 1
         return None
-    return table.placement.count_ordered_keys(unsorted=max(0, table.high_watermark - table.next_offset))
+    return table.records.count_ordered_keys()
 
 
 def _rate_of(table: LeaseTable) -> float:
@@ -80,12 +70,12 @@ def _rate_of(table: LeaseTable) -> float:
 
 def _limited_keys(table: LeaseTable, now_ms: int) -> tuple[dict[int, LimitedKey], int]:
     """Return the limited keys with the lowest hashes, and the hash below which none is left out."""
-    progress = table.changes.progress
+    progress = table.progress
     parked = {key & ~KIND: line for key, line in table.parked.lines()}
     taken = {key & ~KIND: count for key, count in progress.taken.items() if count}
     deferred_keys: Sequence[int] = ()
     if progress.deferred.count:
-        deferred_keys = progress.deferred.index.first_keys(SLOT, KEYS_MAX + 1)
+        deferred_keys = progress.deferred.first_keys(SLOT, KEYS_MAX + 1)
     # One key more than is listed: if there is such a key, its hash is where the list ends.
     lowest = heapq.nsmallest(KEYS_MAX + 1, {*parked, *taken, *(key & ~KIND for key in deferred_keys)})
     listed_below = KEY_SPACE
@@ -104,12 +94,11 @@ def _limited_keys(table: LeaseTable, now_ms: int) -> tuple[dict[int, LimitedKey]
 
 def _deferred_key(table: LeaseTable, key: int, now_ms: int) -> LimitedKey:
     """Count the deferred records of a key. They all wait behind the first one, which may await a token."""
-    deferred = table.changes.progress.deferred
+    deferred = table.progress.deferred
     first = next(deferred.rows_of(key), None)
     if first is None or first.due_ms > now_ms:
         return LimitedKey()
-    _, counts_by_page = deferred.index.find(key)
-    return _waiting_key(Limit(*first.note.limit), sum(counts_by_page))
+    return _waiting_key(Limit(*first.note.limit), deferred.count_of(key))
 
 
 def _waiting_key(limit: Limit, count: int) -> LimitedKey:

@@ -2,12 +2,14 @@
 
 Such messages leave their worker before the transaction is decided, and are *out* (held by a receipt) until
 then, whatever happens to the worker. They have no deadline: only the transaction's outcome frees them.
+
+`queues/transactions.py` calls these functions.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.lease_table import LeaseTable
@@ -26,34 +28,31 @@ def join(
     lost = OffsetSet()
     for ticket, records in held:
         lost.add(*records)
-        for part, tried in [*table.take_back(ticket, records), *_held_by_receipt(table, ticket, records)]:
+        from_worker = table.take_back(ticket, records)
+        for part, tried in [*from_worker, *_held_by_receipt(table, ticket, records)]:
             lost.discard(*part)
             entry = Redelivery(ticket, 0, tried.failures, tried.deaths, is_out=True, transaction=transaction)
             changes.set_redelivery(part, entry)
             for offset in range(*part):
-                if changes.progress.is_open(offset):  # retention may have removed it from under its worker
+                if table.progress.is_open(offset):  # retention may have removed it from under its worker
                     table.receipts.add(Range(offset, offset + 1), ticket, math.inf)
-    changes.pending.answers.append(Settled(caller, tuple(lost)))
+    changes.answer_when_stored(Settled(caller, tuple(lost)))
 
 
-def _held_by_receipt(
-    table: LeaseTable, ticket: int, records: Range
-) -> Iterator[tuple[Range, AttemptHistory]]:
-    for part in table.receipts.held(ticket, records):
-        known = table.changes.latest_redelivery(part.start)
-        assert known is not None, "it is out"
-        yield part, AttemptHistory(known.failures, known.deaths)
+def _held_by_receipt(table: LeaseTable, ticket: int, records: Range) -> list[tuple[Range, AttemptHistory]]:
+    """Return the parts of `records` that are out under this ticket, with their history."""
+    return [(part, table.receipts.history_of(part.start)) for part in table.receipts.held(ticket, records)]
 
 
 def joined(table: LeaseTable) -> dict[Transaction, list[tuple[int, Range]]]:
     """Return the tickets and offset ranges of the messages that each transaction has taken over."""
-    found: dict[Transaction, list[tuple[int, Range]]] = {}
+    by_transaction: dict[Transaction, list[tuple[int, Range]]] = {}
     for offset in sorted(table.receipts.joined):
-        known = table.changes.latest_redelivery(offset)
-        if known is not None and known.transaction is not None:
-            messages = found.setdefault(Transaction(*known.transaction), [])
-            messages.append((known.ticket, Range(offset, offset + 1)))
-    return found
+        entry = table.changes.latest_redelivery(offset)
+        if entry is not None and entry.transaction is not None:
+            messages = by_transaction.setdefault(Transaction(*entry.transaction), [])
+            messages.append((entry.ticket, Range(offset, offset + 1)))
+    return by_transaction
 
 
 def end(
@@ -64,14 +63,13 @@ def end(
     """
     messages = joined(table).get(transaction, [])
     if not messages and table.changes.has_changes:
-        # A repeated marker must wait for the first one's step: the coordinator then forgets the outcome.
-        table.changes.pending.answers.append(Settled(caller, ()))
+        # This may repeat a marker whose step is not stored yet. The answer must wait for that step, because
+        # the transaction's coordinator forgets the outcome once it has the answer.
+        table.changes.answer_when_stored(Settled(caller, ()))
         return 1
     verdict = Verdict.ACK if is_committed else Verdict.RELEASE
     for ticket, records in messages:
-        known = table.changes.latest_redelivery(records.start)
-        assert known is not None, "it is out"
+        tried = table.receipts.history_of(records.start)
         table.receipts.end(records)
-        tried = AttemptHistory(known.failures, known.deaths)
         table.outcomes.conclude(Settlement(caller, ticket, records, verdict), [records], tried, now_ms)
     return len(messages)

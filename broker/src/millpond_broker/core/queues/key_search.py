@@ -69,7 +69,7 @@ class KeySearch:
         start = max(log.start, log.end - INDEXED_MAX)
         # SETTLED_MAX does not apply in a dead-letter topic, where all letters count as settled.
         if table.has_letters:
-            start = max(start, table.changes.progress.head - SETTLED_MAX)
+            start = max(start, table.progress.head - SETTLED_MAX)
         self._drop_before(start)
         # First extend the index to the end of the log.
         while self._end < log.end:
@@ -92,7 +92,7 @@ class KeySearch:
                 yield message
                 return
             yield None
-        if log.end - INDEXED_MAX > max(log.start, table.changes.progress.head):
+        if log.end - INDEXED_MAX > max(log.start, table.progress.head):
             raise InvalidRequest(reason=f"only the newest {INDEXED_MAX} messages of a partition can be found")
 
     def _is_match(self, message: Message, key: bytes, table: LeaseTable) -> bool:

@@ -1,9 +1,18 @@
 """The leader's part of a queue group in one partition: which worker holds which record (rules Q2 to Q7).
 
 The table leases records below the high watermark to workers, and accepts their outcomes. State that must
-outlast this leader is stored by the group's coordinator, in steps (`next_change`). No answer or lease that
-depends on a change is sent before the change is stored. `now` is seconds of a monotonic clock. `now_ms` is
-the time of day, which is only stored: a clock that jumps may delay a record, never repeat one.
+outlast this leader is stored by the group's coordinator, in steps (`next_change`, then `stored`). The
+invariants are:
+
+    a record has at most one holder: a worker, a receipt or a transaction
+    no answer or lease that depends on a change is sent before the change is stored
+
+`now` is seconds of a monotonic clock. `now_ms` is the time of day, which is only stored: a clock that jumps
+may delay a record, but never repeats one.
+
+`queues/dispatcher.py` and the embedded queue own tables, and drive them. `receiving`, `joining`, `cancelling`
+and `administration` are further operations on a table. All of these use the table's members, and those of the
+parts that it hands out. They reach no deeper, and assign nothing (`tests/architecture/test_lease_table.py`).
 """
 
 from __future__ import annotations
@@ -12,22 +21,25 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from millpond.wire.clocks import is_ahead
-from millpond.wire.filters import parse_filter
 from millpond.wire.key_rates import slot_name
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.available_records import AvailableRecords, Picked
-from millpond_broker.core.queues.filter_verdicts import AHEAD_MAX, FilterVerdicts
-from millpond_broker.core.queues.holders import ANYBODY, Holders
+from millpond_broker.core.queues.filter_verdicts import FilterVerdicts
+from millpond_broker.core.queues.holders import ANYBODY, Holders, HoldersChange
 from millpond_broker.core.queues.leases import AttemptHistory, Held, Lease, Settlement, Terms, Verdict, Worker
 from millpond_broker.core.queues.order import possibly_started, possibly_started_in_order
 from millpond_broker.core.queues.outcomes import Outcomes
-from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD, Death
+from millpond_broker.core.queues.pending_changes import TICKETS_OF_LOAD, Death, PendingChanges
 from millpond_broker.core.queues.pending_dead_letters import Letters
+from millpond_broker.core.queues.placement.basic import Places
+from millpond_broker.core.queues.placement.chooser import PlacementChooser
+from millpond_broker.core.queues.placement.record_keys import ONE_KEY
 from millpond_broker.core.queues.progress import NEVER_LEASED, Change, Progress, move_waits
 from millpond_broker.core.queues.receipts import Receipts
-from millpond_broker.core.queues.settings import QueueSettings
+from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
+from millpond_broker.core.queues.slots import Parked
 from millpond_broker.core.queues.truncations import ProgressTruncation, void_from
-from millpond_broker.core.queues.waiting import among
+from millpond_broker.core.queues.waiting import Waiting
 
 AWAY_SECONDS: Final = 5.0
 """The time that a worker has to reconnect after its stream broke, or after a fail-over."""
@@ -39,8 +51,23 @@ COLD_KEYS_SECONDS: Final = 0.1
 """The time between two checks of whether the keys of a dead worker's records have come from the disk."""
 
 
-class LeaseTable(AvailableRecords):
-    """Tracks which worker holds which record, for one queue group in one partition and one leader epoch."""
+def _no_key(_offset: int) -> None:
+    return None
+
+
+class LeaseTable:
+    """Tracks which worker holds which record, for one queue group in one partition and one leader epoch.
+
+    It hands out these parts, each of which has a job of its own:
+
+    - `records`: which records can be leased, and which is next.
+    - `progress`: the stored state, to be read only.
+    - `changes`: what is not stored yet, and the answers that wait for it.
+    - `outcomes`: what becomes of records whose lease has ended.
+    - `receipts`: the records that are held without a stream.
+    - `letters`: the dead letters that have to be produced.
+    - `parked`: the records that wait for a slot, to be read only.
+    """
 
     def __init__(
         self,
@@ -57,88 +84,187 @@ class LeaseTable(AvailableRecords):
         is_quiet: bool = False,
         holders: Iterable[int] = (ANYBODY,),
         truncations: Sequence[ProgressTruncation] = (),
+        key_of: Callable[[int], object] = _no_key,
+        gaps: Callable[[], OffsetSet] = OffsetSet,
     ) -> None:
         """Take over a group's stored progress.
 
-        `progress`: as loaded; this object owns it. `load`: the number of the load, greater than any before.
+        `progress`, `holders`, `truncations`: as loaded. This object owns the progress.
+        `load`: the number of the load, greater than any before.
         `epoch_start`, `epoch_began`: the offset and the time at which this leadership began. No earlier
-        leader leased anything from that offset on. `has_letters`: whether records can become dead letters;
-        False in a dead-letter topic. `is_quiet`: no worker can hold a lease of an earlier leader.
+        leader leased anything from that offset on.
+        `jitter`: returns a random number from 0 to 1.
+        `has_letters`: whether records can become dead letters; False in a dead-letter topic.
+        `has_unsized_batches`: as in `Letters`.
+        `is_quiet`: no worker can hold a lease of an earlier leader.
         """
-        super().__init__(progress, load, epoch_start, now, has_letters=has_letters)
-        self.holders: Final = Holders(holders)
-        self._truncations = truncations
-        self.letters: Final = Letters(self.changes, has_unsized_batches=has_unsized_batches)
-        self._doubtful_until = (
-            now if is_quiet else max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
+        self.progress: Final = progress
+        self.changes: Final = PendingChanges(progress, load)
+        self._waiting: Final = Waiting()
+        self.parked: Final = Parked(self.changes, self._waiting)
+        self._chooser: Final = PlacementChooser(may_defer=progress.deferred.count > 0)
+        places = Places(self.changes, self._waiting, self.parked)
+        self.records: Final = AvailableRecords(
+            places, self._chooser, epoch_start, now, has_letters=has_letters
         )
+        self.outcomes: Final = Outcomes(places, jitter, has_letters=has_letters)
+        self.letters: Final = Letters(self.changes, has_unsized_batches=has_unsized_batches)
+
+        self.doubtful: Final = self.records.doubtful
+        """Records that an earlier leader may have leased. Workers have some time to reclaim them
+        (rule Q3).
+        """
+        self._doubtful_until = now
+        """When that time ends, unless all workers of earlier leaders come sooner."""
+        if not is_quiet:
+            self._doubtful_until = max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
         # Holders of receipts may have been unable to settle while there was no leader.
         self.receipts: Final = Receipts(self.changes, now, now_ms, not_before=self._doubtful_until)
-        self._claims: Sequence[int] = ()
-        """The claims of the step that is being stored."""
-        self.outcomes: Final = Outcomes(self.places, jitter, has_letters=has_letters)
-        self.workers: Final[dict[str, Worker]] = {}
+        self._holders: Final = Holders(holders)
+        self._truncations = truncations
+
+        self.settings: QueueSettings = DEFAULTS
+        self.has_letters: Final = has_letters
         self.log_start = 0
-        self.gaps: Callable[[], OffsetSet] = OffsetSet
+        self.gaps = gaps
         """Returns the offsets at which the log has lost its records, or has skipped ahead (rule 52)."""
-        self.key_of: Callable[[int], object] = lambda _offset: None
-        """Returns the key of a record, or COLD_KEY. Leasing does not need it (rule Q7)."""
+        self.key_of = key_of
+        """Returns the key of a record, or COLD_KEY. Only a worker's death and descriptions need it
+        (rule Q7).
+        """
+
+        self.workers: Final[dict[str, Worker]] = {}
+        """The workers by id, including those that have time left to reconnect."""
         self.members_version = 0
         """A counter that increases when workers join or leave."""
-        self.interrupted: dict[str, None] = {}
+        self.is_in_order = False
+        """Whether one worker at a time has the partition, and gets its records in the order of offsets."""
+        self.owner: str | None = None
+        """In ordered delivery, the one worker that has the partition."""
+        self._interrupted: dict[str, None] = {}
         """Ordered workers that must reconnect, because records were taken from them or the order changed."""
+        self._check_workers_at = now
+        """The earliest time at which a worker may have been silent or disconnected for too long."""
+
+        self._claims: Sequence[int] = ()
+        """The parked records for which the step in flight claims slots."""
         self._origin_ms = now_ms - 1000 * now
         """The time since 1970 at which the monotonic clock showed 0."""
         self._tick_ms = now_ms
         """The time of day at the last tick."""
-        self._look_at = now
-        """The earliest time at which a worker may have been silent or disconnected for too long."""
 
-    # --- the partition --------------------------------------------------------------------------------
+    # --- where the group stands; see `AvailableRecords` -------------------------------------------------
+
+    @property
+    def next_offset(self) -> int:
+        """The first record that was never leased or placed."""
+        return self.records.next_offset
+
+    @property
+    def high_watermark(self) -> int:
+        """The end of the records that the table knows of."""
+        return self.records.high_watermark
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the group has never had a worker in this partition."""
+        return self.records.is_new
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the group gets only reopened records, as in a dead-letter topic (rule Q10)."""
+        return self.records.is_closed
+
+    @property
+    def is_full(self) -> bool:
+        """Whether new records wait because too many are open (rule Q13)."""
+        return self.records.is_full
+
+    @property
+    def filter_verdicts(self) -> FilterVerdicts | None:
+        """The verdicts of the queue's filter, if it has one."""
+        return self.records.filter_verdicts
+
+    # --- for counts and listings ------------------------------------------------------------------------
+
+    def awaits_lease(self, offset: int) -> bool:
+        """Whether a record is open, and waits only for its due time or for a worker."""
+        return offset in self._waiting
+
+    def first_accepted(self, start: int) -> int:
+        """Return the first offset from `start` on that the filter is not known to reject."""
+        verdicts = self.filter_verdicts
+        return start if verdicts is None else verdicts.first_accepted(start)
+
+    def hidden_counter(self, count_hidden: Callable[[int, int], int]) -> Callable[[int, int], int]:
+        """Extend a count of the offsets without a record in a range by the log's gaps, and by the offsets
+        that the filter rejects.
+        """
+        count_outside_gaps = count_hidden
+        if self.filter_verdicts is not None:
+            count_outside_gaps = self.filter_verdicts.add_rejected_to(count_hidden)
+        gaps = self.gaps()
+        if not gaps:
+            return count_outside_gaps
+
+        def count(start: int, end: int) -> int:
+            in_gaps = sum(gap.end - gap.start for gap in gaps.within(start, end))
+            return in_gaps + sum(count_outside_gaps(*part) for part in gaps.missing(start, end))
+
+        return count
+
+    # In the next three, records wait behind others only while there are workers. So a purge of a stopped
+    # queue's waiting records takes only those that have failed.
+
+    def count_blocked(self, end: int, now_ms: int) -> int:
+        """Count the deferred records before `end` that are not due, or wait behind a record that is not."""
+        if not self.workers:
+            return self.progress.deferred.count_not_due(now_ms, end)
+        return self.records.count_blocked(end, now_ms)
+
+    def is_key_blocked(self, key: int, now_ms: int) -> bool:
+        """Whether the deferred records of a key wait behind a record that is not due."""
+        return bool(self.workers) and self.records.is_key_blocked(key, now_ms)
+
+    @property
+    def is_strictly_ordered(self) -> bool:
+        """Whether each record waits behind all earlier ones."""
+        return bool(self.workers) and self.records.key_source == ONE_KEY
+
+    # --- the partition ----------------------------------------------------------------------------------
 
     def advance(self, log_start: int, high_watermark: int) -> None:
         """Update the bounds of the leasable records. Records before `log_start` count as settled."""
-        self.high_watermark = max(self.high_watermark, high_watermark)
-        self._stable_end = high_watermark
-        self._hold_back()
+        self.records.advance(high_watermark)
         self.log_start = max(self.log_start, log_start)
         self._settle_before(log_start)
 
     def _settle_before(self, log_start: int) -> None:
-        if log_start > self._progress.head:
-            gone = self._progress.cover_unsettled(0, log_start)
-            for offset in self.letters.kept if len(self.letters) else ():
+        """Settle the records that retention has removed."""
+        if log_start <= self.progress.head:
+            return
+        gone = self.progress.cover_unsettled(0, log_start)
+        if len(self.letters):
+            for offset in self.letters.kept:
                 gone.discard(offset, offset + 1)
-            if not gone:
-                return
-            # The coordinator must be told too, or it would keep the state of these records for ever.
-            self.changes.pending.settled += gone
-            self.letters.drop_before(log_start)
-            self._settle_at_once(gone)
-            for part in gone:
-                self.doubtful.discard(*part)
-                self.receipts.end(part)
-            self._advance_next_offset(log_start)
+        if not gone:
+            return
+        # The coordinator must be told too, or it would keep the state of these records for ever.
+        self.changes.pending.settled += gone
+        self.letters.drop_before(log_start)
+        self._settle_at_once(gone)
+        for part in gone:
+            self.receipts.end(part)
+        self.records.advance_next_offset(log_start)
 
     def _settle_at_once(self, records: OffsetSet) -> None:
-        """Cancel redeliveries. Ordered workers must reconnect: their messages may wait for one of these."""
-        self.parked.discard(records)
-        if any(offset in self._progress.redeliveries for offset in self.waiting.discard(records)):
+        had_redelivery = self.records.settle_at_once(records)
+        if had_redelivery:  # the records of an ordered worker may wait for that redelivery
             self._interrupt_ordered_workers()
-        for offset in among(self.places.waking, records):
-            del self.places.waking[offset]
-        self.placement.drop(records)
-        self._progress.apply(Change([*records]))
-
-    def _interrupt_ordered_workers(self) -> None:
-        if self.is_in_order:
-            self.interrupted.update((name, None) for name, worker in self.workers.items() if worker.held)
 
     def drop(self, records: OffsetSet) -> None:
-        """Settle records regardless of who holds them. The change is about to be stored."""
+        """Settle records regardless of who holds them. The caller adds them to the next step."""
         self._settle_at_once(records)
-        for part in records:
-            self.doubtful.discard(*part)
         for offset in self.receipts.offsets():
             if offset in records:
                 self.receipts.end(Range(offset, offset + 1))
@@ -148,102 +274,11 @@ class LeaseTable(AvailableRecords):
                 for part in lost:
                     held.left.discard(*part)
                 if lost and self.is_in_order:
-                    self.interrupted[name] = None
+                    self._interrupted[name] = None
                 self._remove_lease_if_empty(worker, held)
-        self._advance_next_offset(self._progress.head)
+        self.records.advance_next_offset(self.progress.head)
 
-    # --- the filter (rule Q21) ------------------------------------------------------------------------
-
-    def _follow_filter(self, text: str) -> None:
-        if not text or not self.has_letters:  # dead letters were accepted when they were first delivered
-            self.filter_verdicts = None
-        elif self.filter_verdicts is None or self.filter_verdicts.text != text:
-            unknown = self.doubtful.copy()
-            for offset in self._progress.redeliveries:
-                unknown.discard(offset, offset + 1)
-            self.filter_verdicts = FilterVerdicts(text, parse_filter(text), self._next, unknown)
-
-    @property
-    def unjudged(self) -> int | None:
-        """The next record whose verdict is to be passed to `take_verdicts`."""
-        if (verdicts := self.filter_verdicts) is None:
-            return None
-        verdicts.doubtful.discard(0, self._progress.head)
-        verdicts.pass_to(self._next)
-        for part in verdicts.doubtful:  # also in an open transaction, since all redeliveries wait for these
-            return part.start
-        return verdicts.end if verdicts.end < min(self._stable_end, verdicts.start + AHEAD_MAX) else None
-
-    def take_verdicts(self, start: int, accepted: Sequence[bool]) -> None:
-        """Take whether the filter accepts each offset from `start` on. None before `unjudged` is left out."""
-        verdicts = self.filter_verdicts
-        end = start + len(accepted)
-        assert verdicts is not None, "something was unjudged"
-        for part in verdicts.doubtful.pop(Range(start, end)):
-            for offset in range(*part):
-                if not accepted[offset - start]:
-                    verdicts.unwanted.add(offset, offset + 1)
-        if start <= verdicts.end < min(end, self._stable_end):
-            verdicts.add(accepted[verdicts.end - start : self._stable_end - start])
-
-    def settle_rejected(self, now: float) -> None:
-        """Settle the next records that the filter rejects, which frees the accepted ones between them."""
-        if self.is_new:  # until the first worker, another filter finds all records
-            return
-        first = self._next
-        while self.filter_verdicts is not None and (found := self.filter_verdicts.take_rejected(self._next)):
-            self._pass_over(OffsetSet(found))
-        if self._next > first:
-            self.look_ahead(now)
-
-    @property
-    def may_settle_rejected(self) -> bool:
-        """Whether leasing has used up what `settle_rejected` has freed, although more is judged."""
-        return (
-            self.filter_verdicts is not None
-            and not self.is_new
-            and self.filter_verdicts.start <= self._next < self.filter_verdicts.end
-        )
-
-    def first_accepted(self, start: int) -> int:
-        """Return the first offset from `start` on that the filter is not known to reject."""
-        return start if self.filter_verdicts is None else self.filter_verdicts.first_accepted(start)
-
-    def _pass_over(self, records: OffsetSet) -> None:
-        if records:
-            for part in records:
-                self.changes.pending.add_settled(part)
-            self.changes.pending.rejected += records.count
-            self._progress.apply(Change([*records]))
-            for part in records if self.doubtful else ():
-                self.doubtful.discard(*part)
-            self._advance_next_offset(self._progress.head)
-
-    def hidden_counter(self, count_hidden: Callable[[int, int], int]) -> Callable[[int, int], int]:
-        """Extend a count of the offsets without a record in a range by the log's gaps, and by the offsets
-        that the filter rejects.
-        """
-        count_outside_gaps = self._add_rejected(count_hidden)
-        if not (gaps := self.gaps()):
-            return count_outside_gaps
-
-        def count(start: int, end: int) -> int:
-            in_gaps = sum(gap.end - gap.start for gap in gaps.within(start, end))
-            return in_gaps + sum(count_outside_gaps(*part) for part in gaps.missing(start, end))
-
-        return count
-
-    def _add_rejected(self, count_hidden: Callable[[int, int], int]) -> Callable[[int, int], int]:
-        if (verdicts := self.filter_verdicts) is None:
-            return count_hidden
-
-        def count(start: int, end: int) -> int:
-            first, last = (min(max(start, at), end) for at in (verdicts.start, verdicts.end))
-            return count_hidden(start, first) + verdicts.count(first, last) + count_hidden(last, end)
-
-        return count
-
-    # --- workers --------------------------------------------------------------------------------------
+    # --- workers ----------------------------------------------------------------------------------------
 
     def connect(
         self,
@@ -258,60 +293,63 @@ class LeaseTable(AvailableRecords):
         """Add a worker, or let it reclaim its leases after a reconnect.
 
         `holds`: its tickets with their ranges, including those whose outcome it sent without getting an
-        answer. Leases that it does not list never reached it, and are given back. If it is the group's first
-        worker, records before `begin` count as settled. `redriven_only`: it wants only reopened dead letters.
+        answer. Leases that it does not list never reached it, and are given back.
+        `begin`: if this is the group's first worker, the records before this offset count as settled.
+        `redriven_only`: the worker wants only reopened dead letters.
         """
-        if self.is_new and begin is not None:
-            self.changes.pending.settled.append(Range(self._progress.head, max(self._progress.head, begin)))
-            self._progress.drop_before(begin)
-            self._advance_next_offset(begin)
-        self.is_new = self.is_new and redriven_only
-        known = self.workers.get(worker)
-        if known is None:
-            known = self.workers[worker] = Worker(terms, now)
+        self.records.note_consumer(begin=begin, redriven_only=redriven_only)
+        state = self.workers.get(worker)
+        if state is None:
+            state = self.workers[worker] = Worker(terms, now)
             self.members_version += 1
-        self.holders.join(worker)
-        known.away_since = None
-        known.silent_since = now
-        known.terms = terms
-        known.redriven_only = redriven_only
+        self._holders.join(worker)
+        state.away_since = None
+        state.silent_since = now
+        state.terms = terms
+        state.redriven_only = redriven_only
         self._chooser.join(worker, terms)
         self._update_delivery_order()
-        self._look_at = min(self._look_at, now + self.silence_s)
-        named: dict[int, OffsetSet] = {}
+        self._check_workers_at = min(self._check_workers_at, now + self._silence_s)
+        reported: dict[int, OffsetSet] = {}
         for ticket, records in holds:
-            named.setdefault(ticket, OffsetSet()).add(*records)
-            self._reclaim_doubtful_records(known, ticket, records)
-        for held in list(known.held.values()):
-            of_it = named.get(held.lease.ticket, OffsetSet())
-            for part in list(held.left):
-                for missing in list(of_it.missing(*part)):
-                    self._give_back(held, missing)
-            self._remove_lease_if_empty(known, held)
+            reported.setdefault(ticket, OffsetSet()).add(*records)
+            self._reclaim_doubtful_records(state, ticket, records)
+        self._give_back_unreported(state, reported)
         if self.owner == worker:
-            self.owner = None  # the records that it did not reclaim must go first
-        self.look_ahead(now)
+            self.owner = None  # it gets nothing new until what it gave back is stored, since that goes first
+        self.records.look_ahead(now)
 
     def _reclaim_doubtful_records(self, worker: Worker, ticket: int, records: Range) -> None:
+        """Let a worker keep the records that an earlier leader leased to it under this ticket (rule Q3)."""
         end = min(records.end, void_from(self._truncations, ticket // TICKETS_OF_LOAD))
         for part in list(self.doubtful.within(records.start, max(records.start, end))):
             for offset in range(*part):
-                before = self._progress.redeliveries.get(offset)
+                before = self.progress.redeliveries.get(offset)
                 if before is not None and before.ticket > ticket:
-                    continue  # leased to another worker since
+                    continue  # this ticket is void, and another worker may have the record
                 self.doubtful.discard(offset, offset + 1)
                 held = worker.held.get(ticket)
                 if held is None:
-                    known = before or NEVER_LEASED
-                    lease = Lease(ticket, records, known.failures, known.deaths, is_fresh=known.is_fresh)
+                    entry = before or NEVER_LEASED
+                    lease = Lease(ticket, records, entry.failures, entry.deaths, is_fresh=entry.is_fresh)
                     held = worker.held[ticket] = Held(lease, OffsetSet())
                 held.left.add(offset, offset + 1)
 
+    def _give_back_unreported(self, worker: Worker, reported: dict[int, OffsetSet]) -> None:
+        """Free the records that a worker does not know it has. `reported`: those that it has, by ticket."""
+        for held in list(worker.held.values()):
+            of_lease = reported.get(held.lease.ticket, OffsetSet())
+            for part in list(held.left):
+                for missing in list(of_lease.missing(*part)):
+                    self._give_back(held, missing)
+            self._remove_lease_if_empty(worker, held)
+
     def disconnect(self, worker: str, now: float) -> None:
         """Note that a worker's stream broke. The worker has AWAY_SECONDS to reconnect."""
-        if (known := self.workers.get(worker)) is not None and known.away_since is None:
-            known.away_since = now
-            self._look_at = min(self._look_at, now + AWAY_SECONDS)
+        state = self.workers.get(worker)
+        if state is not None and state.away_since is None:
+            state.away_since = now
+            self._check_workers_at = min(self._check_workers_at, now + AWAY_SECONDS)
 
     def extend_deadlines(self, seconds: float) -> None:
         """Extend the workers' deadlines by `seconds`, in which none could reach this broker (rule Q3)."""
@@ -323,27 +361,31 @@ class LeaseTable(AvailableRecords):
 
     def admit(self, *, redriven_only: bool) -> bool:
         """Register a receive call that has no stream, and return whether it may get messages now."""
-        self.is_new = self.is_new and redriven_only
+        self.records.note_consumer(begin=None, redriven_only=redriven_only)
         self._chooser.choose(self.settings)
-        return not self.settings.is_paused and (self.is_closed or not redriven_only)
+        if self.settings.is_paused:
+            return False
+        return self.is_closed or not redriven_only
 
     def leave(self, worker: str, now_ms: int) -> None:
         """Remove a worker that has finished. Its remaining records are redelivered without a failure."""
-        known = self.workers.pop(worker, None)
+        state = self.workers.pop(worker, None)
         self._chooser.leave(worker)
         self.members_version += 1
-        for held in [] if known is None else known.held.values():
-            tried = AttemptHistory(held.lease.failures, held.lease.deaths)
-            for part in list(held.left):
-                held.left.discard(*part)
-                self.outcomes.release(part, tried, now_ms)
+        if state is not None:
+            for held in state.held.values():
+                tried = AttemptHistory(held.lease.failures, held.lease.deaths)
+                for part in list(held.left):
+                    held.left.discard(*part)
+                    self.outcomes.release(part, tried, now_ms)
         self._update_delivery_order()
 
     def renew(self, worker: str, now: float) -> bool:
         """Renew all leases of a worker. Return False if `tick` has already expired the worker."""
-        if (known := self.workers.get(worker)) is None:
+        state = self.workers.get(worker)
+        if state is None:
             return False
-        known.silent_since = now
+        state.silent_since = now
         return True
 
     @property
@@ -352,36 +394,82 @@ class LeaseTable(AvailableRecords):
         return self.settings.lease_ms / 1000
 
     @property
-    def silence_s(self) -> float:
-        """The seconds without a ping after which a worker loses its leases. Pings are seconds apart."""
+    def _silence_s(self) -> float:
+        """The seconds without a ping after which a worker loses its leases."""
         return max(self.lease_s, SILENCE_SECONDS_MIN)
 
-    # --- order (rule Q7) ------------------------------------------------------------------------------
+    def is_unlisted(self, worker: str) -> bool:
+        """Whether a worker gets no lease yet, because the next leader would not wait for it (rule Q3)."""
+        return worker in self._holders.unlisted
+
+    @property
+    def awaits_earlier_workers(self) -> bool:
+        """Whether records are doubtful, and workers of an earlier leader may still come for them."""
+        return bool(self.doubtful and self._holders.awaited)
+
+    # --- settings and order (rule Q7) -------------------------------------------------------------------
 
     def follow(self, settings: QueueSettings) -> None:
         """Apply new settings of the queue."""
         for name, worker in self.workers.items():
             if worker.terms.order_with(settings.order) != worker.terms.order_with(self.settings.order):
-                self.interrupted[name] = None  # so that it drops messages queued in the old order
-        self.settings = self.outcomes.settings = settings
-        self._follow_filter(settings.filter)
-        self._look_at = 0.0  # leases may be shorter now
+                self._interrupted[name] = (
+                    None  # so that it drops the messages that it has queued in the old order
+                )
+        self.settings = settings
+        self.outcomes.settings = settings
+        self.records.follow(settings)
+        self._check_workers_at = 0.0  # leases may be shorter now
         self._update_delivery_order()
+
+    def allow_deferring(self) -> None:
+        """Note that deferred records can be stored, and that the caller reads the keys which
+        `records` wants.
+        """
+        if not self._chooser.may_defer:
+            self._chooser.may_defer = True
+            self._update_delivery_order()
 
     def _update_delivery_order(self) -> None:
         """Deliver in order if the queue's settings or any one worker ask for it."""
         self.is_in_order = self._chooser.order(self.settings) != "none"
-        self.waiting.sort(in_order=self.is_in_order)
+        self._waiting.sort(in_order=self.is_in_order)
         if self.workers:  # otherwise the placement stays, since the next worker is likely to want the same
             self._chooser.choose(self.settings)
+
+    def _interrupt_ordered_workers(self) -> None:
+        if self.is_in_order:
+            self._interrupted.update((name, None) for name, worker in self.workers.items() if worker.held)
+
+    def take_interrupted(self) -> list[str]:
+        """Return, once, the workers whose streams the caller has to end.
+
+        Records were taken from them, or their order has changed. When they reconnect, they give back what
+        they have not begun, and so stop waiting for records that will not come.
+        """
+        workers = list(self._interrupted)
+        self._interrupted.clear()
+        return workers
 
     @property
     def is_free(self) -> bool:
         """Whether another worker can take over the partition: no record is leased or about to be released."""
         return self._is_free_for(None)
 
+    def _is_free_for(self, worker: Worker | None) -> bool:
+        """Whether nobody but this worker can hold a record, and none is on its way back."""
+        if self.doubtful or len(self.receipts):
+            return False
+        if self._has_unstored_redeliveries:
+            return False
+        return not any(other.held for other in self.workers.values() if other is not worker)
+
+    @property
+    def _has_unstored_redeliveries(self) -> bool:
+        return any(step.redeliveries for step in self.changes.unstored_steps())
+
     def has_waiting(self, until: float) -> bool:
-        """Whether a worker holds a record that cannot start by `until`. It may keep that one for hours."""
+        """Whether a worker holds a record that cannot start by `until`, and so may keep it for hours."""
         return any(
             held.begins_at > until for worker in self.workers.values() for held in worker.held.values()
         )
@@ -389,19 +477,10 @@ class LeaseTable(AvailableRecords):
     def is_held_up(self, name: str) -> bool:
         """Whether a worker holds records that follow one which awaits redelivery."""
         worker = self.workers.get(name)
-        first = self.waiting.first()
-        if worker is None or first is None:
+        first_waiting = self._waiting.first_offset()
+        if worker is None or first_waiting is None:
             return False
-        return any(held.lease.records.end > first[0] for held in worker.held.values())
-
-    def _is_free_for(self, one: Worker | None) -> bool:
-        if self.doubtful or len(self.receipts) or self._has_unstored_redeliveries:
-            return False
-        return not any(worker.held for worker in self.workers.values() if worker is not one)
-
-    @property
-    def _has_unstored_redeliveries(self) -> bool:
-        return any(step.redeliveries for step in self.changes.unstored_steps())
+        return any(held.lease.records.end > first_waiting for held in worker.held.values())
 
     def _ordered_capacity(self, name: str, worker: Worker, now: float) -> int:
         """Return how many records a worker can get in ordered delivery. It becomes the owner if it may."""
@@ -410,59 +489,65 @@ class LeaseTable(AvailableRecords):
         self.owner = name
         if worker.terms.order_with(self.settings.order) != "none":
             return OFFSET_MAX
-        # This worker does not support ordering, but keeps the order if it gets one record at a time.
-        first = self.waiting.first()
-        is_due = first is None or first[1] <= now
-        return 1 if is_due and not worker.held and not self._has_unstored_redeliveries else 0
+        # This worker does not support ordering, but keeps the order if it gets one due record at a time.
+        if worker.held or self._has_unstored_redeliveries:
+            return 0
+        due_at = self._waiting.first_due_at()
+        is_due = due_at is None or due_at <= now
+        return 1 if is_due else 0
 
-    def allow_deferring(self) -> None:
-        """Note that deferred records can be stored, and that the caller reads the keys for `wanted_key`."""
-        if not self._chooser.may_defer:
-            self._chooser.may_defer = True
-            self._update_delivery_order()
-
-    # --- leases ---------------------------------------------------------------------------------------
+    # --- leases -----------------------------------------------------------------------------------------
 
     def take(self, worker: str, records_max: int, now: float, end: int | None = None) -> list[Lease]:
-        """Lease up to this many records to a worker: first those whose retry is due, then new ones up to
-        `end`. A worker that `tick` has given up has to connect again.
+        """Lease up to this many records to a worker: first those that are due, then new ones up to `end`.
+
+        A worker that `tick` has expired gets none until it connects again.
         """
-        if (records_max := self._capacity(worker, records_max, now)) <= 0:
+        records_max = self._capacity(worker, records_max, now)
+        if records_max <= 0:
             return []
-        leases = [self._lease(worker, picked, now) for picked in self.pick(records_max, now, end)]
-        self.look_ahead(now)
+        leases = [self._lease(worker, picked, now) for picked in self.records.pick(records_max, now, end)]
+        self.records.look_ahead(now)
         return leases
 
     def take_due(self, worker: str, records_max: int, now: float, end: int) -> Lease | None:
-        """Lease `first_due`, and those directly behind it and before `end` that may share its lease."""
+        """Lease `records.first_due`, and the records directly behind it and before `end` that may share
+        its lease.
+        """
         records_max = self._capacity(worker, records_max, now)
-        picked = self._pick_due(records_max, now, end) if records_max > 0 else None
+        if records_max <= 0:
+            return None
+        picked = self.records.pick_due(records_max, now, end)
         return None if picked is None else self._lease(worker, picked, now)
 
     def _capacity(self, worker: str, records_max: int, now: float) -> int:
-        known = self.workers.get(worker)
-        if known is None or known.away_since is not None or self.settings.is_paused:
+        """Return how many of `records_max` records a worker may get now."""
+        state = self.workers.get(worker)
+        if state is None or state.away_since is not None:
             return 0
-        if worker in self.holders.unlisted or self._chooser.is_pending:
+        if self.settings.is_paused or self._chooser.is_pending:
             return 0
-        if known.redriven_only and not self.is_closed:
+        if worker in self._holders.unlisted:
+            return 0
+        if state.redriven_only and not self.records.is_closed:
             return 0  # the group consumes all dead letters, not only redriven ones
-        return (
-            min(records_max, self._ordered_capacity(worker, known, now)) if self.is_in_order else records_max
-        )
+        if self.is_in_order:
+            return min(records_max, self._ordered_capacity(worker, state, now))
+        return records_max
 
     def _lease(self, worker: str, picked: Picked, now: float) -> Lease:
-        (records, entry, wait_s), known = picked, self.workers[worker]
-        terms = known.terms
-        history = (entry.failures, entry.deaths)
-        tried = AttemptHistory(*history, terms.retries_s, terms.may_dead_letter)
+        records, entry, wait_s = picked
+        state = self.workers[worker]
+        terms = state.terms
+        tried = AttemptHistory(entry.failures, entry.deaths, terms.retries_s, terms.may_dead_letter)
         is_last = self.outcomes.is_last(entry, tried, self._wall_ms(now))
         order = terms.order_with(self.settings.order)
         slot = None if entry.limit is None else slot_name(entry.limit.key, entry.limit.rate)
+        ticket = self.changes.new_ticket()
         lease = Lease(
-            self.changes.new_ticket(), records, *history, wait_s, is_last, order, entry.is_fresh, slot
+            ticket, records, entry.failures, entry.deaths, wait_s, is_last, order, entry.is_fresh, slot
         )
-        known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
+        state.held[ticket] = Held(lease, OffsetSet([records]), now + wait_s)
         return lease
 
     def _wall_ms(self, at: float) -> int:
@@ -471,49 +556,50 @@ class LeaseTable(AvailableRecords):
 
     def _attempt_of(self, held: Held, terms: Terms) -> AttemptHistory:
         """Return the history of a lease's records."""
-        # In an order, a record may have waited in its worker for the retries of others.
-        delivered_ms = self._wall_ms(held.begins_at) if held.begins_at and not self.is_in_order else 0
+        delivered_ms = 0
+        # In an order, a record may have waited in its worker for the retries of others, which must not count.
+        if held.begins_at and not self.is_in_order:
+            delivered_ms = self._wall_ms(held.begins_at)
         return AttemptHistory(
             held.lease.failures, held.lease.deaths, terms.retries_s, delivered_ms=delivered_ms
         )
 
-    # --- outcomes -------------------------------------------------------------------------------------
+    # --- outcomes ---------------------------------------------------------------------------------------
 
     def settle(self, worker: str, settlement: Settlement, now_ms: int) -> None:
-        """Accept a worker's outcome. The answer appears in `changes.answers` once the outcome is stored."""
-        known = self.workers.get(worker)
-        held = None if known is None else known.held.get(settlement.ticket)
-        if known is None or held is None:
+        """Accept a worker's outcome. `changes.pop_answers` yields the answer once the outcome is stored."""
+        state = self.workers.get(worker)
+        held = None if state is None else state.held.get(settlement.ticket)
+        if (
+            state is None or held is None
+        ):  # the lease has ended, so the outcome applies to no record (rule Q2)
             self.outcomes.conclude(settlement, [], AttemptHistory(0, 0), now_ms)
             return
         parts = held.left.pop(settlement.records)
-        self._remove_lease_if_empty(known, held)
-        tried = self._attempt_of(held, known.terms)
+        self._remove_lease_if_empty(state, held)
+        tried = self._attempt_of(held, state.terms)
         if settlement.is_unstarted and held.lease.is_fresh:
             tried = tried._replace(is_fresh=True)
-        if (
-            held.lease.slot is not None
-            and parts
-            and (settlement.limit or settlement.verdict is Verdict.EXPIRE)
-        ):
-            self.parked.refund(parts[0].start)
-        if held.lease.slot is not None and self.parked.count:
-            self.changes.pending.has_claims = True
+        if held.lease.slot is not None:
+            is_token_unused = settlement.limit is not None or settlement.verdict is Verdict.EXPIRE
+            if parts and is_token_unused:  # rule Q20
+                self.parked.refund(parts[0].start)
+            if self.parked.count:  # the step that frees the slot claims it for the next record
+                self.changes.request_step()
         if self.is_in_order and settlement.verdict is Verdict.ACK:
-            for part in parts:
-                self.placement.finish(part)
+            self.records.finish(parts)
         self.outcomes.conclude(settlement, parts, tried, now_ms)
 
     def take_back(self, ticket: int, records: Range) -> list[tuple[Range, AttemptHistory]]:
         """Take these records of a lease from their worker, and return them with their history."""
-        found = []
         for worker in self.workers.values():
-            if (held := worker.held.get(ticket)) is not None:
+            held = worker.held.get(ticket)
+            if held is not None:
                 tried = AttemptHistory(held.lease.failures, held.lease.deaths)
-                found = [(part, tried) for part in held.left.pop(records)]
+                parts = held.left.pop(records)
                 self._remove_lease_if_empty(worker, held)
-                break
-        return found
+                return [(part, tried) for part in parts]
+        return []
 
     def _give_back(self, held: Held, records: Range) -> None:
         held.left.discard(*records)
@@ -523,137 +609,151 @@ class LeaseTable(AvailableRecords):
         if not held.left.count:
             worker.held.pop(held.lease.ticket, None)
 
-    # --- time -----------------------------------------------------------------------------------------
+    # --- time -------------------------------------------------------------------------------------------
 
-    def tick(self, now: float, now_ms: int) -> None:
-        """Expire lost or silent workers, overdue receipts, and the wait for an earlier leader's workers."""
+    def tick(self, now: float, now_ms: int, partitions: int = 1) -> None:
+        """Do what is due: expire workers and receipts, end the wait for an earlier leader's workers, wake
+        deferred records, and claim slots. `partitions`: how many the topic has.
+        """
         if is_ahead(self._tick_ms, now_ms):
             self._follow_clock_back(self._wall_ms(now), now_ms)
         self._origin_ms = now_ms - 1000 * now
         self._tick_ms = now_ms
-        if now >= self._look_at:
+        if now >= self._check_workers_at:
             self._expire_workers(now, now_ms)
-        for offset in self.receipts.pop_expired(now):
-            may_dead_letter = offset not in self.receipts.not_to_dead_letter
-            self.receipts.not_to_dead_letter.discard(offset)
-            if (entry := self.changes.latest_redelivery(offset)) is not None:
+        for offset, may_dead_letter in self.receipts.pop_expired(now):
+            entry = self.changes.latest_redelivery(offset)
+            if entry is not None:
                 tried = AttemptHistory(entry.failures, entry.deaths, may_dead_letter=may_dead_letter)
                 self.outcomes.fail(Range(offset, offset + 1), tried, now_ms, "it was not settled in time")
-        if self._may_end_doubt and (now >= self._doubtful_until or not self.holders.awaited):
-            unwanted = (
-                self.filter_verdicts.unwanted.pop(Range(0, OFFSET_MAX))
-                if self.filter_verdicts is not None
-                else ()
-            )
-            self._pass_over(OffsetSet(part for each in unwanted for part in self.doubtful.within(*each)))
-            for part in self.doubtful:
-                for offset in range(*part):
-                    before = self._progress.redeliveries.get(offset, NEVER_LEASED)
-                    entry = before._replace(ticket=self.changes.new_ticket(), is_fresh=False)
-                    if entry.has_rate:  # or all that were running would begin again at once
-                        entry = entry._replace(has_slot=False)
-                    self.changes.set_redelivery(Range(offset, offset + 1), entry)
-            self.doubtful = OffsetSet()
-        if not self.doubtful and self.holders.awaited:
-            self.holders.stop_waiting()
-        if self._tick_placement(now, now_ms):
+        is_wait_over = now >= self._doubtful_until or not self._holders.awaited
+        if is_wait_over and self.records.may_end_doubt:
+            self.records.end_doubt()
+        if not self.doubtful and self._holders.awaited:
+            self._holders.stop_waiting()
+        must_give_back = self.records.tick(
+            now, now_ms, partitions=partitions, has_owner=self.owner is not None
+        )
+        if must_give_back:
             self._interrupt_ordered_workers()
         self.parked.tick(now, may_claim=self._may_claim)
         if self.workers:  # cancellations and retention move `next_offset` too
-            self.look_ahead(now)
+            self.records.look_ahead(now)
 
     def _follow_clock_back(self, wrong_ms: int, right_ms: int) -> None:
         """Let each wait keep the time that it has left. The coordinator moves its own copy (rule S5)."""
-        self._progress.set_clock_back(wrong_ms, right_ms)
+        self.progress.set_clock_back(wrong_ms, right_ms)
         for step in self.changes.unstored_steps():
             move_waits(step.redeliveries, wrong_ms, right_ms)
-        self.placement.plan_visits()
-
-    @property
-    def _may_end_doubt(self) -> bool:
-        """Whether there are doubtful records, and none of them awaits the filter's verdict."""
-        return bool(self.doubtful) and not (
-            self.filter_verdicts is not None and self.filter_verdicts.doubtful
-        )
+        self.records.note_changed_due_times()
 
     def _expire_workers(self, now: float, now_ms: int) -> None:
         """Remove workers that were silent or disconnected for too long, and schedule the next check."""
-        self._look_at = now + self.silence_s
+        self._check_workers_at = now + self._silence_s
         for name, worker in list(self.workers.items()):
-            ends = worker.silent_since + self.silence_s
+            silence_ends = worker.silent_since + self._silence_s
+            expires_at = silence_ends
             if worker.away_since is not None:
-                ends = min(ends, worker.away_since + AWAY_SECONDS)
-            if now < ends:
-                self._look_at = min(self._look_at, ends)
+                expires_at = min(expires_at, worker.away_since + AWAY_SECONDS)
+            if now < expires_at:
+                self._check_workers_at = min(self._check_workers_at, expires_at)
                 continue
-            can_have_begun = self.possibly_started_offsets(worker, now_ms)
-            if can_have_begun is None:  # it keeps its leases meanwhile, so nothing overtakes them (rule 70)
-                self._look_at = min(self._look_at, now + COLD_KEYS_SECONDS)
+            started = self.possibly_started_offsets(worker, now_ms)
+            if started is None:
+                # Until the keys are read, the worker keeps its leases, so that nothing overtakes them
+                # (rule 70).
+                self._check_workers_at = min(self._check_workers_at, now + COLD_KEYS_SECONDS)
                 continue
             del self.workers[name]
             self._chooser.leave(name)
             self.members_version += 1
-            is_silent = now >= worker.silent_since + self.silence_s
-            self._free_dead_workers_records(
-                worker, can_have_begun, now_ms, "the lease ran out" if is_silent else "the worker was lost"
-            )
+            reason = "the lease ran out" if now >= silence_ends else "the worker was lost"
+            self._free_dead_workers_records(worker, started, now_ms, reason)
         self._update_delivery_order()
 
     def _free_dead_workers_records(
-        self, worker: Worker, can_have_begun: OffsetSet, now_ms: int, reason: str
+        self, worker: Worker, started: OffsetSet, now_ms: int, reason: str
     ) -> None:
-        """Free a dead worker's records. Only those that it may have started count a failure (rule Q6)."""
+        """Free a dead worker's records. Only those that it may have `started` count a failure (rule Q6)."""
         for held in worker.held.values():
-            tried = self._attempt_of(held, worker.terms)._replace(
-                may_dead_letter=worker.terms.may_dead_letter
-            )
+            tried = self._attempt_of(held, worker.terms)
+            tried = tried._replace(may_dead_letter=worker.terms.may_dead_letter)
             for part in list(held.left):
-                for failed in can_have_begun.within(*part):
+                for failed in started.within(*part):
                     self.outcomes.fail(failed, tried, now_ms, reason, is_death=True)
-                for untouched in can_have_begun.missing(*part):
+                for untouched in started.missing(*part):
                     self._give_back(held, untouched)
 
     def possibly_started_offsets(self, worker: Worker, now_ms: int) -> OffsetSet | None:
-        """Return the records of a worker that do not wait behind its others (rule Q6); None while their keys
-        are cold.
+        """Return the records of a worker that do not wait behind its others (rule Q6). None: that depends on
+        keys which have yet to be read from the disk.
         """
-        if self.is_in_order:
-            is_strict = "strict" in (self.settings.order, worker.terms.order)
-            return possibly_started_in_order(
-                worker, self.changes.latest_redelivery, self.key_of, is_strict=is_strict, now_ms=now_ms
-            )
-        return possibly_started(worker)
+        if not self.is_in_order:
+            return possibly_started(worker)
+        is_strict = "strict" in (self.settings.order, worker.terms.order)
+        return possibly_started_in_order(
+            worker, self.changes.latest_redelivery, self.key_of, is_strict=is_strict, now_ms=now_ms
+        )
 
     def wake_at(self, now: float) -> float | None:
-        """The next time at which `tick` or `take` has something to do without any other event. Records that
-        are due already wait for a worker instead.
+        """The next time at which `tick` or `take` has something to do without any other event.
+
+        Records that are due already do not count: they wait for a worker.
         """
-        times = [self._look_at] if self.workers else []
         if self._chooser.is_pending:
             return now
-        if self._tick_at is not None:
-            times.append(self._tick_at)
-        if self._may_end_doubt:
-            times.append(self._doubtful_until if self.holders.awaited else now)
+        times = []
+        if self.workers:
+            times.append(self._check_workers_at)
+        if self.records.tick_at is not None:
+            times.append(self.records.tick_at)
+        if self.records.may_end_doubt:
+            times.append(self._doubtful_until if self._holders.awaited else now)
         if self._may_claim and (ask_at := self.parked.ask_at) is not None:
             times.append(ask_at)
         if (deadline := self.receipts.next_deadline) is not None:
             times.append(deadline)
-        if (first := self.waiting.first()) is not None and first[1] > now:
-            times.append(first[1])
+        due_at = self._waiting.first_due_at()
+        if due_at is not None and due_at > now:
+            times.append(due_at)
         return min(times, default=None)
 
-    # --- storing --------------------------------------------------------------------------------------
+    # --- storing ----------------------------------------------------------------------------------------
+
+    def plan_holders(self, *, may_store: bool) -> None:
+        """Request a step if workers have come or gone. `may_store`: whether the cluster has HOLDERS_LEVEL."""
+        if self._holders.plan(self.workers, may_store=may_store):
+            self.changes.request_step()
 
     @property
     def is_urgent(self) -> bool:
         """Whether leasing is blocked until the next step is stored, so the step must not be delayed."""
-        if self.holders.unlisted or self.changes.rest is not None:
+        if self._holders.unlisted or self.changes.rest is not None:
             return True
-        return self.changes.pending.leased_to > 0 and self._progress.leased_to <= self._next
+        has_reached_leased_to = self.progress.leased_to <= self.records.next_offset
+        return has_reached_leased_to and self.changes.pending.leased_to > 0
+
+    @property
+    def does_step_free_records(self) -> bool:
+        """Whether certain records can be leased only once the next step is stored: those that come again, are
+        woken, or ask for a slot.
+        """
+        pending = self.changes.pending
+        if pending.redeliveries or pending.moves:
+            return True
+        return pending.is_requested and self.parked.count > 0
+
+    @property
+    def may_step_hold_up_others(self) -> bool:
+        """Whether other records, or dead letters, may soon have to wait for the next step."""
+        if self.is_in_order or self.records.is_full:
+            return True
+        pending = self.changes.pending
+        return pending.leased_to > 0 or pending.letter_producer is not None
 
     @property
     def _may_claim(self) -> bool:
+        """Whether a slot that this partition gets would be used."""
         return bool(self.workers) and not self.settings.is_paused
 
     def next_change(self) -> Change | None:
@@ -664,35 +764,39 @@ class LeaseTable(AvailableRecords):
         self._claims = self.parked.claims(change)
         return change._replace(claims=self._claims) if self._claims else change
 
+    def next_holders_change(self) -> HoldersChange | None:
+        """Return what the step of the last `next_change` changes in the stored list of workers."""
+        return self._holders.next_change()
+
     def stored(
         self, now: float, now_ms: int, granted: Sequence[int] = (), waits_ms: Sequence[int] = ()
     ) -> Sequence[Death]:
-        """Apply the last `next_change`, which is now durable, and the slots that its claims have got. Return
-        the messages that failed for good.
+        """Apply the last `next_change`, which is now durable. Return the messages that have failed for good.
+
+        `granted`, `waits_ms`: the coordinator's answer to the claims of that change.
         """
         step = self.changes.stored()
-        self.holders.stored()
+        self._holders.stored()
         if self._claims:
             self.parked.answered(self._claims, granted, waits_ms, now, now_ms)
             self._claims = ()
-        woken = (offset for move in step.moves if move.ticket for offset in range(move.start, move.end))
-        free = [offset for offset in woken if offset in self.places.waking]
-        for part in step.settled if self.placement.source else ():
-            self.placement.finish(part)
+        free = self.records.woken_by(step)
+        self.records.finish(step.settled)
         for offset, entry in step.redeliveries.items():
-            if offset not in self._progress.redeliveries:  # retention has removed the message meanwhile
+            if offset not in self.progress.redeliveries:  # retention has removed the message meanwhile
                 self._interrupt_ordered_workers()
-                continue
-            if entry.is_dead:
+            elif entry.is_dead:
                 self.letters.add(offset, entry)
-                self.placement.finish(Range(offset, offset + 1))
+                self.records.finish([Range(offset, offset + 1)])
             elif entry.is_out or entry.is_cancelled:
-                continue
-            elif not (entry.has_slot and entry.has_rate) or self.parked.take_back(offset, now):
+                continue  # somebody may still hold it
+            elif entry.has_slot and entry.has_rate:  # it was given back with its token
+                if self.parked.take_back(offset, now):
+                    free.append(offset)
+            else:
                 free.append(offset)
         if free:
-            self.placement.place(sorted(free), now, now_ms)
-            self._hold_back()
-        self._advance_next_offset(self._progress.head)
+            self.records.place(free, now, now_ms)
+        self.records.advance_next_offset(self.progress.head)
         self._settle_before(self.log_start)
         return step.deaths

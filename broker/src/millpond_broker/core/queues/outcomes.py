@@ -1,4 +1,9 @@
-"""The outcomes of leased records: they are settled, retried, or become dead letters (rules Q4 and Q5)."""
+"""The outcomes of leased records: they are settled, retried, or become dead letters (rules Q4 to Q6).
+
+The caller has already taken the records from their holder. This module only adds changes to the next step; a
+record that comes again is placed once that step is stored. The callers are `lease_table` for workers,
+`receiving` for receipts, and `joining` for transactions.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +21,18 @@ from millpond_broker.core.queues.progress import Limit, Redelivery, stored_due_m
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 
 REPEATED_MAX: Final = 1000
-"""The maximum number of records in a range of an outcome that are checked for being a repetition."""
+"""How many records of each range are checked for whether their outcome is a repetition."""
 WITHOUT_RIGHT_SECONDS: Final = 60.0
 """The redelivery delay of a record that would be a dead letter, if its worker has no right to make any."""
+_DONE: Final = (Verdict.ACK, Verdict.EXPIRE)
+"""The verdicts after which a worker does not expect the records to come again."""
 
 
 class Outcomes:
     """Decides what happens to records after their lease has ended."""
 
     def __init__(self, places: Places, jitter: Callable[[], float], *, has_letters: bool) -> None:
+        """`jitter`: returns a random number from 0 to 1. `has_letters`: False in a dead-letter topic."""
         self.settings: QueueSettings = DEFAULTS
         self._changes = places.changes
         self._waiting = places.waiting
@@ -37,8 +45,10 @@ class Outcomes:
     ) -> None:
         """Apply a settlement to `parts`, the records that the caller still held, and queue its answer."""
         dead = [part for part in parts if self._apply_verdict(settlement, part, tried, now_ms)]
-        if self._changes.cancelled.count and settlement.verdict not in (Verdict.ACK, Verdict.EXPIRE):
-            dead += [each for part in parts for each in self._changes.cancelled.within(*part)]
+        if self._changes.cancelled.count and settlement.verdict not in _DONE:
+            # Cancelled records do not come again either, so an ordered worker must not wait for them.
+            for part in parts:
+                dead += self._changes.cancelled_in(part)
         if parts == [settlement.records]:
             answer = Settled(settlement.caller, (), (), tuple(dead))
         else:
@@ -53,14 +63,16 @@ class Outcomes:
         unknown = [part for lost in gone for part in self._changes.settled_in(lost)]
         for part in unknown:
             gone.discard(*part)
-        if settlement.verdict not in (Verdict.ACK, Verdict.EXPIRE):
+        if settlement.verdict not in _DONE:
             dead += unknown  # settled records are not redelivered either
             dead += self._detect_repeated_outcome(settlement.ticket, gone)
         return Settled(settlement.caller, tuple(gone), tuple(unknown), tuple(dead))
 
     def _detect_repeated_outcome(self, ticket: int, gone: OffsetSet) -> list[Range]:
-        """Detect an outcome that is repeated because its answer was lost: its records await redelivery or are
-        dead. Remove those records from `gone`, and return the dead ones.
+        """Find the records of `gone` whose outcome the caller only repeats, because the answer was lost.
+
+        Those records await redelivery or are dead, and no other worker has them. Remove them from `gone`, and
+        return the dead ones.
         """
         dead = []
         for start, end in list(gone):
@@ -68,17 +80,23 @@ class Outcomes:
                 if offset in self._changes.progress.deferred or offset in self._waking:
                     gone.discard(offset, offset + 1)
                     continue
-                known = self._changes.latest_redelivery(offset)
-                if known is None or known.ticket <= ticket or known.is_out:
-                    continue
-                is_here = offset in self._waiting or any(
-                    offset in step.redeliveries for step in self._changes.unstored_steps()
-                )
-                if known.is_dead or known.is_parked or is_here:
+                entry = self._changes.latest_redelivery(offset)
+                if entry is None or entry.ticket <= ticket:
+                    continue  # no outcome was applied under this ticket
+                if entry.is_out:
+                    continue  # the holder of a receipt has the record
+                if entry.is_dead:
                     gone.discard(offset, offset + 1)
-                if known.is_dead:
                     dead.append(Range(offset, offset + 1))
+                elif entry.is_parked or self._awaits_lease(offset):
+                    gone.discard(offset, offset + 1)
         return dead
+
+    def _awaits_lease(self, offset: int) -> bool:
+        """Whether a record is in `waiting`, or will be placed once its `Redelivery` is stored."""
+        if offset in self._waiting:
+            return True
+        return any(offset in step.redeliveries for step in self._changes.unstored_steps())
 
     def _apply_verdict(
         self, settlement: Settlement, records: Range, tried: AttemptHistory, now_ms: int
@@ -90,18 +108,15 @@ class Outcomes:
                 if settlement.verdict is Verdict.EXPIRE:
                     self._changes.pending.expired += records.end - records.start
                 return False
-            case Verdict.RELEASE if settlement.limit is not None:
-                entry = self._released(records, tried, 0)
-                self._changes.set_redelivery(records, entry._replace(limit=settlement.limit))
-                return False
-            case Verdict.RELEASE if settlement.is_unstarted and (
-                limit := self._token_of(settlement, records)
-            ):
-                entry = self._released(records, tried, 0)
-                self._changes.set_redelivery(records, entry._replace(limit=limit, has_slot=True))
-                return False
             case Verdict.RELEASE:
-                self.release(records, tried, now_ms, settlement.delay_s or 0.0)
+                if settlement.limit is not None:  # the records are parked until they get a slot
+                    entry = self._released(records, tried, 0)
+                    self._changes.set_redelivery(records, entry._replace(limit=settlement.limit))
+                elif (limit := self._limit_of_kept_token(settlement, records)) is not None:
+                    entry = self._released(records, tried, 0)
+                    self._changes.set_redelivery(records, entry._replace(limit=limit, has_slot=True))
+                else:
+                    self.release(records, tried, now_ms, settlement.delay_s or 0.0)
                 return False
         return self.fail(
             records,
@@ -112,12 +127,18 @@ class Outcomes:
             is_last=settlement.verdict is Verdict.REJECT,
         )
 
-    def _token_of(self, settlement: Settlement, records: Range) -> Limit | None:
-        """Return the limit of a record that keeps its token, since the next one may be hours away."""
-        known = self._changes.progress.redeliveries.get(records.start)
-        if known is None or settlement.delay_s or records.end - records.start > 1:
+    def _limit_of_kept_token(self, settlement: Settlement, records: Range) -> Limit | None:
+        """Return the limit of a released record that keeps its slot and its token, or None (rule Q20).
+
+        One that is given back unstarted and without a delay keeps them, since the next token may be hours
+        away.
+        """
+        if not settlement.is_unstarted or settlement.delay_s:
             return None
-        return known.limit if known.has_rate and known.has_slot else None
+        entry = self._changes.progress.redeliveries.get(records.start)
+        if entry is None or records.end - records.start > 1:
+            return None
+        return entry.limit if entry.has_rate and entry.has_slot else None
 
     def fail(
         self,
@@ -130,32 +151,43 @@ class Outcomes:
         is_last: bool = False,
         is_death: bool = False,
     ) -> bool:
-        """Count a failed attempt, and schedule a retry if one is left. Return whether it was final."""
+        """Count a failed attempt, and schedule a retry if one is left. Return whether the failure was final.
+
+        `delay_s`: the wait before the retry; None: from the list of retries. `is_last`: the worker has
+        rejected the records. `is_death`: the worker was lost.
+        """
         retries_s = self._retries_s(tried)
         failures = tried.failures + 1
         deaths = tried.deaths + is_death
-        cause: Cause = "lost" if is_death else "rejected" if is_last else "failed"
+        cause = _cause_of(is_death=is_death, is_rejected=is_last)
         first_ms, left_s = self._time_limit(records.start, tried, now_ms)
-        is_last = is_last or failures > len(retries_s) or left_s <= 0
-        if is_last and is_death and retries_s and tried.deaths < SUSPECT_DEATHS:
-            # Another message may have killed the worker. This one gets a last attempt, running alone, unless
-            # retries are disabled.
-            is_last = False
+        is_used_up = failures > len(retries_s) or left_s <= 0
+        is_final = is_last or is_used_up
+        may_be_innocent = is_death and tried.deaths < SUSPECT_DEATHS
+        if is_final and may_be_innocent and retries_s:
+            # Another message may have killed the worker. This one gets a last attempt as a suspect, which
+            # runs alone, unless retries are disabled (rule Q6).
+            is_final = False
             deaths = SUSPECT_DEATHS
             delay_s = 0.0
-        if is_last and self._may_dead_letter:
+        if is_final and self._may_dead_letter:
             if self._has_dead_letter_right(tried):
-                for part in self._changes.cancelled.within(*records):
+                for part in self._changes.cancelled_in(records):  # they get no dead letter
                     self._changes.settle(part)
                 for part in self._changes.cancelled.missing(*records):
                     self._make_dead(Death(part, failures, reason, cause), deaths)
                 return True
             delay_s = WITHOUT_RIGHT_SECONDS
-        listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_SECONDS[-1]
-        ticket = self._changes.new_ticket()
+        # A record that cannot fail for good goes on with the last wait of the list.
+        listed_s = RETRIES_SECONDS[-1]
+        if retries_s:
+            listed_s = retries_s[min(failures, len(retries_s)) - 1]
         longest_s = left_s if left_s > 0 else math.inf
-        for offset in range(*records):  # jitter, so that records that fail together do not return together
-            wait_s = min(longest_s, listed_s * (0.9 + 0.2 * self._jitter())) if delay_s is None else delay_s
+        ticket = self._changes.new_ticket()
+        for offset in range(*records):
+            wait_s = delay_s
+            if wait_s is None:  # with jitter, so that records that fail together do not return together
+                wait_s = min(longest_s, listed_s * (0.9 + 0.2 * self._jitter()))
             due_ms = stored_due_ms(now_ms + round(1000 * wait_s), now_ms)
             entry = Redelivery(ticket, due_ms, failures, deaths, reason, first_ms=first_ms)
             self._changes.set_redelivery(Range(offset, offset + 1), entry)
@@ -165,8 +197,9 @@ class Outcomes:
         """Return a failed record's `Redelivery.first_ms`, and the seconds that `give_up_after` leaves it."""
         if self.settings.give_up_after_ms is None:
             return 0, math.inf
-        known = self._changes.latest_redelivery(offset)
-        first_ms = (known.first_ms if known else 0) or tried.delivered_ms or now_ms
+        entry = self._changes.latest_redelivery(offset)
+        stored_first_ms = 0 if entry is None else entry.first_ms
+        first_ms = stored_first_ms or tried.delivered_ms or now_ms
         elapsed_ms: float = now_ms - first_ms
         if is_ahead(first_ms, now_ms):  # one of the two clocks is wrong, so the waits tell the time (rule S5)
             elapsed_ms = 1000 * sum(self._retries_s(tried)[: tried.failures])
@@ -175,16 +208,18 @@ class Outcomes:
     def is_last(self, entry: Redelivery, tried: AttemptHistory, now_ms: int) -> bool:
         """Whether a failure of the attempt that is delivered now is certain to be final."""
         limit_ms = self.settings.give_up_after_ms
-        is_late = limit_ms is not None and 0 < entry.first_ms <= max(now_ms, entry.due_ms) - limit_ms
-        return (
-            (is_late or tried.failures >= len(self._retries_s(tried)))
-            and self._may_dead_letter
-            and self._has_dead_letter_right(tried)
-        )
+        is_out_of_time = limit_ms is not None and 0 < entry.first_ms <= max(now_ms, entry.due_ms) - limit_ms
+        if is_out_of_time or tried.failures >= len(self._retries_s(tried)):
+            return self._may_dead_letter and self._has_dead_letter_right(tried)
+        return False
 
     def _has_dead_letter_right(self, tried: AttemptHistory) -> bool:
         """Whether the holder may fail a record for good. It needs a right only to produce a dead letter."""
-        return tried.may_dead_letter or self._changes.progress.is_closed or not self.settings.dead_letter
+        if tried.may_dead_letter:
+            return True
+        return (
+            self._changes.progress.is_closed or not self.settings.dead_letter
+        )  # no letter would be produced
 
     @property
     def _may_dead_letter(self) -> bool:
@@ -192,13 +227,17 @@ class Outcomes:
         return self._has_letters or self._changes.progress.is_closed
 
     def _retries_s(self, tried: AttemptHistory) -> Sequence[float]:
+        """Return the waits before retries: the holder's, or else the queue's, or else the default ones."""
         if tried.retries_s is not None:
             return tried.retries_s
-        of_queue = self.settings.retries_ms
-        return RETRIES_SECONDS if of_queue is None else [delay / 1000 for delay in of_queue]
+        if self.settings.retries_ms is None:
+            return RETRIES_SECONDS
+        return [delay_ms / 1000 for delay_ms in self.settings.retries_ms]
 
     def _make_dead(self, death: Death, deaths: int) -> None:
-        changes, (records, failures, reason, _) = self._changes, death
+        """Store a final failure. `deaths`: how many of the attempts ended with the death of a worker."""
+        changes = self._changes
+        records, failures, reason, _ = death
         changes.pending.deaths.append(death)
         if changes.progress.is_closed:
             changes.settle(records, is_finished=False)  # already a dead letter, which stays where it is
@@ -220,10 +259,19 @@ class Outcomes:
         self._changes.set_redelivery(records, entry._replace(due_ms=stored_due_ms(entry.due_ms, now_ms)))
 
     def _released(self, records: Range, tried: AttemptHistory, due_ms: int) -> Redelivery:
+        """Return the `Redelivery` of records that come again without a further failure."""
         entry = Redelivery(
             self._changes.new_ticket(), due_ms, tried.failures, tried.deaths, is_fresh=tried.is_fresh
         )
-        known = self._changes.latest_redelivery(records.start) if records.end - records.start == 1 else None
-        if known is not None and not known.is_out:  # ordered delivery leases records before they are due
-            entry = entry._replace(due_ms=max(due_ms, known.due_ms), reason=known.reason)
+        if records.end - records.start == 1:  # a record that has failed before is leased alone
+            before = self._changes.latest_redelivery(records.start)
+            if before is not None and not before.is_out:
+                # Ordered delivery leases a record before it is due, so the record keeps the rest of its wait.
+                entry = entry._replace(due_ms=max(due_ms, before.due_ms), reason=before.reason)
         return entry
+
+
+def _cause_of(*, is_death: bool, is_rejected: bool) -> Cause:
+    if is_death:
+        return "lost"
+    return "rejected" if is_rejected else "failed"

@@ -1,7 +1,12 @@
 """A leader's stored state of a queue, its changes not stored yet, and the answers that wait (rule Q1).
 
-Changes are gathered in `pending`. `next_change` makes the next step of them, one at a time, and `stored`
-reports that the step is durable. Only then does `progress` change, and are the step's answers sent.
+Changes are gathered in `pending`. `next_change` makes the next *step* of them, and `stored` reports that the
+step is durable. One step is stored at a time. Only then does `progress` change, and are the step's answers
+sent. The exceptions change `progress` at once: moves, and the settling of records that must not be leased
+meanwhile.
+
+The lease table and its parts write to the steps directly. All other modules use the methods of
+`PendingChanges`.
 """
 
 from __future__ import annotations
@@ -28,6 +33,7 @@ from millpond_broker.core.queues.progress import (
 )
 
 TICKETS_OF_LOAD: Final = 1 << 32
+"""A ticket is the number of its load times this, plus a count. So tickets also grow from leader to leader."""
 REASON_CHARACTERS_MAX: Final = 1000
 """Longer reasons are shortened."""
 STEP_CHARACTERS_MAX: Final = 40_000
@@ -55,11 +61,14 @@ class Death(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Step:
-    """Changes that are stored together, and the answers that wait for them."""
+    """Changes that are stored together, and the answers that wait for them. The fields without a description
+    are those of `Change`.
+    """
 
     settled: list[Range] = field(default_factory=list)
     redeliveries: dict[int, Redelivery] = field(default_factory=dict)
     answers: list[Answer] = field(default_factory=list)
+    """What is sent to callers once the step is stored."""
     leased_to: int = 0
     letter_producer: LetterProducer | None = None
     reopened: OffsetSet = field(default_factory=OffsetSet)
@@ -73,14 +82,17 @@ class Step:
     """The number of records that were settled with `PendingChanges.settle`."""
     rejected: int = 0
     """How many of the settled records the queue's filter has rejected."""
-    has_claims: bool = False
+    is_requested: bool = False
     """Whether the step is to be stored even without changes, to ask for slots or to list workers."""
     moves: list[Move] = field(default_factory=list)
 
     def __bool__(self) -> bool:
+        """Whether the step has to be stored."""
         # The other fields are only ever set together with one of these.
-        return bool(self.has_claims or self.moves) or bool(
-            self.settled
+        return bool(
+            self.is_requested
+            or self.moves
+            or self.settled
             or self.redeliveries
             or self.answers
             or self.leased_to
@@ -89,19 +101,20 @@ class Step:
         )
 
     def add_settled(self, records: Range) -> None:
-        """Add settled records. Those that came one by one are stored as one range."""
+        """Add settled records. If they directly follow the last ones, both become one range."""
         if self.settled and self.settled[-1].end == records.start:
             self.settled[-1] = Range(self.settled[-1].start, records.end)
         else:
             self.settled.append(records)
 
     def split(self) -> Step | None:
-        """Split off a step with the first moves and redeliveries, if there are too many for one step. Answers
-        wait for the last part.
+        """If this step is too large, take its first moves and redeliveries out, and return them as a step.
+
+        Return None if it fits. The answers stay here, so they wait for the last part.
         """
         first = Step(leased_to=self.leased_to, moves=self.moves[:STEP_RECORDS_MAX])
         characters = 0
-        if len(self.moves) <= STEP_RECORDS_MAX:
+        if len(self.moves) <= STEP_RECORDS_MAX:  # no redelivery is stored before a move
             for offset, entry in self.redeliveries.items():
                 characters += len(entry.reason)
                 if len(first.redeliveries) >= STEP_RECORDS_MAX or characters > STEP_CHARACTERS_MAX:
@@ -133,7 +146,7 @@ class Step:
 
 class PendingChanges:
     """A leader's copy of a queue's stored `progress`, and the changes that the coordinator has yet to store:
-    the step in flight (`storing`), and the next one (`pending`).
+    the step in flight (`storing`), perhaps its remainder (`rest`), and the next step (`pending`).
     """
 
     def __init__(self, progress: Progress, load: int) -> None:
@@ -141,7 +154,9 @@ class PendingChanges:
         self.pending = Step()
         self.storing: Step | None = None
         self.rest: Step | None = None
-        """What is left of changes that were too many for one step. It takes no more, so that it ends."""
+        """What is left of changes that were too many for one step. New changes go to `pending` instead, or
+        the answers in here might wait for ever.
+        """
         self.answers: Final[deque[Answer]] = deque()
         """Answers whose steps are stored, ready to be sent to their callers."""
         self.settling = 0
@@ -153,6 +168,7 @@ class PendingChanges:
         self.never_ran: Final[dict[int, None]] = {}
         """The latest records that were settled by a cancellation before any handler had begun them."""
         self._ticket = load * TICKETS_OF_LOAD
+        """The last ticket that was given out."""
 
     def new_ticket(self) -> int:
         """Return a ticket that is greater than all earlier ones (rule Q2)."""
@@ -161,8 +177,25 @@ class PendingChanges:
 
     # --- what is to be stored -------------------------------------------------------------------------
 
+    def request_step(self) -> None:
+        """Have the next step stored even if it has no changes, since it carries claims or a list
+        of workers.
+        """
+        self.pending.is_requested = True
+
+    def answer_when_stored(self, answer: Answer) -> None:
+        """Have `pop_answers` yield this answer once all changes so far are stored."""
+        self.pending.answers.append(answer)
+
+    def withdraw_answer(self) -> Answer:
+        """Take back the answer that was just added, for a caller that waits for the step in its own way."""
+        return self.pending.answers.pop()
+
     def settle(self, records: Range, *, is_finished: bool = True) -> None:
-        """Settle records, so that they are not leased again. Unfinished dead letters can be reopened."""
+        """Settle records, so that they are not leased again.
+
+        `is_finished`: in a dead-letter topic, the records also cannot be reopened any more (rule Q10).
+        """
         self.pending.add_settled(records)
         self.pending.settling += records.end - records.start
         self.settling += records.end - records.start
@@ -174,11 +207,14 @@ class PendingChanges:
         settled instead, unless they are still held.
         """
         entry = entry._replace(reason=entry.reason[:REASON_CHARACTERS_MAX])
-        if entry.failures and not entry.first_ms and (known := self.latest_redelivery(records.start)):
-            entry = entry._replace(first_ms=known.first_ms)  # it lasts for as long as the count of failures
+        if entry.failures and not entry.first_ms:
+            before = self.latest_redelivery(records.start)
+            if before is not None:  # the time of the first failure lasts as long as the count of failures
+                entry = entry._replace(first_ms=before.first_ms)
         redeliveries = self.pending.redeliveries
         for offset in range(*records):
-            redeliveries.pop(offset, None)  # keeps the order of tickets, in which letters are produced (Q9)
+            # The entries stay in the order of their tickets, in which dead letters are produced (rule Q9).
+            redeliveries.pop(offset, None)
             if not self.cancelled.count or offset not in self.cancelled:
                 redeliveries[offset] = entry
             elif entry.is_out:
@@ -188,9 +224,44 @@ class PendingChanges:
                 if entry.is_fresh:
                     self.note_never_ran(offset)
 
+    def replace_redelivery(self, offset: int, entry: Redelivery) -> None:
+        """Store exactly this `Redelivery` for a record, which stays with its holder."""
+        self.pending.redeliveries[offset] = entry
+
+    def mark_cancelled(self, offset: int, entry: Redelivery) -> None:
+        """Store that a record, which somebody may hold, is cancelled. `entry`: its latest `Redelivery`."""
+        if offset not in self.cancelled:
+            self.cancelled.add(offset, offset + 1)
+            self.replace_redelivery(offset, entry._replace(is_cancelled=True))
+
+    def reopen(self, records: Range) -> None:
+        """Let settled records be leased again (rule Q10)."""
+        self.pending.reopened.add(*records)
+        self.never_ran.clear()  # some of those may run now
+
+    def undo_reopening(self, records: Range) -> None:
+        """Take records out of what the next step reopens. A step reopens last, which would undo its
+        settling.
+        """
+        self.pending.reopened.discard(*records)
+
+    def finish_dead_letters(self, records: OffsetSet) -> None:
+        """In a dead-letter topic, settle records so that they cannot be reopened."""
+        self.pending.settled += records
+        self.pending.finished += records
+
+    def close(self, records: Range) -> None:
+        """In a dead-letter topic, count the next new records as settled, and lease only reopened ones from
+        now on. This applies to `progress` at once.
+        """
+        self.pending.settled.append(records)
+        self.pending.leased_to = max(self.pending.leased_to, records.end)
+        self.pending.is_closed = True
+        self.progress.apply(Change([records], leased_to=records.end, is_closed=True))
+
     def move(self, move: Move) -> None:
-        """Defer or wake records. Unlike other changes, this applies to `progress` at once: no answer depends
-        on it, and woken records are not leased before it is stored.
+        """Defer or wake records. This applies to `progress` at once: no answer depends on a move, and woken
+        records are not leased before their move is stored.
         """
         self.progress.move(move)
         self.pending.moves.append(move)
@@ -219,14 +290,16 @@ class PendingChanges:
         for step in self.unstored_steps():
             if offset in step.redeliveries:
                 return step.redeliveries[offset]
-        for row in self.progress.deferred.rows(offset, offset + 1) if self.progress.deferred.count else ():
-            return redelivery_of(row) if row.note.was_leased else None
+        if self.progress.deferred.count:
+            row = next(self.progress.deferred.rows(offset, offset + 1), None)
+            if row is not None:
+                return redelivery_of(row) if row.note.was_leased else None
         return self.progress.redeliveries.get(offset)
 
     # --- what is on its way ---------------------------------------------------------------------------
 
     def unstored_steps(self) -> Iterator[Step]:
-        """Steps that are not known to be durable."""
+        """The steps that are not known to be durable, the newest first."""
         yield self.pending
         if self.rest is not None:
             yield self.rest
@@ -248,6 +321,15 @@ class PendingChanges:
             for step in self.unstored_steps()
         )
 
+    def cancelled_in(self, records: Range) -> Iterator[Range]:
+        """The parts of `records` that are in `cancelled`."""
+        return self.cancelled.within(*records)
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether there are changes for which no step has begun."""
+        return bool(self.pending)
+
     @property
     def has_changes(self) -> bool:
         """Whether a step is pending or being stored."""
@@ -256,27 +338,42 @@ class PendingChanges:
     # --- storing --------------------------------------------------------------------------------------
 
     def next_change(self) -> Change | None:
-        """The next step to store. None while one is under way, or if there is nothing to store. A step whose
-        outcome is not known must be repeated until it is known.
+        """Begin the next step, and return its change. None: a step is under way, or there is nothing to
+        store.
+
+        The caller has to repeat the change until it knows that it is stored, and then call `stored`.
         """
         if self.storing is not None or not self.has_changes:
             return None
         if self.rest is None:
-            self.rest, self.pending = self.pending, Step()
+            self.rest = self.pending
+            self.pending = Step()
         self.storing = self.rest.split()
         if self.storing is None:
             self.storing = self.rest
             self.rest = None
         return self.storing.change()
 
+    @property
+    def rejected_in_flight(self) -> int:
+        """How many of the records that the step in flight settles were rejected by the queue's filter."""
+        assert self.storing is not None, "a step is under way"
+        return self.storing.rejected
+
     def stored(self) -> Step:
         """Apply the step that `next_change` returned, now that it is durable, and return it."""
         step = self.storing
         self.storing = None
         assert step is not None, "a step was under way"
-        self.progress.apply(step.change()._replace(moves=()))
+        self.progress.apply(step.change()._replace(moves=()))  # the moves are applied already
         self.settling -= step.settling
-        for part in step.settled if self.cancelled.count else ():
-            self.cancelled.discard(*part)
+        if self.cancelled.count:
+            for part in step.settled:
+                self.cancelled.discard(*part)
         self.answers.extend(step.answers)
         return step
+
+    def pop_answers(self) -> Iterator[Answer]:
+        """Remove and yield the answers whose steps are stored."""
+        while self.answers:
+            yield self.answers.popleft()

@@ -1,6 +1,7 @@
 """Hands out records with receipts to callers without a stream, and accepts their outcomes (rule Q2).
 
-The lease, its ticket and its deadline are stored before the caller gets the records.
+The lease, its ticket and its deadline are stored before the caller gets the records. `queues/service.py`
+calls these functions.
 """
 
 from __future__ import annotations
@@ -24,30 +25,32 @@ def receive(
     end: int,
     may_dead_letter: bool = True,
 ) -> list[Lease]:
-    """Lease up to `records_max` records with receipts, new ones up to offset `end`. The answer `Received`
-    follows once the leases are stored. `may_dead_letter`: whether the caller has the right to make dead
-    letters.
+    """Lease up to `records_max` records with receipts, new ones up to offset `end`.
+
+    The answer `Received` follows once the leases are stored. `may_dead_letter`: whether the caller has the
+    right to make dead letters.
     """
     changes = table.changes
     leases = []
-    for records, known, _ in table.pick(records_max, now, end):
-        is_last = table.outcomes.is_last(
-            known, AttemptHistory(known.failures, known.deaths, may_dead_letter=may_dead_letter), now_ms
-        )
+    for records, before, _ in table.records.pick(records_max, now, end):
+        tried = AttemptHistory(before.failures, before.deaths, may_dead_letter=may_dead_letter)
+        is_last = table.outcomes.is_last(before, tried, now_ms)
         ticket = changes.new_ticket()
-        lease = Lease(ticket, records, known.failures, known.deaths, is_last=is_last, is_fresh=known.is_fresh)
-        due_ms = now_ms + round(1000 * lease_s)
-        entry = Redelivery(lease.ticket, due_ms, known.failures, known.deaths, is_out=True)
-        if table.settings.give_up_after_ms is not None:
-            entry = entry._replace(first_ms=known.first_ms or now_ms)
+        lease = Lease(
+            ticket, records, before.failures, before.deaths, is_last=is_last, is_fresh=before.is_fresh
+        )
+        deadline_ms = now_ms + round(1000 * lease_s)
+        entry = Redelivery(ticket, deadline_ms, before.failures, before.deaths, is_out=True)
+        if table.settings.give_up_after_ms is not None:  # only this entry remembers the time of the delivery
+            entry = entry._replace(first_ms=before.first_ms or now_ms)
         changes.set_redelivery(records, entry)
-        table.receipts.add(records, lease.ticket, now + lease_s)
+        table.receipts.add(records, ticket, now + lease_s)
         if not may_dead_letter:
-            table.receipts.not_to_dead_letter.update(range(*records))
+            table.receipts.forbid_dead_letters(records)
         leases.append(lease)
-    table.look_ahead(now)
+    table.records.look_ahead(now)
     if leases:
-        changes.pending.answers.append(Received(caller, leases))
+        changes.answer_when_stored(Received(caller, leases))
     return leases
 
 
@@ -57,9 +60,7 @@ def settle(table: LeaseTable, settlements: Iterable[Settlement], now_ms: int) ->
         parts = table.receipts.held(settlement.ticket, settlement.records)
         tried = AttemptHistory(0, 0)
         for part in parts:
-            known = table.changes.latest_redelivery(part.start)
-            assert known is not None, "it is out"
-            tried = AttemptHistory(known.failures, known.deaths)  # the same for all records of a ticket
+            tried = table.receipts.history_of(part.start)
             table.receipts.end(part)
         table.outcomes.conclude(settlement, parts, tried, now_ms)
 
@@ -73,7 +74,9 @@ def extend(
     now: float,
     now_ms: int,
 ) -> None:
-    """Extend deadlines. `Settled` lists the records that the caller no longer held."""
+    """Move the deadlines of records, given with their tickets, to `lease_s` from now. The answer `Settled`
+    lists the records that the caller no longer held.
+    """
     lost = OffsetSet()
     for ticket, records in held:
         lost.add(*records)
@@ -81,9 +84,6 @@ def extend(
             lost.discard(*part)
             table.receipts.add(part, ticket, now + lease_s)
             for offset in range(*part):
-                known = table.changes.latest_redelivery(offset)
-                assert known is not None, "it is out"
-                table.changes.pending.redeliveries[offset] = known._replace(
-                    due_ms=now_ms + round(1000 * lease_s)
-                )
-    table.changes.pending.answers.append(Settled(caller, tuple(lost)))
+                entry = table.receipts.entry_of(offset)._replace(due_ms=now_ms + round(1000 * lease_s))
+                table.changes.replace_redelivery(offset, entry)
+    table.changes.answer_when_stored(Settled(caller, tuple(lost)))

@@ -79,8 +79,7 @@ class RestoreSteps:
             return []
         self._page = None
         self._last_page = first
-        deferred.pages[first].check()
-        end = first + deferred.pages[first].places[-1] + 1
+        end = deferred.check_page(first)
         if deferred.page_of(end - 1) != first:
             raise ValueError("a page has offsets of another")
         deferred.discard(self._log_end, max(end, OFFSET_MAX))

@@ -180,7 +180,7 @@ class Parked:
             return
         if entry.has_rate:
             self._refunds[offset] = entry.limit.key
-            self._changes.pending.has_claims = True
+            self._changes.request_step()
 
     def take_back(self, offset: int, now: float) -> bool:
         """Return whether a record that a worker has given back may keep its token.
@@ -245,7 +245,7 @@ class Parked:
             self._ask(key)
         if may_claim:
             if changes.storing is None and (self._reports or (self._asking and self._has_claims())):
-                changes.pending.has_claims = True
+                changes.request_step()
         elif idle := [at for at in changes.progress.slots if at in self._waiting]:
             self._waiting.discard(OffsetSet((offset, offset + 1) for offset in idle))
             for offset in idle:

@@ -1,4 +1,8 @@
-"""The queue of open records that await a lease."""
+"""The queue of open records that await a lease.
+
+It has the records that come again, and in an ordered queue also new ones. The placements and `slots` add
+them, and `available_records` takes them.
+"""
 
 from __future__ import annotations
 
@@ -8,29 +12,35 @@ from collections.abc import Collection
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet
 
+_Entry = tuple[float, int, float]
+"""A record's sort key, offset and due time. It is a plain tuple, since one is made for each record."""
+
 
 class Waiting:
-    """Records ordered by due time, or by offset in ordered delivery (rule Q7)."""
+    """Records ordered by due time, or by offset in ordered delivery (rule Q7). Times are monotonic."""
 
     def __init__(self) -> None:
         self.is_in_order = False
         self.next_at = math.inf
-        """From when the next record can be leased. In ordered delivery, that is before it is due."""
+        """From when the first record can be leased. In ordered delivery that is at once, even if the record
+        is not due: its lease tells the worker how long to wait.
+        """
         self.taken = 0
         """How many records were popped so far."""
-        self._there: dict[int, tuple[float, int, float]] = {}
-        """(sort key, offset, due time) of each record."""
-        self._heap: list[tuple[float, int, float]] = []
-        """The same, and obsolete items, of which none is first."""
-        self._end = OFFSET_MAX
+        self._entries: dict[int, _Entry] = {}
+        """The entry of each record, by offset."""
+        self._heap: list[_Entry] = []
+        """The same entries, and obsolete ones of records that were removed. The first is never obsolete."""
+        self._held_from = OFFSET_MAX
+        """No record from this offset on can be leased."""
         self._greatest = -1
         """No record with a greater offset was ever added."""
 
     def __contains__(self, offset: int) -> bool:
-        return offset in self._there
+        return offset in self._entries
 
     def __len__(self) -> int:
-        return len(self._there)
+        return len(self._entries)
 
     def sort(self, *, in_order: bool) -> None:
         """Order the records by offset (ordered queues) or by due time."""
@@ -39,75 +49,100 @@ class Waiting:
             self._sort_again()
 
     def hold_from(self, end: int) -> None:
-        """Let no record from this offset on become due."""
-        before = self._end
-        self._end = end
+        """Let no record from this offset on be leased, until the next call."""
+        before = self._held_from
+        self._held_from = end
         if self.is_in_order:
             self._update_next_at()
-        elif before != end and min(before, end) <= self._greatest:
+        elif before != end and min(before, end) <= self._greatest:  # the sort key of a record may change
             self._sort_again()
 
-    def _entry(self, offset: int, due_at: float) -> tuple[float, int, float]:
-        return 0.0 if self.is_in_order else due_at if offset < self._end else math.inf, offset, due_at
+    def _entry(self, offset: int, due_at: float) -> _Entry:
+        if self.is_in_order:
+            return 0.0, offset, due_at  # the sort keys are equal, so the offsets decide
+        if offset >= self._held_from:
+            return math.inf, offset, due_at  # behind all records that can be leased
+        return due_at, offset, due_at
 
     def _sort_again(self) -> None:
-        self._there = {offset: self._entry(offset, due_at) for _, offset, due_at in self._there.values()}
-        self._heap = sorted(self._there.values())
+        self._entries = {offset: self._entry(offset, due_at) for _, offset, due_at in self._entries.values()}
+        self._heap = sorted(self._entries.values())
         self._update_next_at()
 
     def _update_next_at(self) -> None:
+        """Drop obsolete entries from the top of the heap, and set `next_at` from the first record."""
         heap = self._heap
-        while heap and self._there.get(heap[0][1]) is not heap[0]:
-            heapq.heappop(heap)
-        if not heap or heap[0][1] >= self._end:
-            self.next_at = math.inf
-        else:
-            self.next_at = -math.inf if self.is_in_order else heap[0][2]
+        while heap:
+            _, offset, due_at = entry = heap[0]
+            if self._entries.get(offset) is not entry:
+                heapq.heappop(heap)
+            elif offset >= self._held_from:
+                break
+            else:
+                self.next_at = -math.inf if self.is_in_order else due_at
+                return
+        self.next_at = math.inf
 
     def add(self, offset: int, due_at: float) -> None:
-        """Add a record that may be leased from `due_at` on."""
-        entry = self._there[offset] = self._entry(offset, due_at)
+        """Add a record that is due at `due_at`."""
+        entry = self._entries[offset] = self._entry(offset, due_at)
         self._greatest = max(offset, self._greatest)
         heapq.heappush(self._heap, entry)
         self._update_next_at()
 
-    def first(self) -> tuple[int, float] | None:
-        """The offset and due time of the next record, or None."""
-        return self._heap[0][1:] if self._heap else None
+    def first_offset(self) -> int | None:
+        """The offset of the first record; None if no record waits."""
+        if not self._heap:
+            return None
+        _, offset, _ = self._heap[0]
+        return offset
 
-    def pop(self) -> tuple[int, float]:
-        """Remove the next record, and return its offset and due time."""
+    def first_due_at(self) -> float | None:
+        """The due time of the first record; None if no record waits."""
+        if not self._heap:
+            return None
+        _, _, due_at = self._heap[0]
+        return due_at
+
+    def pop(self) -> float:
+        """Remove the first record, and return its due time."""
         _, offset, due_at = heapq.heappop(self._heap)
-        del self._there[offset]
+        del self._entries[offset]
         self.taken += 1
         self._update_next_at()
-        return offset, due_at
+        return due_at
 
     def pop_if_next(self, offset: int, now: float) -> bool:
-        """Remove a record if it is the next one, and can be leased now."""
-        return self.next_at <= now and self._heap[0][1] == offset and bool(self.pop())
+        """Remove a record if it is the first one, and can be leased now. Return whether it was removed."""
+        if self.next_at > now:
+            return False
+        _, first, _ = self._heap[0]
+        if first != offset:
+            return False
+        self.pop()
+        return True
 
     def remove(self, offset: int) -> None:
         """Remove a record that is here."""
-        del self._there[offset]
-        if len(self._heap) > 2 * len(self._there):
-            self._heap = sorted(self._there.values())
+        del self._entries[offset]
+        if len(self._heap) > 2 * len(self._entries):  # over half of the heap is obsolete
+            self._heap = sorted(self._entries.values())
         self._update_next_at()
 
     def discard(self, records: OffsetSet) -> list[int]:
         """Remove records, and return those that were here."""
-        found = among(self._there, records)
-        for offset in found:
+        removed = among(self._entries, records)
+        for offset in removed:
             self.remove(offset)
-        return found
+        return removed
 
     def offsets(self) -> list[int]:
         """The offsets of all waiting records, in no order."""
-        return list(self._there)
+        return list(self._entries)
 
 
 def among(offsets: Collection[int], records: OffsetSet) -> list[int]:
-    """Return the offsets that are in both, at the cost of the smaller one."""
+    """Return the offsets that are in both collections. The cost is the size of the smaller one."""
     if records.count < len(offsets):
         return [offset for part in records for offset in range(*part) if offset in offsets]
     return [offset for offset in offsets if offset in records]

@@ -18,7 +18,7 @@ class Queue:
         )
         self.table.advance(0, messages)
         self.now = 0.0
-        self.progress = self.table._progress
+        self.progress = self.table.progress
 
     def connect(self, worker="a", holds=(), begin=None, redriven_only=False, **terms):
         terms = Terms(**terms)

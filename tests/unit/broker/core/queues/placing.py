@@ -56,7 +56,7 @@ class Queue:
 
     def connect(self):
         self.held, self.failed = {}, set()
-        self.table.interrupted.clear()
+        self.table.take_interrupted()
         self.table.connect("w", (), self.now, self.terms)
 
     def lead(self):
@@ -64,10 +64,10 @@ class Queue:
         table.advance(0, len(span))
         table.renew("w", self.now)
         table.tick(self.now, self.now_ms)
-        while table.wanted_key is not None:
-            keys = hashed(span, span, self.keys, table.placement.source, self.size_bytes)
-            table.take_keys(keys, self.now, self.now_ms)
-        if table.interrupted:
+        while table.records.wanted_key is not None:
+            keys = hashed(span, span, self.keys, table.records.key_source, self.size_bytes)
+            table.records.take_keys(keys, self.now, self.now_ms)
+        if table._interrupted:
             self.connect()
 
     def store(self):

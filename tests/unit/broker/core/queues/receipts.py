@@ -17,7 +17,7 @@ def now_ms(queue):
 
 
 def received(queue, messages):
-    queue.table.look_ahead(queue.now)
+    queue.table.records.look_ahead(queue.now)
     queue.store()
     receiving.receive(
         queue.table, None, messages, LEASE_SECONDS, now=queue.now, now_ms=now_ms(queue), end=1 << 62
@@ -44,5 +44,5 @@ def after_a_fail_over(queue):
         jitter=lambda: 0.5,
     )
     queue.table.follow(QueueSettings(retries_ms=(0,)))
-    queue.progress = queue.table.changes.progress
+    queue.progress = queue.table.progress
     queue.table.advance(0, 100)

@@ -47,13 +47,13 @@ def test_deferred_messages_their_index_and_their_copies_agree_with_a_dictionary(
         assert [*deferred.rows_of(key)] == [row for row in rows if row.key == key]
         if same := sorted({row.key for row in rows if row.key & KIND == key & KIND}):
             assert deferred.index.after(key) == next((each for each in same if each > key), same[0])
-        assert (deferred.index.distinct[key & KIND], key in deferred.index) == (len(same), key in same)
+        assert (deferred.count_keys(key & KIND), key in deferred.index) == (len(same), key in same)
         if step % 40 == 0:
             copies.append((deferred.copy(), rows))
             deferred = reloaded(deferred) if step % 80 else deferred
     assert all([*each.rows()] == rows for each, rows in copies)
     reasons = Counter(row.note.reason for row in model.values() if row.note.failures)
-    assert sum((each.reasons for each in deferred.pages.values()), Counter()) == reasons
+    assert sum(deferred.reasons_by_page(), Counter()) == reasons
 
 
 def test_a_message_with_its_own_long_reason_takes_a_few_dozen_bytes():

@@ -51,9 +51,11 @@ def table_of(count, progress=None, epoch_start=0):
 
 
 def judge(table, is_accepted):
-    while (start := table.unjudged) is not None:
-        table.take_verdicts(start, [*map(is_accepted, range(start, min(start + 700, table.high_watermark)))])
-    table.settle_rejected(0)
+    while (start := table.records.unjudged) is not None:
+        table.records.take_verdicts(
+            start, [*map(is_accepted, range(start, min(start + 700, table.high_watermark)))]
+        )
+    table.records.settle_rejected(0)
 
 
 def work(table, is_accepted, now=0):
@@ -62,9 +64,9 @@ def work(table, is_accepted, now=0):
     done = []
     while (
         table.changes.has_changes
-        or table.available(now)
-        or table.may_settle_rejected
-        or table.unjudged is not None
+        or table.records.available(now)
+        or table.records.may_settle_rejected
+        or table.records.unjudged is not None
     ):
         if table.next_change() is not None:
             table.stored(now, 0)
@@ -86,13 +88,13 @@ def test_only_matches_are_backlog_and_the_stored_state_stays_small():
     assert [each.offset for each in list_records(table, State.READY, 0, 8990, 9)] == [8992, 8995, 8998]
     assert locate(table, 8999, 0).state is State.SETTLED
     assert work(table, is_accepted) == [*range(1, 9000, 3)]
-    assert table.changes.progress.head == 9000
+    assert table.progress.head == 9000
 
 
 def test_a_count_says_how_many_of_its_messages_the_filter_may_still_reject():
     table = table_of(10)
     assert (describe(table, 0).ready, describe(table, 0).unjudged) == (10, 10)
-    table.take_verdicts(0, [True, False, False, False])
+    table.records.take_verdicts(0, [True, False, False, False])
     assert (describe(table, 0).ready, describe(table, 0).unjudged) == (7, 6)
     assert describe(table, 0, end=4).unjudged == 0
     judge(table, lambda offset: offset == 9)
@@ -124,9 +126,9 @@ def test_a_new_leader_judges_what_the_last_one_may_have_leased():
 
 def test_an_open_transaction_delays_only_what_follows_its_start():
     table = table_of(4, Progress(leased_to=8), epoch_start=8)
-    table.take_verdicts(0, [True, False] * 2)
-    table.take_verdicts(table.unjudged, [True, False] * 3)
-    assert (table.unjudged, table.filter_verdicts.end) == (None, 8)
+    table.records.take_verdicts(0, [True, False] * 2)
+    table.records.take_verdicts(table.records.unjudged, [True, False] * 3)
+    assert (table.records.unjudged, table.filter_verdicts.end) == (None, 8)
     table.tick(60, 0)
     table.connect("other", (), 60)
     table.next_change(), table.stored(60, 0)
@@ -150,7 +152,7 @@ def test_a_filter_drops_nothing_before_the_first_worker():
     table = table_of(9000)
     judge(table, lambda offset: offset == 8500)
     assert not table.changes.has_changes
-    assert not table.may_settle_rejected
+    assert not table.records.may_settle_rejected
     found = describe(table, 0)
     assert (found.ready, found.oldest_offset, table.first_accepted(0)) == (1, 8500, 8500)
     assert [each.offset for each in list_records(table, State.READY, 0, 0, 9)] == [8500]
@@ -172,5 +174,5 @@ def test_rejected_records_are_one_range_and_do_not_count_as_work():
     for count in range(1, 50):
         table.advance(0, count)
         judge(table, lambda _: False)
-    counters.count(change := table.next_change(), table.changes.storing.rejected)
+    counters.count(change := table.next_change(), table.changes.rejected_in_flight)
     assert (change.settled, counters.settled) == ((Range(0, 49),), 0)

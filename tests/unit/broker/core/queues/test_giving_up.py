@@ -82,7 +82,7 @@ def test_the_time_outlasts_a_new_leader_and_being_deferred(first_ms):
     progress = Progress()
     progress.apply(change_of(event, None, *marks))
     progress.move(Move(0, 1))
-    packed = progress.deferred.pages[0].pack()
+    packed = progress.deferred._pages[0].pack()
     (note,) = json.loads(zlib.decompress(packed.partition(b"\n")[2]).partition(b"\n")[0])[1]
     assert len(note) == 7 + bool(first_ms)
     loaded = DeferredMessages()

@@ -43,10 +43,10 @@ class Queue:
     def store(self, now=0.0):
         table = self.table
         table.tick(now, 0)
-        table.changes.pending.has_claims = table.holders.plan(table.workers, may_store=self.may_store)
+        table.plan_holders(may_store=self.may_store)
         if (change := table.next_change()) is not None:
             self.step += 1
-            self.last = StoreProgress(KEY, self.load, self.step, change, holders=table.holders.next_change())
+            self.last = StoreProgress(KEY, self.load, self.step, change, holders=table.next_holders_change())
             self.ask(self.last)
             table.stored(now, 0)
 

@@ -83,7 +83,7 @@ def test_a_new_leader_leases_nothing_of_a_transaction_that_is_still_open():
     queue.now = 100.0
     queue.connect("w")
     assert [lease.records for lease in queue.take("w", 9)] == [(0, 1)]
-    assert not queue.table.available(queue.now)
+    assert not queue.table.records.available(queue.now)
     queue.table.advance(0, 3)
     assert [lease.records for lease in queue.take("w", 9)] == [(1, 2), (2, 3)]
 

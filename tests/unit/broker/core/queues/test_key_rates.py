@@ -64,7 +64,7 @@ def test_keys_that_wait_for_an_hour_are_deferred_cost_no_step_and_outlast_a_fail
     assert (queue.step <= 1, queue.listed(State.WAITING)) == (True, [*range(61, 121)])
     queue.now += 5 * HOUR
     queue.run(handle, credit=0, steps=100)
-    assert (len(queue.table.waiting), queue.table.parked.count <= 16) == (3, True)
+    assert (len(queue.table._waiting), queue.table.parked.count <= 16) == (3, True)
     queue.run(handle)
     assert sorted(queue.done[60:]) == [*range(61, 121)]
     queue.terms = queue.terms._replace(order="key")
@@ -195,7 +195,7 @@ def test_a_token_that_no_worker_takes_does_not_stop_other_priorities():
         group.run(0.1, low, high)
         for lease in high.take():
             high.settle(lease)
-    assert high.table.changes.progress.head == 5
+    assert high.table.progress.head == 5
 
 
 def test_old_tokens_do_not_fill_the_bucket_of_a_lowered_rate():

@@ -311,12 +311,12 @@ def test_workers_whose_messages_wait_for_one_that_is_gone_have_to_connect_again(
         queue.connect("a", order="key", retries_s=(60.0,))
         (lease,) = queue.take("a", 4)
         queue.settle(lease._replace(records=Range(0, 1)), Verdict.NACK)
-        assert not queue.table.interrupted
+        assert not queue.table._interrupted
         if is_trimmed:
             queue.table.advance(1, 10)
         else:
             queue.table.drop(OffsetSet([Range(0, 1)]))
-        assert list(queue.table.interrupted) == ["a"]
+        assert list(queue.table._interrupted) == ["a"]
 
 
 def test_a_worker_that_knows_no_order_gets_one_message_at_a_time():
@@ -352,7 +352,7 @@ def test_the_settings_of_a_queue_count_for_each_lease():
     queue.connect()
     (lease, other) = queue.take()[0], queue.take()[0]
     queue.table.follow(QueueSettings(retries_ms=(), dead_letter=False, is_paused=True))
-    assert (queue.take(), queue.table.available(queue.now)) == ([], 0)
+    assert (queue.take(), queue.table.records.available(queue.now)) == ([], 0)
     (answer,) = queue.settle(lease, Verdict.NACK, reason="no")
     assert (answer.dead, queue.progress.head, queue.progress.dead) == ((Range(0, 1),), 1, {"no": 1})
     queue.table.follow(QueueSettings(lease_ms=1000))
@@ -458,4 +458,4 @@ def test_a_message_that_kills_its_workers_dies_alone():
         queue.now += AWAY_SECONDS
         queue.store()
     assert queue.table.letters.offsets() == [3]
-    assert queue.table.unsettled == 1
+    assert queue.table.records.open_count == 1

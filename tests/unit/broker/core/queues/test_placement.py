@@ -54,7 +54,7 @@ def test_retries_hold_up_nobody_and_keep_their_attempts_through_a_fail_over(term
     queue.now += HOUR
     assert queue.counts()[2] == 0
     queue.run(lambda _, lease: ACK if lease.failures == 1 else None)
-    assert (sorted(queue.done), queue.table.changes.progress.head) == ([*range(300)], 300)
+    assert (sorted(queue.done), queue.table.progress.head) == ([*range(300)], 300)
 
 
 def test_deferred_messages_can_be_found_cancelled_purged_and_removed_by_retention():
@@ -213,7 +213,7 @@ def test_messages_are_offered_after_cancellations_have_passed_what_may_be_leased
     queue.run(steps=3, credit=0)
     assert all(cancel(queue.table, offset, queue.now_ms) for offset in range(499))
     queue.run(steps=3, credit=0)
-    assert queue.table.available(queue.now) == 1
+    assert queue.table.records.available(queue.now) == 1
 
 
 @pytest.mark.simulated

@@ -40,7 +40,7 @@ def test_each_call_counts_the_letter_exactly_if_it_changes_it():
             elif step == "load":
                 for _ in range(4):
                     store_further(table)
-                table = loaded(table.changes.progress)
+                table = loaded(table.progress)
             else:
                 records = without_redriven(table, LETTER) if step == "purge dead" else LETTER
                 change(table, None, *(([], records) if step == "redrive" else (records, [])), 0)
@@ -48,4 +48,4 @@ def test_each_call_counts_the_letter_exactly_if_it_changes_it():
                 assert answer.settled + answer.reopened == (state in EFFECTS[step]), steps
                 state = EFFECTS[step].get(state, state)
             assert locate(table, 1, 0).state is state, steps
-        assert table.changes.progress.count_unsettled(0, table.next_offset) == (state is State.READY), steps
+        assert table.progress.count_unsettled(0, table.next_offset) == (state is State.READY), steps

@@ -1,4 +1,4 @@
-"""The placement that keeps all records open, and the methods that other placements replace."""
+"""The interface of all placements, and the simplest placement, which keeps all records open."""
 
 from __future__ import annotations
 
@@ -16,20 +16,28 @@ from millpond_broker.core.queues.waiting import Waiting
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """Where the open records are that nobody holds. This outlasts a placement."""
+    """Where the records are that nobody holds. The lease table owns these places, so they outlast a
+    placement.
+    """
 
     changes: PendingChanges
+    """Its progress has the deferred records."""
     waiting: Waiting
     parked: Parked
     waking: dict[int, Row] = field(default_factory=dict)
-    """The records that were woken by moves that are not stored yet."""
+    """The records that were woken by moves that are not stored yet, by offset. They cannot be leased yet."""
 
 
 class Placement:
-    """Puts each record into `waiting` or `parked`."""
+    """Decides where each record waits. This class puts it into `waiting` or `parked`, and defers nothing.
+
+    The public members here are the whole interface: other placements replace some of them, and add none.
+    """
 
     source = ""
-    """What `sort` needs to know of new records; see `record_keys`. Empty: they are leased unread."""
+    """Which key of each new record the placement needs; see `record_keys`. Empty: it needs none, and new
+    records are leased straight from the log.
+    """
 
     def __init__(self, places: Places) -> None:
         self._changes: Final = places.changes
@@ -38,6 +46,8 @@ class Placement:
         self._waiting: Final = places.waiting
         self._parked: Final = places.parked
         self._waking: Final = places.waking
+
+    # --- records that come back, or end -----------------------------------------------------------------
 
     def place(self, offsets: Sequence[int], now: float, now_ms: int) -> None:
         """Take open records that nobody holds, and whose last change is stored. `offsets` are in order."""
@@ -49,20 +59,19 @@ class Placement:
                 self._waiting.add(offset, entry.due_at(now, now_ms))
             self._waking.pop(offset, None)
 
-    def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
-        """Wake the records that are needed soon. `held`: how many open ones do not await a lease."""
-
-    def plan_visits(self) -> None:
-        """Note that the due times of deferred records have changed."""
-
-    def share_among(self, partitions: int) -> None:
-        """Note how many partitions the topic has."""
-
     def finish(self, records: Range) -> None:
-        """Note that records which were held are done or dead."""
+        """Note that records which were held are done or dead. Only a placement with a `source` needs this."""
 
     def drop(self, records: OffsetSet) -> None:
         """Forget records that are about to be settled, wherever they are."""
+
+    # --- time -------------------------------------------------------------------------------------------
+
+    def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
+        """Wake the deferred records that are needed soon.
+
+        `held`: how many open records do not await a lease. `open_max`: how many records may be open.
+        """
 
     @property
     def tick_ms(self) -> int | None:
@@ -71,67 +80,75 @@ class Placement:
 
     @property
     def needs_tick(self) -> bool:
-        """Whether a lease or an outcome may give `tick` or `sort` something to do."""
+        """Whether a lease or an outcome may give `tick` or `place_new` something to do."""
         return False
+
+    def plan_visits(self) -> None:
+        """Note that the due times of deferred records have changed."""
+
+    # --- keeping an order -------------------------------------------------------------------------------
+
+    def share_among(self, partitions: int) -> None:
+        """Note how many partitions the topic has. They share the memory of one worker."""
 
     @property
     def barrier(self) -> int:
-        """The offset from which on no record may be leased."""
+        """The offset from which on no record may be leased, since it might pass an earlier one of its key."""
         return OFFSET_MAX
 
     def must_take_back(self, now_ms: int) -> bool:
         """Whether the owner of an ordered partition is to give back what it has not begun."""
         return False
 
-    def count_blocked(self, end: int, now_ms: int) -> int:
-        """Count the deferred records before `end` that are not due, or wait behind one that is not."""
-        return sum(
-            len(page) - page.count_due(now_ms)
-            if len(rows) == len(page)
-            else sum(due > now_ms for due in page.dues[: rows.stop])
-            for _, page, rows in self._deferred.parts(0, end)
-        )
-
-    def is_blocked(self, key: int, now_ms: int) -> bool:
-        """Whether the records of a key wait behind one that is not due."""
-        return False
-
-    def count_ordered_keys(self, unsorted: int) -> int | None:
-        """Count the keys, of which each runs one record at a time. Each of the `unsorted` records may have
-        another. None: there is no order, or only workers know the keys.
-        """
-        return None
-
-    # --- new records, if there is a `source` ------------------------------------------------------------
-
     @property
     def unread(self) -> int | None:
-        """The first record that has left the log's order, and whose key is to be passed to `learn`."""
+        """The first waiting record whose key is not known, as after a fail-over. `learn` takes the key."""
         return None
 
     def learn(self, start: int, keys: Sequence[int], size_bytes: int, now_ms: int) -> None:
         """Take the keys of the records from `start` on, among which is `unread`."""
 
-    def may_sort(self, room: int) -> bool:
-        """Whether `sort` would take a record. `room`: how many more may be open."""
+    # --- new records, if there is a `source` ------------------------------------------------------------
+
+    def may_place_new(self, room: int) -> bool:
+        """Whether `place_new` would take a record. `room`: how many more records may be open."""
         return False
 
-    def sort(self, records: Range, key: int, size_bytes: int, room: int, now_ms: int) -> int:
-        """Admit or defer the first of these new records of one key, and return how many."""
+    def place_new(self, records: Range, key: int, size_bytes: int, room: int, now_ms: int) -> int:
+        """Open or defer some first ones of these new records, which have the same key. Return how many.
+
+        `size_bytes`: roughly the size of each. `room`: how many more records may be open.
+        """
         return 0
 
-    def note_unsorted(self, count: int, now: float) -> None:
-        """Note how many records of the log are not sorted yet."""
+    def note_unplaced(self, count: int, now: float) -> None:
+        """Note how many new records of the log have not gone through `place_new` yet."""
 
     @property
     def admitted(self) -> Collection[int]:
-        """The sorted records that await a lease, and are not in `waiting`."""
+        """The open records that await the turn of their key. They are not in `waiting`."""
         return ()
 
     def first_admitted(self) -> int | None:
-        """The one of `admitted` that is leased next; None if none may be now."""
+        """The record of `admitted` that is leased next; None if none may be leased now."""
         return None
 
     def take_admitted(self, end: int) -> Range:
-        """Remove `first_admitted`, and those before `end` that may share its lease."""
+        """Remove `first_admitted`, and the records before `end` that may share its lease."""
         raise AssertionError("there are none")
+
+    # --- for administrators -----------------------------------------------------------------------------
+
+    def count_blocked(self, end: int, now_ms: int) -> int:
+        """Count the deferred records before `end` that are not due, or wait behind a record that is not."""
+        return self._deferred.count_not_due(now_ms, end)
+
+    def is_blocked(self, key: int, now_ms: int) -> bool:
+        """Whether the records of a key wait behind a record that is not due."""
+        return False
+
+    def count_ordered_keys(self, unplaced: int) -> int | None:
+        """Count the keys of an ordered queue, each of which runs one record at a time. Each of the `unplaced`
+        new records counts as another key. None: there is no order, or only workers know the keys.
+        """
+        return None

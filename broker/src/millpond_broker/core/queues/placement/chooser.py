@@ -1,4 +1,8 @@
-"""Chooses a queue's placement from its settings and from what its workers ask for."""
+"""Chooses a queue's placement from its settings and from what its workers ask for.
+
+`lease_table` reports the workers and settings. `available_records` takes the new placement at its next tick,
+and leases nothing until then.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,8 @@ from millpond_broker.core.queues.settings import ORDERS, QueueSettings
 
 
 class _Preference(NamedTuple):
+    """The terms of a worker that matter for the placement."""
+
     order: str
     is_keyless_free: bool | None
     """None: the worker is too old to say."""
@@ -22,6 +28,8 @@ class _Preference(NamedTuple):
 
 
 class _Chosen(NamedTuple):
+    """A kind of placement. The default needs no keys."""
+
     is_in_order: bool = False
     source: str = ""
 
@@ -31,19 +39,25 @@ class PlacementChooser:
 
     def __init__(self, *, may_defer: bool) -> None:
         self.may_defer = may_defer
+        """Whether deferred records can be stored. Until then, the basic `Placement` stays."""
         self.has_keys = True
         """Whether the keys of all records can be read."""
         self.is_pending = False
         """Whether nothing may be leased until `next_placement` is called."""
         self._of_workers: dict[str, _Preference] = {}
         self._preferences: Counter[_Preference] = Counter()
+        """How many workers have each preference, so that a choice does not go through all workers."""
         self._current: _Chosen | None = None
+        """None: the table still has the basic `Placement`."""
         self._wanted: _Chosen | None = None
+        """None: nothing was chosen yet."""
 
     def join(self, worker: str, terms: Terms) -> None:
         """Add a worker, or change its terms."""
         self.leave(worker)
-        is_keyless_free = terms.is_keyless_free if terms.follows_order or not terms.is_in_order else None
+        is_keyless_free: bool | None = terms.is_keyless_free
+        if terms.is_in_order and not terms.follows_order:
+            is_keyless_free = None
         preference = self._of_workers[worker] = _Preference(terms.order, is_keyless_free, terms.fair)
         self._preferences[preference] += 1
 
@@ -54,34 +68,40 @@ class PlacementChooser:
 
     def order(self, settings: QueueSettings) -> str:
         """Return the strictest order that the settings or any one worker ask for."""
-        return max(
-            [settings.order, *(preference.order for preference in self._preferences)], key=ORDERS.index
-        )
+        of_workers = [preference.order for preference in self._preferences]
+        return max([settings.order, *of_workers], key=ORDERS.index)
 
     def choose(self, settings: QueueSettings) -> None:
-        """Decide on the placement. An order goes before turns."""
+        """Decide on the placement. With both an order and turns, the order applies."""
         if not self.may_defer:
             return
         order = self.order(settings)
-        if order == "none":
-            source = settings.fair or max((preference.fair for preference in self._preferences), default="")
-        elif order == "strict":
-            source = ONE_KEY
-        elif not self.has_keys or any(preference.is_keyless_free is None for preference in self._preferences):
-            source = UNKNOWN
-        else:
-            source = (
-                KEY_IF_ANY
-                if self._preferences and all(it.is_keyless_free for it in self._preferences)
-                else KEY
-            )
-        self._wanted = _Chosen(order != "none", source)
+        self._wanted = _Chosen(order != "none", self._source_for(order, settings))
+        # The basic placement leases as `Deferring` does, so that change holds up nothing.
         self.is_pending = self._wanted != (self._current or _Chosen())
 
+    def _source_for(self, order: str, settings: QueueSettings) -> str:
+        """Return which keys the placement needs; see `record_keys`."""
+        preferences = self._preferences
+        if order == "none":
+            return settings.fair or max((preference.fair for preference in preferences), default="")
+        if order == "strict":
+            return ONE_KEY
+        if not self.has_keys or any(preference.is_keyless_free is None for preference in preferences):
+            return UNKNOWN
+        if preferences and all(preference.is_keyless_free for preference in preferences):
+            return KEY_IF_ANY
+        return KEY
+
     def next_placement(self, places: Places) -> Placement | None:
-        """Return a new placement if another one was chosen."""
-        if self._wanted is None or self._wanted == self._current:
+        """Return a new placement if another kind was chosen. The caller has to use it from now on."""
+        wanted = self._wanted
+        if wanted is None or wanted == self._current:
             return None
-        is_in_order, source = self._current = self._wanted
+        self._current = wanted
         self.is_pending = False
-        return (InOrder if is_in_order else InTurns)(places, source) if source else Deferring(places)
+        if not wanted.source:
+            return Deferring(places)
+        if wanted.is_in_order:
+            return InOrder(places, wanted.source)
+        return InTurns(places, wanted.source)

@@ -1,4 +1,16 @@
-"""Keeps the backlog of each key of an ordered queue in the broker (rule Q18)."""
+"""Keeps the backlog of each key of an ordered queue in the broker (rule Q18).
+
+A worker needs only the first few records of each key. The others are deferred, and are woken as the key's
+open records finish. The invariant is that no record is leased while an earlier one of its key is deferred or
+waking.
+
+The key of two sorts of records is not known, so nothing is leased past them (`barrier`):
+
+- *Unread* records are in `waiting` without having gone through `place_new`, as after a fail-over. Their keys
+  are read from the log, and passed to `learn`.
+- *Foreign* records were deferred by another placement, under a key that says nothing about this order. They
+  are woken in the order of their offsets, and are then unread.
+"""
 
 from __future__ import annotations
 
@@ -20,37 +32,42 @@ from millpond_broker.core.queues.progress import NEVER_LEASED, Redelivery
 from millpond_broker.core.queues.waiting import among
 
 ROUND_KEYS: Final = 200
-"""The most keys that are woken together. Their records go first, so as many others are leased between two
-rounds.
+"""The most keys that are woken in one round. Their records have low offsets, and so are leased first. For new
+records to get a turn too, the next round waits until one other record was leased for each woken key.
 """
 TAKE_BACK_CHECK_MS: Final = 5000
 """The time between two checks for successors that cannot start."""
 
 
 class InOrder(Deferring):
-    """The placement of a queue with an order. All admitted records are in `waiting`, which is sorted by
-    offset.
+    """The placement of a queue with an order. All open records that await a lease are in `waiting`, which is
+    sorted by offset.
 
-    With the sources ONE_KEY and UNKNOWN nothing is deferred, since no later record may pass.
+    With the sources ONE_KEY and UNKNOWN the placement is *keyless*: no record may pass an earlier one, so
+    nothing is gained by deferring, and new records stay in the log until there is room for them.
     """
 
-    _by_time = ()
+    _kinds_by_time = ()
 
     def __init__(self, places: Places, source: str) -> None:
         self._is_keyless: Final = source in (ONE_KEY, UNKNOWN)
-        self._by_key = (SLOT,) if self._is_keyless else (SLOT, ORDER)
+        self._kinds_by_key = (SLOT,) if self._is_keyless else (SLOT, ORDER)
         super().__init__(places)
         self.source = source
         self._open: Final = Successors()
+        """The open records whose keys are known, whether they wait or are leased."""
         self._throughput: Final = KeyThroughput()
         self._unread: Final = OffsetSet()
         """The records in `waiting` whose keys are not known."""
-        self._foreign: Final = (TIME, TURN, ORDER) if self._is_keyless else (TIME, TURN)
-        """The kinds of keys that say nothing about this order."""
+        self._foreign_kinds: Final = (TIME, TURN, ORDER) if self._is_keyless else (TIME, TURN)
         self._foreign_from = self._first_foreign()
+        """The first foreign record that is deferred or waking, or OFFSET_MAX."""
         self._next_round = 0
         """The value of `Waiting.taken` from which on more keys are woken."""
-        self._checked_ms = self._go_on_ms = 0
+        self._checked_ms = 0
+        """When `must_take_back` last looked for successors that cannot start."""
+        self._go_on_ms = 0
+        """When to go on with the wanted keys that the last tick has left; 0: no tick is needed for that."""
 
     def share_among(self, partitions: int) -> None:
         self._open.share_among(partitions)
@@ -62,68 +79,83 @@ class InOrder(Deferring):
         super().place(offsets, now, now_ms)
         if self._foreign_from < OFFSET_MAX:
             self._foreign_from = self._first_foreign()
-        firsts: dict[int, int] = {}
-        for offset in () if self._is_keyless else offsets:
+        if self._is_keyless:
+            return
+        first_deferred: dict[int, int] = {}
+        for offset in offsets:
             if offset not in self._waiting:
-                continue
-            if offset in self._open.known:
-                is_surplus = offset not in woken and self._is_far(offset, now_ms)
-                self._check(offset, firsts, is_surplus=is_surplus)
+                continue  # it is parked, or was deferred behind an earlier record
+            if offset in self._open.records:
+                is_surplus = offset not in woken and self._is_due_late(offset, now_ms)
+                self._defer_if_needed(offset, first_deferred, is_surplus=is_surplus)
             else:
                 self._unread.add(offset, offset + 1)
 
     def _is_surplus(self, entry: Redelivery, now_ms: int) -> bool:
-        return False  # `_check` decides, once all records of the step are in `waiting`
+        return False  # `_defer_if_needed` decides, once all records of the step are in `waiting`
 
-    def _is_far(self, offset: int, now_ms: int) -> bool:
+    def _is_due_late(self, offset: int, now_ms: int) -> bool:
+        """Whether an open record is not due soon."""
         return self._redeliveries.get(offset, NEVER_LEASED).due_ms > now_ms + self._soon_ms
 
-    def _check(self, offset: int, firsts: dict[int, int], *, is_surplus: bool) -> None:
-        """Defer a waiting record with its successors if the order demands it, or if it is surplus and no
-        worker waits for it. `firsts` caches `_first_deferred`.
+    def _defer_if_needed(self, offset: int, first_deferred: dict[int, int], *, is_surplus: bool) -> None:
+        """Defer a waiting record, and the later waiting records of its key, in two cases.
+
+        - An earlier record of the key is deferred, so the order demands it.
+        - The record `is_surplus`, and no worker holds a later record of the key, which would wait for it.
+
+        `first_deferred` caches `_first_deferred` by key.
         """
-        key = self._open.known[offset][0]
-        if key not in firsts:
-            firsts[key] = self._first_deferred(key)
-        is_behind = firsts[key] < offset
-        if not (is_behind or is_surplus):
+        key, _ = self._open.records[offset]
+        if key not in first_deferred:
+            first_deferred[key] = self._first_deferred(key)
+        is_behind_deferred = first_deferred[key] < offset
+        if not (is_behind_deferred or is_surplus):
             return
         offsets = self._open.offsets[key]
-        later = offsets[bisect_left(offsets, offset) :]
-        if is_behind or all(at in self._waiting for at in later):
-            for at in later:
+        from_here = offsets[bisect_left(offsets, offset) :]
+        if is_behind_deferred or all(at in self._waiting for at in from_here):
+            for at in from_here:
                 if at in self._waiting:
                     self._waiting.remove(at)
-                    self._defer(Range(at, at + 1), *self._open.known[at])
+                    _, size_bytes = self._open.records[at]
+                    self._defer(Range(at, at + 1), key, size_bytes)
                     self._open.remove(at)
-            firsts[key] = min(firsts[key], offset)
-            if is_behind:
+            first_deferred[key] = min(first_deferred[key], offset)
+            if is_behind_deferred:
                 self._want(key)
 
     @property
     def unread(self) -> int | None:
-        return next(iter(self._unread)).start if self._unread else None
+        if not self._unread:
+            return None
+        return next(iter(self._unread)).start
 
     def learn(self, start: int, keys: Sequence[int], size_bytes: int, now_ms: int) -> None:
-        firsts: dict[int, int] = {}
+        first_deferred: dict[int, int] = {}
         for part in self._unread.pop(Range(start, start + len(keys))):
             for offset in range(*part):
                 if offset in self._waiting and keys[offset - start] != NO_RECORD:
                     key = key_of_kind(ORDER, keys[offset - start])
                     has_room = self._room_of(key, offset, size_bytes, now_ms) > 0
                     self._open.add(offset, key, size_bytes)
-                    self._check(offset, firsts, is_surplus=not has_room or self._is_far(offset, now_ms))
+                    is_surplus = not has_room or self._is_due_late(offset, now_ms)
+                    self._defer_if_needed(offset, first_deferred, is_surplus=is_surplus)
 
     @property
     def barrier(self) -> int:
         unread = self.unread
-        return self._foreign_from if unread is None else min(unread, self._foreign_from)
+        if unread is None:
+            return self._foreign_from
+        return min(unread, self._foreign_from)
 
     def finish(self, records: Range) -> None:
         self._close(OffsetSet([records]))
 
     def _close(self, records: OffsetSet) -> None:
-        for key, count in Counter(map(self._open.remove, among(self._open.known, records))).items():
+        """Forget open records that have ended, which makes room for the next records of their keys."""
+        ended_by_key = Counter(map(self._open.remove, among(self._open.records, records)))
+        for key, count in ended_by_key.items():
             if key in self._open.offsets or key in self._index:
                 self._throughput.note(key, count)
                 self._want(key)
@@ -136,20 +168,25 @@ class InOrder(Deferring):
 
     # --- new records ----------------------------------------------------------------------------------
 
-    def may_sort(self, room: int) -> bool:
+    def may_place_new(self, room: int) -> bool:
         if self._is_keyless and not self._room_without_keys(OFFSET_MAX, 0):
             return False
         return self._room_for_new(room) > 0 and self.barrier == OFFSET_MAX
 
     def _room_for_new(self, room: int) -> int:
+        """New records fill only a part of `waiting`, which leaves room for woken ones."""
         return min(room, self._waiting_max * 2 // 5 - len(self._waiting))
 
-    def sort(self, records: Range, key: int, size_bytes: int, room: int, now_ms: int) -> int:
-        (start, end), key = records, key_of_kind(ORDER, 0 if self._is_keyless else key)
+    def place_new(self, records: Range, key: int, size_bytes: int, room: int, now_ms: int) -> int:
+        start, end = records
         if self._is_keyless:
+            key = ORDER  # one key for all records
             count = self._room_without_keys(start, size_bytes)
         else:
-            count = 0 if self._has_deferred(key) else self._room_of(key, start, size_bytes, now_ms)
+            key = key_of_kind(ORDER, key)
+            count = 0
+            if not self._has_deferred(key):
+                count = self._room_of(key, start, size_bytes, now_ms)
             if not count:
                 self._defer(records, key, size_bytes)
                 return end - start
@@ -160,18 +197,26 @@ class InOrder(Deferring):
         return count
 
     def _room_without_keys(self, offset: int, size_bytes: int) -> int:
-        return self._open.room(ORDER, offset, size_bytes) if self.source == ONE_KEY else OFFSET_MAX
+        """Return how many records a keyless placement may open, from this offset on."""
+        if self.source == UNKNOWN:
+            return OFFSET_MAX  # only the worker knows which records are successors
+        return self._open.room(ORDER, offset, size_bytes)
 
     def _room_of(self, key: int, offset: int, size_bytes: int, now_ms: int) -> int:
+        """Return how many records of this size a key may open, from this offset on."""
         offsets = self._open.offsets.get(key, [])
-        if (earlier := bisect_left(offsets, offset)) and self._is_far(offsets[0], now_ms):
-            return 0
-        return max(0, min(self._open.room(key, offset, size_bytes), self._throughput.open_max(key) - earlier))
+        earlier = bisect_left(offsets, offset)
+        if earlier and self._is_due_late(offsets[0], now_ms):
+            return 0  # they could not start for a long time
+        by_size = self._open.room(key, offset, size_bytes)
+        by_throughput = self._throughput.open_max(key) - earlier
+        return max(0, min(by_size, by_throughput))
 
     # --- waking ---------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int, *, held: int, open_max: int) -> None:
-        # A worker holds what is due soon. With many short waits, that would take all the room.
+        # A worker holds the records that are due soon. With many short waits, those would take all the room,
+        # so records are then woken only when they are due.
         self._soon_ms = SOON_MS if held < open_max // 2 else 0
         self._go_on_ms = 0
         self._throughput.tick(now_ms)
@@ -180,37 +225,45 @@ class InOrder(Deferring):
             self._foreign_from = self._first_foreign()
 
     def _wake_needed(self, now_ms: int, room: int) -> None:
+        """Also wake foreign records once they are next, and a round of wanted keys."""
         super()._wake_needed(now_ms, room)
-        first = self._waiting.first()
         if self._unread and self.barrier < self._foreign_from:
-            return
-        if self._foreign_from < OFFSET_MAX and (first is None or first[0] > self._foreign_from):
-            self._wake(takewhile(self._admit_foreign, self._foreign_rows(min(room, self._waiting_max // 2))))
-        if not self._is_keyless and (first is None or self._waiting.taken >= self._next_round):
+            return  # the keys of the unread records come first
+        first_waiting = self._waiting.first_offset()
+        is_foreign_next = first_waiting is None or first_waiting > self._foreign_from
+        if self._foreign_from < OFFSET_MAX and is_foreign_next:
+            rows = self._deferred.first_rows_of_kinds(self._foreign_kinds, min(room, self._waiting_max // 2))
+            self._wake(takewhile(self._admit_foreign, rows))
+        is_round_due = first_waiting is None or self._waiting.taken >= self._next_round
+        if is_round_due and not self._is_keyless:
             self._wake_keys(now_ms, min(room, self._waiting_max - len(self._waiting)))
 
     def _wake_keys(self, now_ms: int, room: int) -> None:
+        """Wake the next records of one round of wanted keys, up to `room` records in all."""
         wanted = self._wanted[ORDER]
-        keys = 0
-        count = 0
+        woken_keys = 0
+        woken_records = 0
 
         def room_for(row: Row) -> int:
-            found = self._room_of(row.key, row.offset, row.note.size_bytes, now_ms)
+            room_of_key = self._room_of(row.key, row.offset, row.note.size_bytes, now_ms)
             offsets = self._open.offsets.get(row.key, [OFFSET_MAX])
-            is_early = offsets[0] < row.offset and found < len(offsets) // 2  # few large moves are cheaper
-            return 0 if is_early else min(found, room - count)
+            if offsets[0] < row.offset and room_of_key < len(offsets) // 2:
+                return 0  # the key has enough to go on with, and few large moves are cheaper than many small
+            return min(room_of_key, room - woken_records)
 
         for key in list(islice(wanted, 3 * ROUND_KEYS)):
-            if keys >= ROUND_KEYS or count >= room:
+            if woken_keys >= ROUND_KEYS or woken_records >= room:
                 break
             del wanted[key]
             rows = self._wake_first(key, room_for, now_ms)
             for row in rows:
                 self._open.add(row.offset, key, row.note.size_bytes)
-            keys = keys + bool(rows)
-            count = count + len(rows)
-        self._next_round = self._waiting.taken + count + min(keys, len(self._waiting))
-        if wanted and room > 0 and not keys:  # no step follows that would bring the next tick
+            if rows:
+                woken_keys += 1
+                woken_records += len(rows)
+        self._next_round = self._waiting.taken + woken_records + min(woken_keys, len(self._waiting))
+        has_more_to_try = bool(wanted) and room > 0
+        if has_more_to_try and not woken_keys:  # no step follows that would bring the next tick
             self._go_on_ms = now_ms + 1
 
     @property
@@ -218,65 +271,68 @@ class InOrder(Deferring):
         return self._go_on_ms or super().tick_ms
 
     def _admit_foreign(self, row: Row) -> bool:
+        """Return whether a foreign record may be woken. A keyless placement counts it as open from now on."""
         if self._is_keyless:
             if not self._room_without_keys(row.offset, row.note.size_bytes):
                 return False
             self._open.add(row.offset, ORDER, row.note.size_bytes)
         return True
 
-    def _foreign_rows(self, count: int) -> list[Row]:
-        """Return the first deferred records that may belong to any key."""
-        first = min((page for kind in self._foreign for page in self._index.rows[kind]), default=None)
-        if first is None or count <= 0:
-            return []
-        count = min(count, sum(self._index.rows[kind][first] for kind in self._foreign))
-        return list(
-            islice((row for row in self._deferred.rows(first) if row.key & KIND in self._foreign), count)
-        )
-
     def _first_foreign(self) -> int:
-        waking = [offset for offset in self._waking if self._is_keyless or offset not in self._open.known]
-        return min([*waking, *(row.offset for row in self._foreign_rows(1))], default=OFFSET_MAX)
+        """Return the first foreign record that is deferred or waking, or OFFSET_MAX."""
+        waking = [offset for offset in self._waking if self._is_keyless or offset not in self._open.records]
+        deferred = [row.offset for row in self._deferred.first_rows_of_kinds(self._foreign_kinds, 1)]
+        return min([*waking, *deferred], default=OFFSET_MAX)
 
     def must_take_back(self, now_ms: int) -> bool:
-        if not self._open.is_much(self._open.bytes) or abs(now_ms - self._checked_ms) < TAKE_BACK_CHECK_MS:
+        """Whether successors that wait behind a long delay take over half of the room."""
+        if not self._open.is_over_half(self._open.bytes):
+            return False
+        if abs(now_ms - self._checked_ms) < TAKE_BACK_CHECK_MS:
             return False
         self._checked_ms = now_ms
-        blocked = (key for key, offsets in self._open.offsets.items() if self._is_far(offsets[0], now_ms))
-        return not self._is_keyless and self._open.is_much(sum(self._open.bytes_of[key] for key in blocked))
+        if self._is_keyless:
+            return False
+        blocked = (
+            key for key, offsets in self._open.offsets.items() if self._is_due_late(offsets[0], now_ms)
+        )
+        return self._open.is_over_half(sum(self._open.bytes_of[key] for key in blocked))
 
     # --- for administrators ---------------------------------------------------------------------------
 
     def is_blocked(self, key: int, now_ms: int) -> bool:
         if key in self._open.offsets:
-            return self._redeliveries.get(self._open.offsets[key][0], NEVER_LEASED).due_ms > now_ms
-        return (
-            key & KIND == ORDER and key in self._index and next(self._deferred.rows_of(key)).due_ms > now_ms
-        )
+            first_open = self._open.offsets[key][0]
+            return self._redeliveries.get(first_open, NEVER_LEASED).due_ms > now_ms
+        if key & KIND != ORDER or key not in self._index:
+            return False
+        return next(self._deferred.rows_of(key)).due_ms > now_ms
 
-    def count_ordered_keys(self, unsorted: int) -> int | None:
+    def count_ordered_keys(self, unplaced: int) -> int | None:
         if self._is_keyless:
             return 1 if self.source == ONE_KEY else None
         only_open = sum(key not in self._index for key in self._open.offsets)
-        foreign = sum(self._index.rows[kind].total() for kind in (*self._foreign, SLOT))
-        return only_open + self._index.distinct[ORDER] + foreign + self._unread.count + unsorted
+        # Each record whose key is not known counts as a key of its own.
+        foreign = sum(self._index.count_records(kind) for kind in (*self._foreign_kinds, SLOT))
+        return only_open + self._index.count_keys(ORDER) + foreign + self._unread.count + unplaced
 
     def count_blocked(self, end: int, now_ms: int) -> int:
-        """Keys that are neither open nor wanted are blocked, unless a visit is due. So this needs no look at
-        each key.
+        """Count the deferred records that are not blocked, and subtract them, which avoids going through all
+        keys: a key that is neither open nor wanted is blocked, unless the visit of its page is due.
         """
         if self._is_keyless or self._foreign_from < OFFSET_MAX:
             return super().count_blocked(end, now_ms)
-        total = free = 0
-        last = self._deferred.page_of(end)
-        for first, page, rows in self._deferred.parts(0, end):
-            total += len(rows)
-            if self._index.rows[SLOT][first]:
-                free += sum(page.keys[at] & KIND == SLOT and page.dues[at] <= now_ms for at in rows)
-            free += page.count_due(now_ms) if self._visit_ms.get(first, OFFSET_MAX) <= now_ms else 0
-        keys = [*self._open.offsets, *self._wanted[ORDER]] if total else []
+        deferred = self._deferred
+        total = deferred.count_in(0, end)
+        if not total:
+            return 0
+        free = deferred.count_due_of_kind(SLOT, now_ms, end)
+        for page in deferred.pages_before(end):
+            if self._visit_ms.get(page, OFFSET_MAX) <= now_ms:
+                free += deferred.count_due_in_page(page, now_ms)
+        keys = [*self._open.offsets, *self._wanted[ORDER]]
         flowing = {key for key in keys if key in self._index and not self.is_blocked(key, now_ms)}
-        for pages, counts in map(self._index.find, flowing):
-            free += sum(counts[: bisect_left(pages, last)])
-        free += sum(row.key in flowing for row in self._deferred.rows(last, end))
+        last_page = deferred.page_of(end)  # the index cannot tell which of its records lie before `end`
+        free += sum(self._index.count_of(key, before_page=last_page) for key in flowing)
+        free += sum(row.key in flowing for row in deferred.rows(last_page, end))
         return max(0, total - free)

@@ -1,4 +1,9 @@
-"""Lets the keys of a fair queue take turns (rule Q19)."""
+"""Lets the keys of a fair queue take turns (rule Q19).
+
+The key of every new record is read at once, however long the backlog is. The first few records of a key are
+*admitted*: they stay open, and the keys lease one each in turn. The key's other records are deferred, and are
+woken as its admitted ones run low.
+"""
 
 from __future__ import annotations
 
@@ -16,48 +21,66 @@ from millpond_broker.core.queues.waiting import among
 ADMITTED_MAX: Final = 1000
 """New records are deferred while this many await their turn. Woken ones may double the number."""
 CATCH_UP_SECONDS: Final = 10.0
-"""How long leasing waits while over ADMITTED_MAX records are unread, any of which may have the next turn."""
+"""While over ADMITTED_MAX records are unread, any of them may have the next turn, so admitted records wait.
+This is the longest such wait.
+"""
 
 
 class InTurns(Deferring):
-    """The placement of a fair queue. Records that come again wait as in any other."""
+    """The placement of a fair queue. Records that come again take no turns: they wait as in `Deferring`."""
 
-    _by_time = (TIME, ORDER)
+    _kinds_by_time = (TIME, ORDER)
 
     def __init__(self, places: Places, source: str) -> None:
         super().__init__(places)
         self.source = source
         self._turns: Final[OrderedDict[int, deque[int]]] = OrderedDict()
-        """The admitted records of each key. The first key is next."""
-        self._keys: Final[dict[int, int]] = {}
-        """The key of each admitted record."""
+        """The admitted records of each key. The first key has the next turn."""
+        self._admitted: Final[dict[int, int]] = {}
+        """The key of each admitted record, by offset."""
         self._topped_up = TURN
-        """The key whose records were woken last."""
-        self._until_round = 0
-        """How many records are leased before more are woken."""
+        """The deferred key that was considered last. The next round of waking goes on behind it."""
+        self._leases_until_round = 0
+        """How many admitted records are to be leased before the next round of waking."""
         self._behind_since: float | None = None
+        """Since when over ADMITTED_MAX records are unread."""
         self._is_catching_up = False
+        """Whether admitted records wait for that reason."""
 
-    def may_sort(self, room: int) -> bool:
-        return True
+    # --- new records ----------------------------------------------------------------------------------
 
-    def sort(self, records: Range, key: int, size_bytes: int, room: int, now_ms: int) -> int:
-        (start, end), key = records, key_of_kind(TURN, key)
-        if not self._has_deferred(key):
-            share = -(-(ADMITTED_MAX - len(self._keys)) // 2) - len(self._turns.get(key, ()))
-            start += max(0, min(share, room, end - start))
-            for offset in range(records.start, start):
+    def may_place_new(self, room: int) -> bool:
+        return True  # what has no room is deferred
+
+    def place_new(self, records: Range, key: int, size_bytes: int, room: int, now_ms: int) -> int:
+        start, end = records
+        key = key_of_kind(TURN, key)
+        admitted_end = start
+        if not self._has_deferred(key):  # otherwise the key's deferred records go first
+            # One key fills at most half of the free places, so that some are left for the next key.
+            half_of_free = -(-(ADMITTED_MAX - len(self._admitted)) // 2)
+            share = half_of_free - len(self._turns.get(key, ()))
+            admitted_end += max(0, min(share, room, end - start))
+            for offset in range(start, admitted_end):
                 self._admit(offset, key)
-        if start < end:
-            self._defer(Range(start, end), key)
-        return end - records.start
+        if admitted_end < end:
+            self._defer(Range(admitted_end, end), key)
+        return end - start
 
-    def note_unsorted(self, count: int, now: float) -> None:
+    def note_unplaced(self, count: int, now: float) -> None:
         if count <= ADMITTED_MAX:
             self._behind_since = None
         elif self._behind_since is None:
             self._behind_since = now
         self._is_catching_up = self._behind_since is not None and now - self._behind_since < CATCH_UP_SECONDS
+
+    def _admit(self, offset: int, key: int) -> None:
+        if key not in self._turns:
+            self._turns[key] = deque()
+        self._turns[key].append(offset)
+        self._admitted[offset] = key
+
+    # --- waking ---------------------------------------------------------------------------------------
 
     def _place_woken(self, row: Row, due_at: float) -> None:
         if row.key & KIND == TURN:
@@ -65,53 +88,57 @@ class InTurns(Deferring):
         else:
             super()._place_woken(row, due_at)
 
-    def _admit(self, offset: int, key: int) -> None:
-        if key not in self._turns:
-            self._turns[key] = deque()
-        self._turns[key].append(offset)
-        self._keys[offset] = key
-
     def _wake_needed(self, now_ms: int, room: int) -> None:
+        """Also top up the keys whose admitted records run low, going round the deferred keys in a circle."""
         super()._wake_needed(now_ms, room)
-        keys = self._index.distinct[TURN]
-        if not keys or (self._until_round > 0 and self._keys):
+        key_count = self._index.count_keys(TURN)
+        if not key_count:
             return
-        room = min(room, 2 * ADMITTED_MAX) - len(self._keys)
-        share = max(2, ADMITTED_MAX // 2 // keys)
+        if self._leases_until_round > 0 and self._admitted:
+            return
+        room = min(room, 2 * ADMITTED_MAX) - len(self._admitted)
+        share = max(2, ADMITTED_MAX // 2 // key_count)
 
         def room_for(row: Row) -> int:
             return min(room, share - len(self._turns.get(row.key, ())))
 
-        for _ in range(keys):
+        for _ in range(key_count):
             if room <= 0:
                 break
             key = self._topped_up = self._index.after(self._topped_up)
             if len(self._turns.get(key, ())) <= share // 2:
                 room -= len(self._wake_first(key, room_for, now_ms))
-        self._until_round = min(keys, len(self._keys)) // 4
+        self._leases_until_round = min(key_count, len(self._admitted)) // 4
+
+    # --- turns ----------------------------------------------------------------------------------------
 
     @property
     def admitted(self) -> Collection[int]:
-        return self._keys
+        return self._admitted
 
     def first_admitted(self) -> int | None:
-        return next(iter(self._turns.values()))[0] if self._turns and not self._is_catching_up else None
+        if not self._turns or self._is_catching_up:
+            return None
+        offsets = next(iter(self._turns.values()))
+        return offsets[0]
 
     def take_admitted(self, end: int) -> Range:
         key, offsets = self._turns.popitem(last=False)
         start = at = offsets[0]
-        while offsets and offsets[0] == at < (start + 1 if self._turns else end):
-            del self._keys[offsets.popleft()]
+        if self._turns:  # other keys wait, so this turn is one record
+            end = start + 1
+        while offsets and offsets[0] == at < end:
+            del self._admitted[offsets.popleft()]
             at += 1
         if offsets:
-            self._turns[key] = offsets
-        self._until_round -= at - start
+            self._turns[key] = offsets  # behind all other keys
+        self._leases_until_round -= at - start
         return Range(start, at)
 
     def drop(self, records: OffsetSet) -> None:
         super().drop(records)
-        for offset in among(self._keys, records):
-            key = self._keys.pop(offset)
+        for offset in among(self._admitted, records):
+            key = self._admitted.pop(offset)
             self._turns[key].remove(offset)
             if not self._turns[key]:
                 del self._turns[key]

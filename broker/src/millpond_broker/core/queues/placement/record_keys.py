@@ -1,4 +1,9 @@
-"""Hashes the keys by which the records of a batch are ordered or take turns. The hashes are stored."""
+"""Hashes the keys by which the records of a batch are ordered or take turns.
+
+A *source* says where such a key comes from: it is one of the constants below, or HEADER and a name. The
+hashes are stored with deferred records, so they must not change between versions. `queues/key_reader.py` and
+the embedded queue call this.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from millpond.wire.header import Attributes
 KEY: Final = "key"
 """The source for the record's key. Records without one share a key."""
 KEY_IF_ANY: Final = "key if any"
-"""The same, but each record without a key has its own."""
+"""The source for the record's key, where records without one do not wait for each other."""
 ONE_KEY: Final = "one key"
 """The source for which all records have the same key."""
 UNKNOWN: Final = "unknown"
@@ -25,6 +30,7 @@ HEADER: Final = "header:"
 NO_RECORD: Final = 0
 """In place of a hash, for an offset that has no record for workers."""
 _NO_KEY: Final = 1
+"""In place of a hash, for a record without a key."""
 
 
 class RecordKeys(NamedTuple):
@@ -43,40 +49,50 @@ def record_keys(batch: Batch, source: str) -> RecordKeys:
     """Return the keys of a batch that has records. Raises UnsupportedFormat, if it has to decompress."""
     header = batch.header
     span = range(header.base_offset, header.next_offset)
+    offsets: Sequence[int] = span
+    keys: Sequence[bytes | None] | None = None
     try:
         size_bytes = declared_body_bytes(batch) // header.record_count
-        offsets, keys = (span, None) if source in (ONE_KEY, UNKNOWN) else _decode(batch, source)
+        if source not in (ONE_KEY, UNKNOWN):
+            offsets, keys = _decode(batch, source)
     except CorruptBatch:  # workers get such records without keys, and reject them
         size_bytes = 0
-        offsets = span
-        keys = None
     return hashed(span, offsets, keys or [None] * len(offsets), source, size_bytes)
 
 
 def _decode(batch: Batch, source: str) -> tuple[Sequence[int], Sequence[bytes | None] | None]:
+    """Return the offsets of a batch's records, and their keys. None for the keys: no record has one."""
     if not source.startswith(HEADER):
-        found = keys_of(batch)
-        return found.offsets, found.keys
+        decoded = keys_of(batch)
+        return decoded.offsets, decoded.keys
     name = source.removeprefix(HEADER)
     offsets = list[int]()
     keys = list[bytes | None]()
     for part in decode_batch_parts(batch):
         offsets += part.offsets
-        keys += [None] * len(part.offsets) if part.headers is None else [it.get(name) for it in part.headers]
+        if part.headers is None:
+            keys += [None] * len(part.offsets)
+        else:
+            keys += [headers.get(name) for headers in part.headers]
     return offsets, keys
 
 
 def hashed(
     span: range, offsets: Sequence[int], keys: Sequence[bytes | None], source: str, size_bytes: int = 0
 ) -> RecordKeys:
-    """Hash the keys of the records at `offsets`, which are all that `span` has."""
-    if source == KEY_IF_ANY:
+    """Hash the keys of the records at `offsets`. The other offsets of `span` get NO_RECORD."""
+    if source == KEY_IF_ANY:  # a record without a key gets one of its own
         keys = [b"\0offset %d" % at if key is None else key for at, key in zip(offsets, keys, strict=True)]
-    known = {key: _NO_KEY if key is None else mmh3.hash64(key, 1, signed=False)[0] | 2 for key in set(keys)}
-    hashes = list(map(known.__getitem__, keys))
+    hash_of: dict[bytes | None, int] = {None: _NO_KEY}
+    for key in set(keys):
+        if key is not None:
+            # The set bit keeps every hash apart from NO_RECORD and _NO_KEY.
+            hash_of[key] = mmh3.hash64(key, 1, signed=False)[0] | 2
+    hashes = list(map(hash_of.__getitem__, keys))
     if len(offsets) < len(span):
         by_offset = dict(zip(offsets, hashes, strict=True))
         hashes = [by_offset.get(offset, NO_RECORD) for offset in span]
+    # The size is rounded up to a power of two, so that similar records share their `Note` when deferred.
     return RecordKeys(span.start, hashes, 1 << size_bytes.bit_length())
 
 
