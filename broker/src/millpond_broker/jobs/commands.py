@@ -1,4 +1,8 @@
-"""Passes a client's commands to the owner of their partition, with the client's rights (rule J8)."""
+"""Passes a client's commands to the owner of their partition, with the client's rights (rule J8).
+
+Commands that owners send to each other are refused here. `rpc.keys` calls `submit`, and `service` installs
+`overwrite` for the writes of released SDKs.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +87,9 @@ def overwrite(
 
 
 def _require(jobs: PartitionJobs, caller: Caller | None, right: Right, call: TaskCall) -> None:
+    """Raise Forbidden unless a caller has a right on a job's queue, and UnknownTopic if the right needs a
+    topic that is missing.
+    """
     if caller is not None:
         caller.check_queue(right, jobs.lanes.name_of(call.lane))
     if right in ("start", "administer"):

@@ -1,6 +1,7 @@
 """The queues of one app, as the owners of its jobs reach them: producing, finding and withdrawing messages.
 
 A record names a lane, never a topic. The topic follows from the name of the app's state topic (rule J8).
+`service` makes a `Lanes` for each owner, whose effects reach it through `leader`.
 """
 
 from __future__ import annotations
@@ -32,10 +33,11 @@ from millpond_broker.system import Clock
 TURN_MS: Final = 20
 """For this long, all owners produce to the same partition of a lane, so that their messages share appends."""
 BATCH_BYTES: Final = 256 << 10
-"""A batch of messages takes no further one at this size."""
+"""A batch takes no further message at this size."""
 DELETED_SECONDS: Final = 10.0
-"""A topic that this broker does not know may be new. It counts as deleted after this time."""
+"""A topic that this broker does not know may be new. It counts as deleted only after this time (rule J7)."""
 MISSED_MAX: Final = 1000
+"""Of how many unknown topics the time is remembered. Beyond that, all times begin again."""
 
 _PLACE: Final = re.compile(r"(\d{1,9}) (\w+) (\d{1,18})")
 
@@ -111,6 +113,7 @@ class Lanes:
         return str(place)
 
     async def _produce_waiting(self, key: tuple[str, Priority, bool]) -> None:
+        """Produce the messages that have gathered for one destination during this turn of the loop."""
         await asyncio.sleep(0)
         batch = list[_Waiting]()
         size_bytes = 0
@@ -145,6 +148,7 @@ class Lanes:
                 done.set_result(outcome)
 
     async def _append(self, requests: Sequence[Produce]) -> list[str]:
+        """Append messages for one destination as one batch, and return the place of each."""
         first = requests[0]
         now_ms = self._clock.now_ms()
         try:
@@ -194,7 +198,11 @@ class Lanes:
         await self._search(message, "discard")
 
     async def _search(self, message: MessageName, action: Action) -> Searched:
-        """Ask the queue first: a dead letter is produced before its message is settled (rule Q9)."""
+        """Search for a message in its queue and then among the dead letters, and act on it.
+
+        The order matters: a dead letter is produced before its message is settled (rule Q9), so a message
+        that moves meanwhile is not missed.
+        """
         try:
             topic = self.topic_of(message.lane, message.priority)
         except UnknownTopic as error:
@@ -225,6 +233,7 @@ class Lanes:
         return found if letter.sighting is None else letter
 
     def _check_deleted(self, name: str) -> None:
+        """Raise BrokerNotReady unless this topic has been unknown for DELETED_SECONDS."""
         if len(self._missed_since) >= MISSED_MAX:
             self._missed_since.clear()
         now = self._clock.monotonic()
@@ -236,6 +245,7 @@ class Lanes:
     async def _search_in(
         self, topic: TopicImage, message: MessageName, action: Action, number: int | None
     ) -> Searched:
+        """Search the partition `number` of a topic, or else all its partitions until one has the message."""
         if topic.config.restoring:
             raise BrokerNotReady(reason=f"topic {topic.name!r} is being restored")
         found = Searched()

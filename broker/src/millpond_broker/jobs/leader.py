@@ -1,4 +1,8 @@
-"""What the owner of jobs needs from a partition that this broker leads. It lasts for one leadership."""
+"""What the owner of jobs needs from a partition that this broker leads. It lasts for one leadership.
+
+`service` makes a `PartitionJobs` when the partition's key index is there, and stops it when the leadership
+ends.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +82,7 @@ class PartitionJobs:
         return self._partition_of(key) == self._partition.name.partition
 
     def _no_room(self) -> TooManyKeys | None:
+        """Return the error for new work if the partition has as many keys as it may."""
         rules = self._partition.options.keys or self._rules
         return rules.too_many(self._partition.name) if self.keys.index.weight >= rules.keys_max else None
 

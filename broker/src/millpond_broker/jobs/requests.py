@@ -1,4 +1,7 @@
-"""What owners of jobs ask the leader of another partition, and the replies. Both travel as MessagePack."""
+"""What owners of jobs ask the leader of another partition, and the replies. Both travel as MessagePack.
+
+`leader` and `lanes` make the requests, and `service` sends and serves them.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +45,9 @@ class Searched(Struct, frozen=True):
     is_cancelled: bool = False
     never_ran: bool = False
     has_letters: bool = False
-    """Whether the topic has a topic of dead letters, which the asking broker may not have heard of yet."""
+    """Whether the topic has a dead-letter topic, which the asking broker may not have heard of yet."""
     log_start: int = 0
-    """Given if nothing was found."""
+    """The partition's first offset, if nothing was found. A message below it was removed, and not lost."""
 
 
 Request: TypeAlias = Decide | Append | Search

@@ -1,4 +1,8 @@
-"""Starts and ends the owners of jobs with this broker's leaderships, and answers other brokers' owners."""
+"""Starts and ends the owners of jobs with this broker's leaderships, and answers other brokers' owners.
+
+A partition has an owner only while this broker leads it, and from feature level JOBS_LEVEL on. `features`
+makes the one `JobOwners`, and `rpc.keys` finds an owner for the commands of clients.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ from millpond_broker.system import Clock, is_idle
 from millpond_broker.ticks import event_or_tick
 
 POLL_SECONDS: Final = 1.0
-"""How often ended leaderships are looked for, while there are any owners."""
+"""How often to check whether leaderships have ended, while there are any owners."""
 ASKED_MAX: Final = 128
 """How many requests are under way to one broker. Queues and transactions share the same link."""
 WITHDRAW_SECONDS: Final = 2.0
@@ -76,9 +80,12 @@ class JobOwners:
         self._broker_id = broker_id
         self._new_id = new_id
         self._led: dict[PartitionKeys, PartitionJobs] = {}
+        """The partitions that have an owner here, by their key index."""
         self._new: list[PartitionKeys] = []
+        """The key indexes of state topics that may not have an owner yet."""
         self._has_new = asyncio.Event()
         self._turns: dict[int, asyncio.Semaphore] = {}
+        """By broker: what bounds the requests that are under way to it."""
         self._is_running = False
         keys.on_index = self._note_index
 
@@ -132,7 +139,9 @@ class JobOwners:
         await self._led.pop(keys).stop(BrokerNotReady(reason=reason, outcome=Outcome.UNKNOWN))
 
     def find(self, topic_id: bytes, number: int) -> PartitionJobs:
-        """Raises as `Keys.find`, UnsupportedFormat, and InvalidRequest for a topic that is no app's state."""
+        """Return a partition's owner, and start it if necessary. Raises as `Keys.find`, BrokerNotReady, and
+        InvalidRequest for a topic that is no app's state.
+        """
         keys = self._keys.find(topic_id, number)
         if keys not in self._led:
             if self._metadata.image.feature_level < JOBS_LEVEL:
@@ -165,6 +174,7 @@ class JobOwners:
             return Coordinated(b"", Refused.of(UnsupportedFormat(what=f"a request about jobs: {error}")))
 
     async def _serve(self, request: Request) -> bytes:
+        """Serve a request for a partition that this broker leads, and return the encoded reply."""
         try:
             async with asyncio.timeout(ASK_SECONDS_MAX):
                 match request:
@@ -193,6 +203,7 @@ class JobOwners:
         return b"%d" % offset
 
     async def _search(self, request: Search) -> Searched:
+        """Find a message by its key, and withdraw or discard it if the request says so."""
         queues = self._queues
         queue = Queue(request.group, request.topic_id, request.partition)
         epoch = queues.leader_epoch(queue)
@@ -224,7 +235,7 @@ class JobOwners:
 
 
 def _letter_in(headers: Mapping[str, bytes | None]) -> Sighting | None:
-    """Return what the headers of a dead letter say, if these are such."""
+    """Return what the headers of a dead letter say. None if they are not those of a dead letter."""
     attempts = headers.get(f"{DEAD}attempts")
     reason = headers.get(f"{DEAD}reason") or b""
     if attempts is None or not attempts.isdigit():

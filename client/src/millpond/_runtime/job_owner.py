@@ -1,8 +1,14 @@
 """Runs the owner of one partition's jobs on an event loop, for a broker or for a directory (rules J1 to J7).
 
-Commands of one turn share a change, and so a batch. An answer leaves, and an effect begins, only once that
-batch is committed. Whatever is dropped here, by an error or by the end of the owner, is still in the records:
-the index makes them due again.
+`_core.tasks.owner` decides. This module feeds it inputs, appends its writes, and performs its effects. Three
+things hold:
+
+- Commands of one turn of the loop share a change, and so a batch.
+- An answer leaves, and an effect begins, only once that batch is committed.
+- Whatever is dropped here, by an error or by the end of the owner, is still in the records. The index makes
+  those records due again.
+
+The broker's `jobs.leader` and `tasks.backends.directory` each implement `Host`, and make a `JobOwner`.
 """
 
 from __future__ import annotations
@@ -51,23 +57,31 @@ BUSY_MAX: Final = 2000
 AGAIN_MS: Final = 1000
 """When a record is due again if its effects have not changed it."""
 DUE_TOGETHER: Final = 200
+"""How many due records are taken from the index at once."""
 TIMER_SECONDS: Final = (0.02, 1.0)
-"""The least and the most time between two searches for due records. The wall clock may be corrected."""
+"""The least and the most time between two searches for due records. There is a most, because the wall clock
+may be corrected during a wait.
+"""
 CHECK_SECONDS: Final = 0.5
 """The pause between two checks of jobs, while they find nothing wrong."""
 FIRST_CHECKS: Final = (16, 0.1)
-"""How many jobs a new owner checks together, and the pause after them. It may follow a restore or a loss."""
+"""How many jobs a new owner checks together, and the seconds of the pause after them. It checks faster than
+later, because it may follow a restore or a loss.
+"""
 CHECKS_MAX: Final = 64
+"""The most jobs that are checked together, while checks keep finding something wrong."""
 ROUND_TURNS: Final = 20
-"""A round takes about this many turns, unless each would then check more jobs than a new owner does."""
+"""A round of checks is split into about this many turns, unless each would then check more jobs than a new
+owner does.
+"""
 ROUND_SECONDS: Final = 2.0
 """The pause after all jobs were checked."""
 CATALOG_SECONDS: Final = 10.0
 """How often a catalog catches up with the log if no command makes it."""
 AHEAD_SECONDS: Final = 2.0
-"""How often an owner looks for waits that have ended by a clock that was ahead."""
+"""How often an owner searches for waits that began while the clock was ahead, and have lasted their time."""
 REPEATS_MAX: Final = 100
-"""How often one job is checked in a row while each check gets it on."""
+"""How often one job is checked in a row while each check makes progress."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -83,8 +97,9 @@ class Host(EffectBackend, Protocol):
     def new_id(self) -> str: ...
 
     async def apply(self, change: Callable[[Partition], Sequence[Write]]) -> asyncio.Future[None]:
-        """Call a function and append its writes in one step. The future says when all that it has read and
-        written is committed. The call and the future raise MillpondError.
+        """Call a function and append its writes, with no other change of the partition in between. The future
+        says when all that the function has read and written is committed. The call and the future raise
+        MillpondError.
         """
 
     async def preload(self, version: int, size_bytes: int) -> None:
@@ -97,7 +112,9 @@ class _Input:
     __slots__ = ("done", "is_outdated", "key", "result", "until", "work")
 
     def __init__(self, work: Callable[[Change], Any], done: Done, key: str = "", until: float = 0.0) -> None:
-        """`key`, `until`: for a command, which waits there for so long if its answer is `Later`."""
+        """`done` gets the result of `work`. A command also has its `key`, and the loop's time `until` which
+        it waits for a write of that key while its answer is `Later`.
+        """
         self.work = work
         self.done = done
         self.key = key
@@ -113,7 +130,7 @@ class _Batch:
     def __init__(self) -> None:
         self.inputs: list[_Input] = []
         self.effects: dict[str, list[Effect]] = {}
-        """For each record that was written or due."""
+        """The effects of each record that was written or due, by its key."""
         self.tokens: dict[str, str] = {}
         self.written: list[str] = []
 
@@ -128,15 +145,20 @@ class JobOwner:
         self._inbox: deque[_Input] = deque()
         self._has_input = asyncio.Event()
         self._parked: dict[str, list[_Input]] = {}
+        """By key: the commands whose answer was `Later`. They are decided again when that key is written."""
         self._parked_count = 0
         self._due_keys: list[str] = []
+        """The records that the current change has found due. Their effects begin even if it does not write
+        them.
+        """
         self._fresh: dict[str, str] = {}
         """By key: the token that this owner has made and not tried to produce (rule J3)."""
         self._next: dict[str, tuple[list[Effect], asyncio.Future[None]] | None] = {}
-        """The keys whose effects are under way, each with those to do next and the commit that they await."""
+        """The keys whose effects are under way, each with the effects to do after those, if there are any."""
         self._partition: Partition | None = None
         self._has_changed = asyncio.Event()
         self._has_failed = False
+        """Whether an effect or a timer has failed since the last search for due records."""
         self._error: MillpondError | None = None
         """Why the owner has stopped."""
         self._tasks.keep(self._decide_inputs, "owner")
@@ -176,6 +198,7 @@ class JobOwner:
         return [_raised(await future) for future in futures]
 
     async def _run(self, work: Callable[[Change], T]) -> T:
+        """Run a function within the next change, and return its result once that change is committed."""
         self._add(_Input(work, partial(_resolve, future := self._loop.create_future())))
         result: T = _raised(await future)
         return result
@@ -226,6 +249,9 @@ class JobOwner:
         return change.writes()
 
     def _follow_up(self, batch: _Batch, committed: asyncio.Future[None]) -> None:
+        """After a change: decide again what has waited for it, and plan the answers and effects that follow
+        its commit.
+        """
         for key in batch.written:
             self._unpark(key)
         answered = []
@@ -244,6 +270,7 @@ class JobOwner:
             self._has_changed.set()
 
     async def _add_when_cached(self, given: _Input, cold: Cold) -> None:
+        """Load the part of the log that an input needs, and then decide the input again."""
         try:
             await self._host.preload(cold.version, cold.size_bytes)
         except MillpondError as error:
@@ -255,7 +282,7 @@ class JobOwner:
         self._add(given)
 
     def _park(self, given: _Input) -> None:
-        """Let a command wait until its key is written."""
+        """Let a command wait until its key is written, but no longer than LATER_SECONDS."""
         if given.key not in self._parked:
             waiting = self._parked[given.key] = list[_Input]()
             self._loop.call_later(LATER_SECONDS, self._unpark_if_same, given.key, waiting)
@@ -276,6 +303,9 @@ class JobOwner:
     def _plan(
         self, key: str, effects: list[Effect], committed: asyncio.Future[None], token: str | None
     ) -> None:
+        """Let a record's effects follow the commit. They replace those that an earlier version has planned
+        and not begun. `token` is the one that this change has made for the job, if any.
+        """
         if not any(isinstance(effect, Produce) for effect in effects):
             self._fresh.pop(key, None)
         elif token is not None:
@@ -287,6 +317,7 @@ class JobOwner:
             self._tasks.start(self._do_effects(key), "effects")
 
     async def _do_effects(self, key: str) -> None:
+        """Do the planned effects of one record, until it has no further ones."""
         try:
             while (planned := self._next[key]) is not None and planned[0]:
                 (effects, committed), self._next[key] = planned, None
@@ -298,7 +329,7 @@ class JobOwner:
             del self._next[key]
 
     async def _do_effect(self, key: str, effect: Effect) -> bool:
-        """Do an effect, and store its outcome. Returns whether that has got its job on."""
+        """Do an effect, and store its outcome. Returns whether the job has made progress."""
         try:
             outcome = await (
                 self._produce(key, effect) if isinstance(effect, Produce) else perform(self._host, effect)
@@ -332,6 +363,7 @@ class JobOwner:
     # --- timers -----------------------------------------------------------------------------------------
 
     async def _fire_timers(self) -> None:
+        """Wait until records are due, and decide them. This also repeats the effects that have failed."""
         least_s, most_s = TIMER_SECONDS
         after = last_ms = 0
         while True:
@@ -360,6 +392,9 @@ class JobOwner:
             self._has_failed = False
 
     def _take_due(self, after: int, change: Change) -> list[int]:
+        """Return due records from the version `after` on, and postpone them, so that the next search gets
+        others.
+        """
         index = change.partition.index
         versions = index.due(change.now_ms, DUE_TOGETHER, after)
         for version in versions:
@@ -436,7 +471,9 @@ class JobOwner:
                 await self._check_round(index.newest, least, CHECK_SECONDS)
 
     async def _check_round(self, last: int, least: int, pause_s: float) -> None:
-        """Check the records up to the version `last`: slowly, unless something is wrong."""
+        """Check the records up to the version `last`, `least` at a time with a pause in between. While checks
+        find something wrong, more go together and without a pause.
+        """
         after = 0
         width = least
         while True:
@@ -452,7 +489,7 @@ class JobOwner:
             await asyncio.sleep(0 if has_found else pause_s)
 
     async def _check(self, version: int) -> bool:
-        """Check one job. Returns whether that has got it on."""
+        """Check one job, again and again while that makes progress. Returns whether it has made any."""
         if (key := await self._run(lambda change: _or_none(change.partition.key_at, version))) is None:
             return False
         for turn in range(REPEATS_MAX):
@@ -463,6 +500,7 @@ class JobOwner:
 
 
 def _result_of(given: _Input, change: Change) -> object:
+    """Return the result of an input, or the error that it has raised."""
     savepoint = change.savepoint
     try:
         return given.work(change)
@@ -492,19 +530,21 @@ def _checked_between(after: int, last: int, limit: int, change: Change) -> list[
 
 
 def _or_none(read: Callable[..., T], *given: object) -> T | None:
-    """A record that cannot be read or decoded holds up no other."""
+    """Call a function that reads a record. None if the record is damaged, which must hold up no other."""
     with suppress(MillpondError, ValueError):
         return read(*given)
     return None
 
 
 def _has_written(performed: Performed, change: Change) -> bool:
+    """Decide the outcome of an effect, and return whether that has changed any record."""
     savepoint = change.savepoint
     decide(change, performed)
     return change.savepoint > savepoint
 
 
 def _tell(inputs: list[_Input], committed: asyncio.Future[None]) -> None:
+    """Give inputs their results, or the error if their change was not committed."""
     error = committed.exception()
     for each in inputs:
         each.done(error or each.result)
@@ -516,13 +556,14 @@ def _resolve(future: asyncio.Future[Any], result: object) -> None:
 
 
 def _raised(result: T | MillpondError) -> T:
+    """Return a result, or raise it if it is an error."""
     if isinstance(result, MillpondError):
         raise result
     return result
 
 
 async def _side_by_side(works: Sequence[Awaitable[T]]) -> list[T]:
-    """Await all, and then raise the first error. None outlives the call."""
+    """Await all, and then raise the first error. No work outlives the call."""
     if len(works) == 1:
         return [await works[0]]
     results: list[Any] = await asyncio.gather(*works, return_exceptions=True)

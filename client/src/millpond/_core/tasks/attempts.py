@@ -1,11 +1,13 @@
 """What a worker does before and after the body of a job.
 
-A status is stored before its message is settled. A message that comes again finds the status, and does not
-run. The worker itself stores only the result of a plain job; everything else it asks the job's owner for.
+A status is stored before its message is settled. So a message that comes again finds the status, and does not
+run. The worker itself stores only the result of a plain job, and asks the job's owner for everything else.
 
 A queue cannot tell which jobs of a dead worker had begun, and counts an attempt for some that had not (rule
-Q6). That would fail a job without retries, so its start is stored before its body runs. An attempt without a
-stored start then does not count.
+Q6). That would fail a job without retries, so the start of such a job is stored before its body runs. An
+attempt without a stored start then does not count.
+
+`tasks.handling` admits and suspends jobs, and `tasks.dispatch` and `testing.tasks` finish them.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ UNRUNNABLE_WAIT_SECONDS: Final = (1.0, 30.0)
 """The least and the most time between two tries of a job that waits for a release, or of a tick."""
 
 _NO_CHUNKS: Final = 1 << 30
-"""A chunk that no history has. A read from there returns only the history's figures."""
+"""The number of a chunk that no history has. A read from there returns only the history's counters."""
 
 
 class NextRun(NamedTuple):
@@ -88,7 +90,7 @@ class AttemptOutcome(NamedTuple):
     pause: Pause | None = None
     """With `snooze`: the step in which the job waits."""
     entries: tuple[Entry, ...] = ()
-    """What the pass has not stored yet."""
+    """The entries of the history that the pass has not stored yet."""
     is_retrying: bool = False
     """With `pause`: whether a function waits for its next try, and no step has got a new result."""
     next_run: NextRun | None = None
@@ -115,8 +117,8 @@ class Ended(NamedTuple):
 
 
 Failing = Callable[[Status, Ended | None], AbstractAsyncContextManager[None]]
-"""Surrounds the last step of a job that has failed for good, which several workers may take. It gets this
-worker's attempt, if there was one.
+"""A context manager around the last work on a job that has failed for good. Several workers may do that work
+for the same job. It gets the job's status, and this worker's attempt if there was one.
 """
 
 
@@ -126,9 +128,10 @@ def wait_after(waits: Sequence[float], attempt: int) -> float | None:
 
 
 def lost_outcome(waits: Sequence[float], attempt: int) -> AttemptOutcome | None:
-    """Return the outcome of a job whose attempts have all gone to workers that died.
+    """Return the outcome of a job whose attempts have all gone to workers that died, or None if it may still
+    run.
 
-    A job with retries gets one more, since another job may have killed the worker (rule Q6).
+    A job with retries gets one more attempt, since another job may have killed the worker (rule Q6).
     """
     if attempt <= len(waits) + 1 + bool(waits):
         return None
@@ -155,7 +158,7 @@ class Attempts:
         tell: Callable[[Status], None] = lambda _: None,
         failing: Failing = lambda *_: nullcontext(),
     ) -> None:
-        """`find` describes the worker's task of a name. `tell` gets each continuation that has expired."""
+        """`find` returns the worker's task of a name. `tell` gets each continuation that has expired."""
         self._failing = failing
         self._find = find
         self._tell = tell
@@ -177,7 +180,9 @@ class Attempts:
     async def admit(
         self, delivery: Delivery, lease: Lease, *, lacks_retries: bool = False, is_graceful: bool = False
     ) -> Admission | None:
-        """Return what is known if the job's body is to run. Otherwise settle the message, and return None."""
+        """Decide whether a job's body is to run, and return what is known about the job if so. Otherwise
+        settle the message, and return None.
+        """
         call = delivery.call
         port = self._port
         if call.claim is not None and not call.is_owned and not await claims.counts(self._jobs, call, lease):
@@ -207,7 +212,9 @@ class Attempts:
         return None
 
     async def count_of(self, call: TaskCall, delivery: int, attempt: int) -> int:
-        """Return which try an attempt is, if the count starts again at each new result of a step."""
+        """Return which try an attempt is, if the count starts again at each new result of a step. `delivery`
+        is the count without that rule, and `attempt` the number that users see.
+        """
         page = await ask(self._port, ReadSteps(call.id, _NO_CHUNKS))
         advanced_at = page.advanced_at if isinstance(page, Page) else 0
         return min(delivery, attempt - advanced_at + 1) if 0 < advanced_at <= attempt else delivery
@@ -235,7 +242,9 @@ class Attempts:
             lease.ack()
 
     async def handle_other(self, call: TaskCall, lease: Lease, due_ms: int) -> None:
-        """Handle and settle a tick that was due at this time, or a released SDK's message that is no job."""
+        """Handle and settle a message that is no job: a tick that was due at `due_ms`, a control message, or
+        a released SDK's guard.
+        """
         if purpose_of(call):
             await self._run_control_message(call, lease, due_ms)
             return
@@ -280,7 +289,9 @@ class Attempts:
             await self._port.together([self._finish_plain(plain), self._finish_by_owners(others)])
 
     async def _finish_plain(self, attempts: Sequence[Ended]) -> None:
-        """Store results unless their jobs have a record. Those that have one go to their owners."""
+        """Store results on the condition that their jobs have no record. The other results go to their
+        owners.
+        """
         now_ms = self._port.now_ms()
         others = []
         writes = [self.plain_write_of(ended, now_ms) for ended in attempts]
@@ -330,6 +341,7 @@ class Attempts:
         )
 
     async def _after_finish(self, ended: Ended, answer: Answer) -> None:
+        """Settle a message, or give it back for a further try, as the owner's answer to `Finish` says."""
         lease = ended.lease
         if isinstance(answer, Overtaken):
             lease.release(UNRUNNABLE_WAIT_SECONDS[0])
@@ -385,6 +397,9 @@ def _named(admission: Admission) -> Delivery:
 
 
 def _pause_after(waited_ms: int) -> float:
+    """Return the seconds until the next try of a message that has waited so long: a quarter of that, within
+    bounds.
+    """
     least, most = UNRUNNABLE_WAIT_SECONDS
     return min(most, max(least, waited_ms / 4000))
 

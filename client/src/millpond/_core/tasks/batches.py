@@ -1,7 +1,11 @@
-"""Batches: enqueueing them once however often that is tried, looking them up, and cancelling them.
+"""Batches: enqueueing a batch once however often that is tried, looking it up, and cancelling it.
 
-A batch has a record that says how far its jobs were sent. Their ids follow from the batch's, which is also
-the id of its continuation. The owner of the continuation counts the finished ones (rule J6).
+A batch has a `Record` that says how far its jobs were sent. Their ids follow from the batch's id, which is
+also the id of its continuation. The owner of the continuation counts the finished jobs (rule J6), so the
+continuation is stored before any member is sent.
+
+`tasks.task` enqueues batches, `tasks._stored` relays those of an outbox, and `tasks.job` finds, counts and
+cancels them.
 """
 
 from __future__ import annotations
@@ -34,12 +38,13 @@ KNOWN_MS_MIN: Final = 86_400_000
 RENEWED_MS: Final = FAILED_MS // 3
 """How often the results of a batch are renewed while its continuation waits in steps."""
 AT_ONCE: Final = 100
-"""How many members are cancelled, or looked for in their queue, side by side."""
+"""How many members are cancelled, or searched for in their queue, side by side."""
 PASSED_PER_JOB: Final = 200
 """Reading this many messages of a queue costs about as much as cancelling one by its key."""
 GIVEN_UP: Final = "!"
 """Begins the digest of a batch whose continuation its owner has given up. A released caller cannot revive
-that continuation. With this digest it refuses to resume the batch, and so does not report it as enqueued.
+that continuation. The changed digest makes such a caller refuse to resume the batch, so that it does not
+report the batch as enqueued.
 """
 _WAITING: Final = ("ready", "waiting")
 
@@ -56,9 +61,9 @@ class Record(Struct, frozen=True, omit_defaults=True):
     name: str = ""
     """The id that the caller has chosen, if any."""
     token: str = ""
-    """Which of the calls with that name has made the batch."""
+    """A new id of the call that has made the batch. It tells that call from others with the same name."""
     digest: str = ""
-    """Of that call's tasks and arguments."""
+    """A digest of that call's tasks and arguments. Only a call with the same one may resume a named batch."""
     task: str = ""
     due_ms: int = 0
     has_then: bool = False
@@ -68,7 +73,9 @@ class Record(Struct, frozen=True, omit_defaults=True):
     is_relayed: bool = False
     """Whether an outbox has all members, and sends them in any order."""
     sent: int = 0
+    """How many members are enqueued, from the first on."""
     sent_ms: int = 0
+    """When a caller has last worked on the batch."""
     is_sent: bool = False
     given_up: int = 0
     """How often a released SDK's guard has taken the caller for dead."""
@@ -141,7 +148,9 @@ def members_of(
 
 
 def _repeats_until(now_ms: int, is_named: bool) -> int:
-    """Return for how long a repeat of a batch has to find the statuses of all its jobs."""
+    """Return until when a repeat of a batch has to find the statuses of all its jobs. 0: it cannot be
+    repeated.
+    """
     return now_ms + FAILED_MS if is_named else 0
 
 
@@ -149,7 +158,7 @@ def _repeats_until(now_ms: int, is_named: bool) -> int:
 
 
 async def read_record(port: Port, batch: str) -> Record | None:
-    """Return the record of a batch. One from an SDK of feature level 10 has none."""
+    """Return the record of a batch. A batch from an SDK of feature level 10 has none."""
     (stored,) = await port.get([f"record:{batch}"])
     return None if stored.value is None else _decode(stored.value)
 
@@ -157,7 +166,9 @@ async def read_record(port: Port, batch: str) -> Record | None:
 async def change_record(
     port: Port, record: Record, change: Callable[[Record], Record], stored: Stored | None = None
 ) -> Record:
-    """Change the stored record, or this one if there is none. Returns what is stored then."""
+    """Change the stored record of a batch, starting from `record` if there is none. Returns what is stored
+    then.
+    """
     least_ms = NAMED_MS if record.name else 2 * FAILED_MS if record.has_then else KNOWN_MS_MIN
     ttl_ms = least_ms + max(0, record.kept_ms - port.now_ms())
 
@@ -191,7 +202,7 @@ async def find_batch(port: Port, name: str) -> Record:
 
 
 async def _children_of_step(port: Port, name: str) -> Record | None:
-    """The children of a step have no record. The first one says all that it would."""
+    """Make a record for the children of a step. They have none, but the first child knows all its fields."""
     batch = id_of_named_batch(name)
     first = await read_status(port, id_of_member(batch, 0))
     if first is None or (member := first.call.member) is None:
@@ -259,6 +270,7 @@ async def enqueue_batch(jobs: Jobs, planned: Planned) -> tuple[Record, list[Enqu
 
 
 async def _send_rest(jobs: Jobs, record: Record, planned: Planned) -> list[Enqueued]:
+    """Enqueue the members that the record does not count as sent, and note the progress after each part."""
     found: list[Enqueued] = []
     await _hold(jobs, record, planned.then, 0 if record.is_unique else record.sent, is_first=True)
 
@@ -310,10 +322,12 @@ async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
 
 
 def _is_closed(record: Record) -> bool:
+    """Whether no caller has to send further members."""
     return record.is_sent or record.is_relayed or record.is_cancelled
 
 
 def _check_resumable(record: Record, own: Record) -> None:
+    """Raise InvalidRequest unless the call that has planned `own` may send the rest of a stored batch."""
     if not record.has_same_jobs(own) or record.collects != own.collects:
         raise InvalidRequest(reason=f"batch {record.name} was enqueued in part, with other jobs than these")
     if own.enqueued_ms - record.enqueued_ms >= FAILED_MS:
@@ -343,6 +357,8 @@ async def cancel_batch(jobs: Jobs, record: Record) -> None:
 
 
 async def _cancel_all(jobs: Jobs, record: Record, ids: Sequence[str]) -> None:
+    """Cancel a batch's continuation, and then these members."""
+
     async def cancel(job: str) -> None:
         with suppress(UnknownJob):  # it is not sent yet, another job stands for it, or it is long over
             await jobs.cancel(job, record.lane)
@@ -369,7 +385,9 @@ async def _without_ended(port: Port, ids: Sequence[str]) -> list[str]:
 
 
 async def _cancel_waiting(jobs: Jobs, lane: str, ids: Sequence[str]) -> list[str]:
-    """Cancel many jobs at once, by reading their queue while that is cheaper. Returns the others."""
+    """Cancel many waiting jobs at once, by reading their queue for as long as that is cheaper than cancelling
+    each by its key. Returns the jobs that are left.
+    """
     left = dict.fromkeys(ids)
     for place in _WAITING:
         cursor = None

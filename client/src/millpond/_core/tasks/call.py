@@ -1,6 +1,9 @@
-"""The message of a job, and the description of a task from which it is made.
+"""The message of a job (`TaskCall`), and the description of a task from which it is made (`TaskInfo`).
 
 Both are stored as JSON. Readers ignore fields that they do not know, so new fields need defaults.
+
+`tasks.task` and `tasks.admin` make calls with `call_of`, and `tasks.dispatch` decodes them in a worker.
+Nearly every module of this package reads them.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ NAME_CHARACTERS_MAX: Final = 120
 """The longest name of a task. With those of its app and its queue, it has to fit the name of a topic."""
 ID_CHARACTERS_MAX: Final = 200
 NULL: Final = Raw(b"null")
+"""JSON's null, which stands for a value that is absent or was left out."""
 ALL_ARGUMENTS: Final = "*"
 """The template that stands for all arguments of a call."""
 
@@ -37,14 +41,16 @@ _TIME_MS_MAX: Final = 10**17
 _QUEUE_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,50}")
 _LANE: Final = re.compile(rf"{_QUEUE_NAME.pattern}(\.task-[A-Za-z0-9_-]{{1,{NAME_CHARACTERS_MAX}}})?")
 _OWNED: Final = "*"
-"""Begins the token in the value of an owned message, so that no released worker takes it for its status's."""
+"""Begins the token inside an owned message. The status has the token without this prefix, so a released
+worker never takes the message for the one that the status names.
+"""
 _FIELD: Final = re.compile(r"\w+(\.\w+)*")
 
 
 class Claim(Struct, frozen=True, omit_defaults=True):
-    """The condition on which a released SDK lets a message count: the versions that its sender saw.
+    """The condition on which a released SDK lets a message count: the versions of keys that its sender saw.
 
-    The message of an owned job has one that never holds (rule J9).
+    The message of an owned job has a claim that never holds, so that released workers give it back (rule J9).
     """
 
     version: int
@@ -73,24 +79,26 @@ class Pause(Struct, frozen=True, omit_defaults=True):
     kind: str
     name: str
     until_ms: int | None
-    """When its sleep ends, or its wait times out."""
+    """When the step's sleep ends, or its wait times out."""
     wake_ms: int
     """When the next pass begins at the latest. 0: only when something wakes the job."""
     seen: int
-    """The job's `Page.wakes` when the pass decided to wait."""
+    """The job's `Page.wakes` when the pass decided to wait. If the owner has counted more by the time that it
+    gets this pause, the pass has missed something, and the job goes on at once.
+    """
     writer: str
-    """Only released SDKs use it, and they need it to be there."""
+    """Always empty. Released SDKs name their pass here, and cannot decode a pause without the field."""
     channels: tuple[str, ...] = ()
     """A message on one of these channels wakes the job."""
     has_threads: bool = False
     """Whether a thread of the body came to a step after the pass had decided to wait."""
     failures: int = 0
-    """How many failed attempts still count towards the task's retries. A wait starts that count again, unless
-    it is one between two tries of a function.
+    """How many failed attempts still count towards the task's retries. A wait starts that count again, except
+    the wait between two tries of a step's function.
     """
     timers: tuple[tuple[int, int], ...] = ()
-    """The start and the length of its timed waits; of those that began together, only the shortest. The owner
-    needs them after a clock was ahead (rule S5).
+    """The job's timed waits, each as (start, length) in ms. Of waits that began together, only the shortest
+    is listed. The owner needs them after a clock was ahead (rule S5).
     """
 
 
@@ -105,22 +113,29 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """A JSON object, by the names of the parameters."""
     enqueued_ms: int
     keep_ms: int
+    """How long the job can be looked up after it has ended."""
     kind: Literal["job", "tick", "reminder", "watch"] = "job"
     """A tick makes a job of a periodic task. Only released SDKs send reminders and watches."""
     token: str = ""
-    """The key of the message, if the job can have several. Only the one that its status names counts."""
+    """The key of the message, if the job can have several messages. Only the message whose token the job's
+    status names counts. It is empty for a plain job, whose message has the job's id as its key.
+    """
     due_ms: int | None = None
     expires_ms: int | None = None
     priority: Priority = "normal"
     key: str = ""
     """A digest of what makes the job unique, or of what it is debounced by."""
     former_keys: tuple[str, ...] = ()
-    """The same under each alias of the task, since a job from before its renaming may be unfinished."""
+    """The `key` under each alias of the task, since a job from before the task's renaming may
+    be unfinished.
+    """
     is_unique: bool = False
     is_debounced: bool = False
     claim: Claim | None = None
     former_due_ms: int = 0
-    """When the last of the job's earlier messages is due. If it is still scheduled, it must find a status."""
+    """When the last of the job's earlier messages is due. The status is kept beyond this time, so that a
+    message that is still scheduled finds it and does not run.
+    """
     member: Member | None = None
     batch_size: int | None = None
     """For a continuation: the number of jobs that it waits for."""
@@ -129,18 +144,21 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     is_strict: bool = False
     """Whether a worker has to know each field of the arguments. Earlier SDKs did not ask for that."""
     fair: str = ""
-    """A digest of what the job takes turns by. Equal values give the same one in all tasks."""
+    """A digest of the values that the task's `fair` template names. Jobs with different digests take turns in
+    their queue. Equal values give the same digest in all tasks.
+    """
     is_fixed: bool = False
-    """Whether `debounce` must not replace it, because it is a job of a batch."""
+    """Whether `debounce` must not replace the job, because it is a member of a batch."""
     is_resumed: bool = False
     """Whether an earlier message of the job has begun its steps."""
     planned_ms: int | None = None
-    """If so, the `due_ms` of the first one."""
+    """For a resumed job: the `due_ms` of its first message."""
     pause: Pause | None = None
+    """The step in which the job waits, while it is suspended."""
     has_threads: bool = False
     """Whether a pause of the job has had `has_threads`. Its passes then give their threads more time."""
     failures: int = 0
-    """Those of the job's latest pause. Its queue counts only the attempts of this message."""
+    """The `failures` of the job's latest pause. The queue counts only the attempts of this message."""
     retries: tuple[float, ...] | None = None
     """For a child: the seconds before each retry, if its parent has chosen them in place of the task's."""
     is_for_date: bool = False
@@ -148,12 +166,13 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     waited_ms: int | None = None
     """For a pass after a clock was ahead: the least time that the waits begun by that clock have lasted."""
     is_follow_up: bool = False
-    """Whether a running job has enqueued it, so that it may use a disk's reserve. Brokers look for it at the
-    end of a message, so it has to stay the last field.
+    """Whether a running job has enqueued this one, so that its message may use a disk's reserve. Brokers look
+    for this field at the end of a message, so it has to stay the last field.
     """
 
     @property
     def message_key(self) -> str:
+        """The key of the message in its queue."""
         return self.token or self.id
 
     @property
@@ -255,7 +274,7 @@ def decode_call(value: bytes) -> TaskCall:
 
 
 def message_of(call: TaskCall, token: str) -> bytes:
-    """Encode the message that an owner produces under this key."""
+    """Encode the message that an owner produces with `token` as its key."""
     return encode(replace(call, token=_OWNED + token, claim=Claim(OWNED_VERSION)))
 
 
@@ -277,7 +296,7 @@ def is_id(text: object) -> bool:
 
 
 def check_name(what: str, text: object) -> None:
-    """Raise InvalidRequest unless a text is as short and as plain as an id."""
+    """Raise InvalidRequest unless a text is as short and as plain as an id. `what` names it in the error."""
     if not is_id(text):
         raise InvalidRequest(
             reason=f"{what} is 1 to {ID_CHARACTERS_MAX} printable characters, not {text!r:.300}"
@@ -384,9 +403,10 @@ def fields_of(template: str) -> list[list[str]]:
 
 
 def key_of(task: TaskInfo, template: str, arguments: bytes, alias: str = "") -> str:
-    """Return a digest of the task and of the values that a template names. Raises InvalidArguments.
+    """Return a digest of the task's name, or of `alias`, and of the values that a template names. Raises
+    InvalidArguments.
 
-    It is made from JSON, so that a caller without the task's code gets the same.
+    The digest is made from JSON, so that a caller without the task's code gets the same one.
     """
     values = {each.name: each.default for each in task.parameters} | json.decode(arguments)
     parts: list[Any] = [alias or task.name]

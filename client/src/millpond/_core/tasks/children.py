@@ -1,4 +1,8 @@
-"""The children of a step: how a pass enqueues them, finds them again, and judges their ends (rule J6)."""
+"""The children of a step: how a pass enqueues them, finds them again, and judges their ends (rule J6).
+
+The ids of the children follow from the step's id, so a later pass makes no second child. `passes` calls this
+module, and `tasks._steps.children` matches calls to children with it.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,9 @@ def entries_of_calls(name: str, digests: Sequence[str]) -> list[Entry]:
 
 
 def stored_digests(history: JobHistory, name: str, size: int) -> list[str] | None:
-    """Return the digest of each child's call. None: a released SDK has enqueued them, and stored none."""
+    """Return the digest of each child's call. None: a released SDK has enqueued the children, and stored no
+    digests.
+    """
     if name not in history.calls:
         return None
     chunks = (value for _, value in sorted(history.calls[name].items()))
@@ -44,8 +50,8 @@ def stored_digests(history: JobHistory, name: str, size: int) -> list[str] | Non
 
 
 def indexes_of(stored: Sequence[str], calls: Sequence[Sequence[str]]) -> list[int | None]:
-    """Return the child of each call, or None if it has none. A call is given as the digests that it may have
-    had. Equal calls get their children in order.
+    """Return the index of each call's child, or None for a call that has none. A call is given as the digests
+    that it may have had. Equal calls get their children in order.
     """
     children: dict[str, deque[int]] = defaultdict(deque)
     for index, digest in enumerate(stored):
@@ -60,7 +66,7 @@ def unfinished(history: JobHistory, entry: Entry) -> list[int]:
 
 
 def to_run_again(name: str, failed: Sequence[int]) -> tuple[int, ...]:
-    """Return what a new round stores about the children without a result. Raises InvalidRequest."""
+    """Return the `Entry.again` of a new round, for these children without a result. Raises InvalidRequest."""
     if len(failed) > AGAIN_MAX:
         reason = f"over {AGAIN_MAX:,} jobs of the step {name!r} have no result; retry from that step"
         raise InvalidRequest(reason=reason)
@@ -68,7 +74,9 @@ def to_run_again(name: str, failed: Sequence[int]) -> tuple[int, ...]:
 
 
 def outcome_of(done: Entry, ended: Mapping[int, Entry], *, is_overdue: bool) -> Entry:
-    """Return the outcome of a step whose children have ended."""
+    """Return the outcome of a step whose children have all ended: `done`, or else a held timeout, or a held
+    failure with the error of the first child that has no result.
+    """
     failed = [child for _, child in sorted(ended.items()) if child.error is not None]
     if done.until_ms is not None:
         has_late_failure = any(child.at_ms >= done.until_ms for child in failed)
@@ -85,7 +93,9 @@ def outcome_of(done: Entry, ended: Mapping[int, Entry], *, is_overdue: bool) -> 
 async def enqueue(
     jobs: Jobs, parent: str, entry: Entry, calls: Sequence[TaskCall], indexes: Sequence[int], *, is_new: bool
 ) -> None:
-    """Enqueue those of these children that do not exist, and watch those that do."""
+    """Enqueue the children with these indexes that do not exist, and watch those that do. `is_new`: the step
+    has only just begun, so no child can exist.
+    """
     batch = id_of_named_batch(entry.batch)
     as_worker = Jobs(jobs.port, is_worker=True)
     for start in range(0, len(indexes), TOGETHER):

@@ -1,9 +1,11 @@
 """Control messages: requests to workers that travel in a queue of jobs, and how to tell them from jobs.
 
 Today's SDK sends one kind: the tick of a schedule that is made at run time. Workers of feature level 10 would
-reject a new kind of message, so it is a tick of a task that no program has. They turn it into a job, and
-leave that for another release, as with any unknown task. Released SDKs have sent their repair messages in the
-same form (`released.repair_messages`).
+reject a new kind of message, so the tick names a task that no program has. Those workers turn it into a job,
+and leave that job for another release, as with any unknown task. Released SDKs have sent their repair
+messages in the same form (`released.repair_messages`).
+
+`schedules` makes the ticks. `tasks.handling` and `attempts` recognize control messages with `purpose_of`.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ _PREFIX: Final = "millpond:"
 
 
 def schedule_tick(token: str, job: TaskCall, content: object) -> TaskCall:
-    """Return a tick that waits where this job would, but under no rate."""
+    """Return a tick that has `content` as its arguments. It waits in the queue of `job`, with the same
+    priority and fairness, but under no rate.
+    """
     task = f"{_PREFIX}schedule:{token}"
     arguments = Raw(encode(content))
     return TaskCall(

@@ -1,4 +1,8 @@
-"""Recognizes a job or a message whose delay began while the clock was ahead (rule S5)."""
+"""Recognizes a job or a message whose delay began while the clock was ahead (rule S5).
+
+Once that clock is corrected, the stored due time lies too far in the future. The callers are `owner.machine`
+for jobs, and the broker's `schedules.delays_ahead` and `embedded.scheduled` for scheduled messages.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,11 @@ from millpond.wire.clocks import is_ahead
 
 
 def is_delayed_by_clock_ahead(call: TaskCall, due_ms: int, now_ms: int) -> bool:
-    """`due_ms`: when the job is due by the clock that has stored it, which may not be its caller's."""
+    """Whether a job is due too late, because the clock of its caller or of its owner was ahead.
+
+    `due_ms` is when the job is due by the clock that has stored it. `call.due_ms` is the same by the
+    caller's.
+    """
     has_delay = call.is_resumed or not call.is_for_date
     return (has_delay and is_ahead(call.enqueued_ms, now_ms)) or is_ahead(due_ms, call.due_ms or due_ms)
 

@@ -1,11 +1,14 @@
-"""Which releases of a program have workers, and which periodic tasks follow from that. It is one key.
+"""Which releases of a program have workers, and which periodic tasks follow from that.
 
 A release is one version of the code on one choice of queues. Releases are ordered by their first worker.
 
-- Of the living releases that serve a task, the newest decides when it runs, if at all.
+- Of the living releases that serve a task, the newest decides when the task runs, if at all.
 - A schedule that no living release serves is removed by a worker of its queue, and by no other.
-- For a while after each change, workers look for runs that have no job. So a schedule that comes back, or
-  that a stalled worker removes late, misses none.
+- For a while after each change, workers check for runs that have no job. So a schedule that comes back, or
+  that a stalled worker removes late, misses no run.
+
+All of this is the value of one key. `releases.Declarer` reads it, changes it here, and writes it on the
+condition that it is unchanged.
 """
 
 from __future__ import annotations
@@ -26,7 +29,9 @@ BEAT_MS: Final = 20_000
 SETTLE_MS: Final = 600_000
 """How long after a change the runs of a schedule are checked."""
 SPEAKERS: Final = 3
-"""How many workers of a release, its *speakers*, store heartbeats. The others read until a place is free."""
+"""How many workers of a release, its *speakers*, store heartbeats. The others only read until a place is
+free.
+"""
 RELEASES_MAX: Final = 200
 """Beyond this number, the oldest releases without a worker are forgotten."""
 
@@ -38,7 +43,7 @@ class Release(Struct, omit_defaults=True):
     speakers: dict[str, int] = {}
     """The time of the latest heartbeat of each worker that stores them."""
     applied: int = -1
-    """The revision that it has last declared."""
+    """The revision for which the release has last declared its schedules."""
     applied_ms: int = 0
 
     def serves(self, queue: str) -> bool:
@@ -62,16 +67,19 @@ class Plan(Struct, omit_defaults=True):
 
     ticks: Ticks
     since_ms: int
+    """When the task got these ticks."""
     releases: list[str] = []
     """The living releases that serve the task, whether it is periodic in them or not."""
     is_on: bool = True
+    """False once the schedule was removed."""
     changed_ms: int = 0
     unchecked_ms: int | None = None
     """The runs after this time may lack their jobs."""
     before: tuple[Ticks, int] | None = None
-    """The previous ticks, and up to when their runs have jobs."""
+    """The previous ticks. If they come back, as in a rollback, their missed runs are made up."""
 
     def doubt(self, since_ms: int, now_ms: int) -> None:
+        """Note that the runs after `since_ms` have to be checked."""
         self.unchecked_ms = min(self.unchecked_ms or since_ms, since_ms)
         self.changed_ms = now_ms
 
@@ -82,12 +90,15 @@ class Deploys(Struct, omit_defaults=True):
     releases: dict[str, Release] = {}
     """The oldest first."""
     living: list[str] = []
+    """The releases that have a speaker, the oldest first."""
     plans: dict[str, Plan] = {}
     """By the first name of each task."""
     removed: dict[str, int] = {}
-    """When each repeated message was given up, by `queue/id`. It is removed again for a day."""
+    """When each repeated message was given up, by `queue/id`. Workers keep removing it for a day, in case a
+    stalled worker schedules it again.
+    """
     revision: int = 0
-    """It rises whenever workers have to declare again."""
+    """Rises whenever workers have to declare again."""
     earlier_ms: int = 0
     """When a worker of an earlier millpond has last declared."""
     unstored_starts_ms: int = 0
@@ -129,7 +140,9 @@ class Deploys(Struct, omit_defaults=True):
         return bool(wrong)
 
     def hear(self, name: str, queues: list[str] | None, worker: str, now_ms: int, *, is_start: bool) -> bool:
-        """Note that a worker lives. Returns whether it speaks for its release."""
+        """Note that a worker of the release `name` lives. Returns whether the worker is a speaker of that
+        release.
+        """
         self.unstored_starts_ms = self.last_unstored_start_ms
         speakers = self.releases.setdefault(name, Release(queues)).speakers
         heard = [at_ms for each in self.releases.values() for at_ms in each.speakers.values()]
@@ -152,7 +165,9 @@ class Deploys(Struct, omit_defaults=True):
         return True
 
     def leave(self, name: str, worker: str, now_ms: int) -> None:
-        """Note that a worker has stopped. Others of its release, who have not spoken, get time to do so."""
+        """Note that a worker has stopped. Others of its release, who were no speakers, get time to take its
+        place.
+        """
         if name in self.releases and worker in (speakers := self.releases[name].speakers):
             speakers[worker] = now_ms - GONE_MS + (BEAT_MS if len(speakers) >= SPEAKERS else -BEAT_MS)
 
@@ -179,6 +194,7 @@ class Deploys(Struct, omit_defaults=True):
         }
 
     def _change(self, plan: Plan, ticks: Ticks | None, now_ms: int) -> None:
+        """Give a plan other ticks, or switch it off with None."""
         if ticks == (plan.ticks if plan.is_on else None):
             return
         self.revision += 1

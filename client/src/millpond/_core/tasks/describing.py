@@ -1,4 +1,8 @@
-"""Describes jobs for people and programs: their progress, their steps, and why they wait."""
+"""Describes jobs for people and programs: their progress, their steps, and why they wait.
+
+`status.info_of` needs only a `View`. This module adds what takes further reads. `jobs`, `listing`,
+`tasks.admin` and `tasks.scans` call it.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +27,18 @@ from millpond._core.tasks.step_infos import steps_of
 from millpond.wire.errors import MillpondError
 
 SHOWN_BYTES_MAX: Final = 1000
-"""The largest result of a step that the description of a job with over 1 MiB of steps has."""
+"""If a job has over 1 MiB of steps, its description leaves out the results that are larger than this."""
 
 _decode_progress: Final = json.Decoder(Progress).decode
 
 
 def progress_key(job: str, attempt: int) -> str:
-    """Return the key of what a running attempt has reported."""
+    """Return the key of the progress that a running attempt has reported."""
     return f"progress:{attempt}:{job}"
 
 
 def start_key(job: str, attempt: int) -> str:
-    """Return the key of when an attempt began. Only attempts that take some time have it."""
+    """Return the key of the time at which an attempt began. Only attempts that take some time store it."""
     return f"start:{attempt}:{job}"
 
 
@@ -57,7 +61,9 @@ async def with_reason(port: Port, view: View, *, all_results: bool = False) -> J
 
 
 async def _released_workers_reason(port: Port, view: View) -> Reason | None:
-    """A released worker puts an owned job off, and cannot store why (rule J9)."""
+    """Return a reason if a job waits because only released workers run. Such a worker puts an owned job off,
+    and cannot store why (rule J9).
+    """
     status, found = view
     if status.owned is None or found is None or found.place != "waiting" or found.failures:
         return None
@@ -79,7 +85,9 @@ async def with_steps(port: Port, view: View, *, all_results: bool = False) -> Jo
 async def whole_history(
     port: Port, status: Status, *, imports: bool = False, all_results: bool = False
 ) -> JobHistory:
-    """Return a job's history, with what a released SDK has stored. With `imports`, the owner gets it."""
+    """Return a job's history, together with what a released SDK has stored. With `imports`, the owner gets
+    those entries too.
+    """
     call = status.call
     owned = status.owned
     is_released = owned is None or owned.has_released_steps or status.has_released_message
@@ -113,6 +121,7 @@ async def described(port: Port, views: Sequence[View]) -> list[JobInfo]:
 
 
 async def _finished_members(port: Port, status: Status) -> int:
+    """Return how many members of a continuation's batch have finished, whoever counts them."""
     call = status.call
     if status.owned is not None and isinstance(members := await ask(port, ReadMembers(call.id)), Members):
         return members.count

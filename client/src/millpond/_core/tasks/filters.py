@@ -1,4 +1,7 @@
-"""Chooses jobs, in the same way for the console, HTTP and the command line."""
+"""Chooses jobs, in the same way for the console, HTTP and the command line.
+
+`JobFilter` is public. `tasks.admin` uses the rest to retry or cancel many jobs.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,9 @@ _DEFAULTS: Final[dict[str, tuple[State, ...]]] = {
     "retry": ("failed",),
     "cancel": ("scheduled", "retrying", "queued"),  # as jobs move, so that none slips through
 }
+"""For each action: the states of the jobs that it changes if the caller names none."""
 _OTHERS: Final[dict[str, tuple[State, ...]]] = {"retry": ("cancelled", "expired"), "cancel": ("running",)}
+"""The further states that a caller may name."""
 
 
 def failure_kind(info: JobInfo) -> FailureKind | None:
@@ -62,7 +67,7 @@ class JobFilter:
 
 def is_chosen(info: JobInfo, wanted: JobFilter, action: str) -> bool:
     """Whether an action is to change a listed job. Brokers cannot tell whether a job that a worker holds has
-    begun, so it waits until the worker has recorded its start.
+    begun, so such a job counts as waiting until the worker has recorded its start.
     """
     if info.state == "running" and info.started_at is None:
         info = replace(info, state="retrying" if info.errors else "queued")

@@ -1,7 +1,10 @@
-"""The history of a job with steps: their outcomes, and the signals that the job has got.
+"""The history of a job with steps: the outcomes of its steps, and the signals that the job has got.
 
 The job's owner stores it as a row of *chunks*, each with the entries of one write. Applying the entries in
 that order gives every reader the same state (rule J11).
+
+`passes` keeps a `JobHistory` for a running body, and `describing` reads one for people. `owner.steps` stores
+the chunks.
 """
 
 from __future__ import annotations
@@ -41,8 +44,8 @@ EntryState: TypeAlias = Literal[
 
 
 class Raised(Struct, frozen=True, omit_defaults=True):
-    """An exception. `classes` has the module and the name of its class, and of each base. `members` are
-    those of a group.
+    """A stored exception. `classes` has the module and the name of its class, and of each base class.
+    `members` are the exceptions in an exception group.
     """
 
     type: str
@@ -60,7 +63,7 @@ class Cancellation(Struct, frozen=True, omit_defaults=True):
     """How a coroutine's call of a step was cancelled, as by `asyncio.timeout`."""
 
     after_ms: int = 0
-    """How long after the first step of its pass."""
+    """When it was cancelled, counted from the first step of its pass."""
     timers: tuple[str, ...] = ()
     """Names the timeouts around the call that had expired, as far as they could be found."""
     is_from_function: bool = False
@@ -73,7 +76,9 @@ class Expiry(Struct, frozen=True, omit_defaults=True):
     timer: str
     """Names the timeout, as `Cancellation.timers` does."""
     after_ms: int = 0
-    """How long after the latest end of a call. Unless `is_beside_call`, no more than the timeout's age."""
+    """When it expired, counted from the latest end of a call. Unless `is_beside_call`, this is no more than
+    the timeout's age.
+    """
     is_beside_call: bool = False
     """Whether a call within the timeout was still under way."""
     count: int = 1
@@ -83,14 +88,18 @@ class Expiry(Struct, frozen=True, omit_defaults=True):
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):
-    """One fact about the step `name`.
+    """One fact about the step `name`. Its `state` says which kind of fact.
 
     - `done`, `failed`, `timed_out`: an outcome, which is final.
-    - `held`: a failure that later passes get too, until an attempt ends without having gone on from it.
-    - `tried`: a failure after such an end. The step runs again.
-    - `waiting`: the start of a wait, also of one between two tries of a function.
-    - `calls`: the digests of the step's children from `index` on. `child`: the end of the child `index`.
-    - `sent`: a signal. `drop`: the start of the generation after `index`.
+    - `held`: a failure that is not final yet. Later passes get it too. It becomes `failed` when the body goes
+      on from it, and `tried` if the attempt ends first.
+    - `tried`: a failure with which an attempt has ended. The step runs again in the next attempt.
+    - `waiting`: the start of a wait, also of one between two tries of a function. For children, `index` is
+      their number.
+    - `calls`: the digests of the step's children from `index` on.
+    - `child`: the end of the child `index`.
+    - `sent`: a signal.
+    - `drop`: the step and all later ones are dropped, and the generation after `index` begins.
     - `expired`: the job's expiry number `index`, which came after the turn `after`.
     - `ended`: only released SDKs store it.
     """
@@ -117,14 +126,16 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     overlaps: bool = False
     """Whether another call of the body was under way beside this one."""
     offset_ms: int = 0
-    """For a call that began beside another: how long after the first call of its pass. A timer of the body
-    may have started it, so a later pass waits for it that long.
+    """For a call that began beside another: when, counted from the first call of its pass. A timer of the
+    body may have started the call, so a later pass waits that long for it.
     """
     cancellation: Cancellation | None = None
-    """Such a failure replaces an outcome that was stored, and that the body has never got."""
+    """For a failure that is the cancellation of the call. It replaces an outcome that was stored, but that
+    the body has never got.
+    """
     has_result: bool = False
-    """For a held timeout or cancellation: the function has returned `value`, which counts unless the body
-    goes on.
+    """For a held timeout or cancellation: whether the function has returned `value` after all. That result
+    counts unless the body goes on from the failure.
     """
     tries: int = 0
     """For a function: how many of its tries have failed. For children: the job's number of retries by hand
@@ -172,12 +183,14 @@ def digest_of(*parts: object) -> str:
 
 
 def run_of(call: TaskCall) -> str:
-    """Return what all messages of a job share, and a later job with the same id does not."""
+    """Return the name of a job's history. All messages of the job share it, and a later job with the same id
+    has another.
+    """
     return digest_of(call.id, call.enqueued_ms)
 
 
 def first_chunk_of(entries: Sequence[Entry]) -> Sequence[Entry]:
-    """Return as many of the first entries as fit one chunk."""
+    """Return as many of the first entries as fit one chunk, but at least one."""
     size_bytes = 0
     for count, entry in enumerate(entries):
         size_bytes += len(encode(entry))
@@ -192,11 +205,12 @@ class JobHistory:
     def __init__(self, call: TaskCall) -> None:
         self.run = run_of(call)
         self.steps: dict[str, Entry] = {}
-        """The latest fact of each step, in the order of their first ones."""
+        """The latest entry of each step, in the order in which the steps began."""
         self.waits: dict[str, Entry] = {}
         """The latest `waiting` entry of each step. It still counts after a failure that is not final."""
         self.signals: dict[str, Entry] = {}
         self.children: dict[str, dict[int, Entry]] = {}
+        """For each step with children: the `child` entries, by their index."""
         self.calls: dict[str, dict[int, Raw]] = {}
         """For each step with children: the values of its `calls` entries, by their index."""
         self.failed_tries: dict[str, list[Entry]] = {}
@@ -208,7 +222,7 @@ class JobHistory:
         """The step from which the job was last retried."""
         self.dropped_ms = 0
         self.unread_messages = 0
-        """Only `read_history` sets it."""
+        """How many messages wait in the job's channels. Only `read_history` sets it."""
         self.chunks = 0
         """How many chunks are applied."""
 
@@ -220,7 +234,7 @@ class JobHistory:
                 self.apply(entry)
 
     def takes(self, entry: Entry) -> bool:
-        """Whether an entry would count."""
+        """Whether an entry would count. One that repeats a known fact, or has lost a race, does not."""
         known = self.steps.get(entry.name)
         match entry.state:
             case "drop":
@@ -289,6 +303,8 @@ class JobHistory:
             self.failed_tries[entry.name] = [*tries, entry][-FAILED_TRIES_MAX:]
 
     def names_from(self, first: str) -> list[str]:
-        """Return the name of a step and of all later ones, or else that of a signal without a step."""
+        """Return the name of a step and of all later ones. A name that no step has, such as a signal's, comes
+        alone.
+        """
         names = list(self.steps) if first in self.steps else [first]
         return names[names.index(first) :]

@@ -1,4 +1,8 @@
-"""The ids that are made for jobs and batches: 32 hexadecimal digits."""
+"""Makes the ids of jobs and batches, which are 32 hexadecimal digits, and chooses their partitions.
+
+The ids of members and of named batches are computed again by every process, so their formulas must never
+change. `batches`, `children`, the `owner` package and `tasks.task` use this module.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +13,20 @@ from millpond._core.tasks.status import JOB
 from millpond.wire.partitioner import partition_for
 
 STATE_PARTITIONS: Final = 6
-"""Few enough for results to share batches, and enough to rebuild an index of a million keys in a second."""
+"""The partitions of an app's state topic. They are few enough for results to share batches, and enough to
+rebuild an index of a million keys in a second.
+"""
 NEIGHBOURS: Final = 1000
 """How many members of a batch in a row have their statuses in one partition."""
 
 UNIQUE: Final = "unique:"
-"""How a unique key begins in the topic of statuses."""
+"""The prefix of unique keys in the state topic."""
 
 _ENDS: Final = tuple(b"%02x" % number for number in range(256))
 
 
 def placed(start: str, partition: int, prefix: str = JOB) -> str:
-    """Add two digits to an id, which place the job's status, or the key with this prefix, in a partition."""
+    """Append two hexadecimal digits to `start`, chosen so that the key `prefix + id` lies in `partition`."""
     key = (prefix + start).encode()
     for end in _ENDS:
         if partition_for(key + end, STATE_PARTITIONS) == partition:
@@ -29,14 +35,14 @@ def placed(start: str, partition: int, prefix: str = JOB) -> str:
 
 
 def beside_key(job: str, key: str) -> str:
-    """Change a new id so that the job's status shares a partition with its unique key. One round then writes
-    both.
+    """Change a new id so that the job's status shares a partition with its unique key. One owner then writes
+    both keys in one batch.
     """
     return placed(job[:-2], partition_for((UNIQUE + key).encode(), STATE_PARTITIONS))
 
 
 def id_of_named_batch(name: str) -> str:
-    """Return the id behind the one that a caller has given to a batch."""
+    """Return the id of the batch to which a caller has given this name."""
     return "b" + hashlib.blake2b(name.encode(), digest_size=16).hexdigest()[1:]
 
 

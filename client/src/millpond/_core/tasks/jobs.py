@@ -1,7 +1,10 @@
-"""What callers do with jobs: enqueue, look, cancel, retry, signal, and send messages.
+"""What callers do with jobs: enqueue, inspect, cancel, retry, signal, and send messages.
 
-A plain job is only a message until it ends. Everything else is one command to the job's owner, which decides
-it. A caller that dies therefore leaves nothing half done.
+A plain job is only a message until it ends. Every other change is one command to the job's owner, which
+decides it. A caller that dies therefore leaves nothing half done (rule J1).
+
+`tasks.session` and `tasks.admin` make the `Jobs` behind the public API. Workers use the same class, in
+`attempts` and `children`.
 """
 
 from __future__ import annotations
@@ -65,8 +68,9 @@ class Enqueued(NamedTuple):
 
 
 class Jobs:
-    """The jobs of one app. It has no state of its own. A worker's jobs continue accepted work, so a full
-    queue takes them.
+    """The jobs of one app. The object has no state of its own.
+
+    `is_worker`: the jobs that it enqueues continue accepted work, so a full queue takes them.
     """
 
     def __init__(self, port: Port, *, is_worker: bool = False) -> None:
@@ -74,6 +78,7 @@ class Jobs:
         self._is_worker = is_worker
 
     async def read(self, job: str) -> Status | None:
+        """Return a job's stored status, without asking its queue."""
         return await read_status(self.port, job)
 
     # --- enqueueing -------------------------------------------------------------------------------------
@@ -96,7 +101,7 @@ class Jobs:
             await self.port.append([each._replace(delay_ms=1) for each in messages])
 
     def request(self, **options: object) -> Request:
-        """Return a new request of this caller."""
+        """Return a new request of this caller. `options` are further fields of `Request`."""
         port = self.port
         request = Request(
             port.new_id(), port.now_ms(), passes_depth=self._is_worker, **trace_fields(port.trace())
@@ -106,8 +111,11 @@ class Jobs:
     async def enqueue(
         self, call: TaskCall, *, is_named: bool, is_stored: bool = False, skips_overlap: bool = False
     ) -> Enqueued:
-        """Enqueue a job. `is_named`: its id may have been used before. `is_stored`: it may come twice, and
-        after later calls. `skips_overlap`: not if another job had its key when it was due.
+        """Enqueue a job, and return the job that stands for the call.
+
+        - `is_named`: the caller has chosen the id, so an earlier job may have it.
+        - `is_stored`: the same call may come twice, and after later calls.
+        - `skips_overlap`: make no job if another job had the unique key when this call was due.
         """
         if not (is_named or is_stored or call.key):
             await self.send([call])
@@ -125,8 +133,8 @@ class Jobs:
         named: Container[str] = (),
         noted_ms: int = 0,
     ) -> list[Enqueued]:
-        """Enqueue jobs, in steps that are not atomic. `named` has the ids that callers have chosen.
-        `noted_ms`: how long to remember which other job stands for a call.
+        """Enqueue jobs, in several requests that are not atomic. `named` has the ids that callers have
+        chosen. `noted_ms`: how long to remember which other job stands for a call.
         """
 
         def command_for(call: TaskCall) -> Enqueue:
@@ -147,7 +155,11 @@ class Jobs:
         return found
 
     async def enqueue_owned(self, commands: Sequence[Enqueue]) -> list[Enqueued]:
-        """Enqueue jobs through their owners, except those that are known elsewhere."""
+        """Enqueue jobs through their owners.
+
+        No command is sent for a call whose job its owner cannot know: a job that a released SDK has found for
+        the same call, or a plain job that has the chosen id.
+        """
         known = await found_by_released(self.port, commands)
         commands = list(commands)
         for at, command in enumerate(commands):
@@ -202,7 +214,9 @@ class Jobs:
         raise too_many_conflicts()
 
     async def _find_in_queues(self, job: str, lane: str | None) -> View | None:
-        """Look for a job without a status. None: it has one now."""
+        """Search the queues for a job that had no status. Returns None if the job has got a
+        status meanwhile.
+        """
         now_ms = self.port.now_ms()
         lanes = await self.port.lanes() if lane is None else [lane]
         for found in await self.port.together([self.port.find(each, job) for each in lanes]):
@@ -216,7 +230,11 @@ class Jobs:
         return None
 
     async def _joined(self, status: Status, found: Found | None, *, is_stored: bool) -> View | None:
-        """Join a status with its message. Tell the owner if they disagree. None: the status has changed."""
+        """Join a status with the place of its message, and tell the owner if the two disagree (rule J7).
+
+        Returns None if the status has changed meanwhile, so that the caller has to read both again. Unless it
+        `is_stored`, the status was made from the message.
+        """
         job = status.call.id
         stamp = status.stamp if is_stored else ""
         if status.phase != "failed":
@@ -240,6 +258,7 @@ class Jobs:
         return expected if await self._has_stamp(job, stamp) else None
 
     async def _has_stamp(self, job: str, stamp: str) -> bool:
+        """Whether a job's status still has this stamp. The empty stamp stands for no status."""
         status = await self.read(job)
         return stamp == ("" if status is None else status.stamp)
 
@@ -253,11 +272,15 @@ class Jobs:
         return None if status.call.token else status.call
 
     def _unfinished_unless_stored(self, sent: TaskCall | None) -> TaskCall | None:
-        """Return a call that this process has sent, while its job would still have a status if ended."""
+        """Return `sent`, a call that this process has sent, if the owner may take it for an unfinished job
+        when it has no status. That holds only while the status of an ended job would still be stored.
+        """
         return sent if sent is not None and self.port.now_ms() < remembered_ms(sent) else None
 
     async def _ask_about(self, command: Cancel | Signal | Message, lane: str | None) -> Answer:
-        """Send a command. If the owner lacks the job's message or its released steps, get those for it."""
+        """Send a command about one job. If the owner lacks the job's message, or the steps that a released
+        SDK has stored, get those for the owner and send the command again. Raises UnknownJob.
+        """
         if not is_id(command.job):
             raise UnknownJob(id=command.job)
         answer = await ask(self.port, command)
@@ -295,8 +318,8 @@ class Jobs:
     async def cancel_many(
         self, calls: Sequence[TaskCall], withdraw: Callable[[list[str]], Awaitable[Mapping[str, bool]]]
     ) -> set[str]:
-        """Cancel many jobs at once, whose messages were just seen waiting. Returns the ids of those that are
-        cancelled. The others need `cancel`.
+        """Cancel many jobs at once, whose messages were just seen waiting. Returns the ids of the jobs that
+        are cancelled. The others need `cancel`.
 
         `withdraw` takes back the messages that it can, and returns by key whether each may have run.
         """
@@ -317,7 +340,9 @@ class Jobs:
         return {status.call.id for status in statuses if status.phase == "cancelled"}
 
     async def unschedule(self, call: TaskCall) -> bool:
-        """Whether the message was still scheduled. That of another principal stays, and a worker drops it."""
+        """Cancel a job's scheduled message, and return whether it was still scheduled. A message that another
+        principal has scheduled stays, and a worker drops it.
+        """
         try:
             return await self.port.unschedule(call.lane, call.message_key)
         except Forbidden:
@@ -327,8 +352,8 @@ class Jobs:
     # --- retrying and signalling ------------------------------------------------------------------------
 
     async def retry(self, job: str, lane: str | None = None, *, step: str | None = None) -> View:
-        """Run a failed, cancelled or expired job again; with a `step`, without the outcomes of that and of
-        all later ones. Raises InvalidRequest.
+        """Run a failed, cancelled or expired job again. With a `step`, the outcomes of that step and of all
+        later ones are dropped first. Raises InvalidRequest.
         """
         view = await self.inspect(job, lane)
         drop = None if step is None else await self._drop_of(view, step)
@@ -339,6 +364,7 @@ class Jobs:
         return await self.inspect(job, view.status.call.lane)
 
     async def _drop_of(self, view: View, step: str) -> Drop:
+        """Return what the owner needs to drop a step and all later ones. Raises InvalidRequest."""
         call = view.status.call
         if view.state not in ("failed", "cancelled", "expired"):
             reason = f"job {call.id} is {view.state}; only a failed, cancelled or expired one can go back"
@@ -383,8 +409,8 @@ class Jobs:
         idempotency_key: str | None = None,
         sent: TaskCall | None = None,
     ) -> bool:
-        """Add a message to a channel. Returns False if an earlier call had its key. Raises UnknownJob, and
-        InvalidRequest. `request`: a new id, which stays the same if the call is repeated.
+        """Add a message to a channel. Returns False if an earlier call had its idempotency key. Raises
+        UnknownJob, and InvalidRequest. `request`: a new id, which stays the same if the call is repeated.
         """
         check_name("a channel's name", channel)
         if idempotency_key is not None:
@@ -398,7 +424,9 @@ class Jobs:
         return answer.is_new
 
     async def _finds_released_signal(self, job: str, name: str) -> bool:
-        """After a wait's deadline, import a released caller's signal, or see to it that none counts later."""
+        """After a wait's deadline, return whether a released caller has stored this signal in time, and
+        import it if so. Otherwise close the released history, so that no such signal counts later (rule J9).
+        """
         status = await self.read(job)
         if status is None or await close_signal(self.port, status.call, name) is None:
             return False

@@ -1,7 +1,9 @@
 """Lists and counts the jobs of an app (rule J10).
 
-A job without a message comes from the catalog of its owner, at a cost that follows the answer. Only its queue
-knows the state of a job with a message, so those are read page by page.
+A job without a message comes from the catalog of its owner, at a cost that grows only with the answer. Only
+its queue knows the state of a job with a message, so the queues are read page by page.
+
+`tasks.admin` and `tasks.app` list and count, and `tasks.scans` searches with the same parts.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ LIST_MAX: Final = 10_000
 LETTERS_READ_MAX: Final = 1000
 """Up to this many dead letters, a list of failed jobs reads them all and asks no catalog."""
 FIND_TOGETHER: Final = 50
-"""How many dead letters a list looks for at once."""
+"""How many dead letters a list searches for at once."""
 
 _PLACES: Final[dict[State | None, tuple[Place, ...]]] = {
     None: ("scheduled", "ready", "leased", "waiting"),
@@ -98,8 +100,11 @@ def state_with(waiting: bool | None, state: State | None) -> State | None:
 
 
 async def _do_catalogs_know_failed(port: Port, lanes: Sequence[str], queue: str | None) -> bool:
-    """Whether there are many dead letters, and as many failed jobs in the catalogs. A catalog lacks
-    a job that its queue has given up by itself, and keeps one whose letter was purged.
+    """Whether to list failed jobs from the catalogs: there are too many dead letters to read, and the
+    catalogs have just as many failed jobs.
+
+    The numbers can differ. A catalog lacks a job that its queue has given up by itself, and keeps a job whose
+    dead letter was purged.
     """
     letters = sum([(await port.count(lane))["dead"] for lane in lanes])
     if letters <= LETTERS_READ_MAX:
@@ -109,7 +114,7 @@ async def _do_catalogs_know_failed(port: Port, lanes: Sequence[str], queue: str 
 
 
 class _Newest:
-    """The newest jobs so far, among those before a position."""
+    """Collects the newest `limit` jobs, among those that are older than the position `before`."""
 
     def __init__(self, limit: int, before: Position | None) -> None:
         self.limit = limit
@@ -117,17 +122,18 @@ class _Newest:
         self.views: list[View] = []
 
     def has_room_for(self, position: Position) -> bool:
+        """Whether a job at this position would get into the list."""
         order = position.order
         if self.before is not None and order >= self.before.order:
             return False
         return len(self.views) < self.limit or order >= _order_of(self.views[-1])
 
     def is_full_down_to(self, position: Position) -> bool:
-        """Whether no job before this position gets into the list."""
+        """Whether no job that is older than this position can get into the list any more."""
         return len(self.views) == self.limit and _order_of(self.views[-1]) >= position.order
 
     def add(self, views: Iterable[View]) -> None:
-        """Of several views of one job, the last counts."""
+        """Add jobs, and keep the newest. Of several views of one job, the last counts."""
         unique = {view.status.call.id: view for view in (*self.views, *views)}
         self.views = sorted(unique.values(), key=_order_of, reverse=True)[: self.limit]
 
@@ -137,7 +143,9 @@ def _order_of(view: View) -> tuple[int, str]:
 
 
 async def _add_messages(port: Port, newest: _Newest, wanted: Selection, messages: Sequence[Message]) -> None:
-    """Read the statuses only of those messages that may get into the list."""
+    """Add the wanted jobs among these messages. Only the statuses of jobs that may get into the list are
+    read.
+    """
     matching = [(call, found) for call, found in messages if wanted.has_task(call.task, call.queue)]
     left = sorted(matching, key=lambda message: Position.of(message[0]).order, reverse=True)
     size = min(newest.limit, TOGETHER)
@@ -149,6 +157,7 @@ async def _add_messages(port: Port, newest: _Newest, wanted: Selection, messages
 
 
 async def _add_from_catalogs(port: Port, newest: _Newest, wanted: Selection) -> None:
+    """Add the wanted jobs of the catalogs, the newest first, until no further one can get into the list."""
     before = newest.before
     while True:
         positions, has_more = await newest_in_catalogs(port, wanted, before, min(newest.limit, TOGETHER))
@@ -176,7 +185,7 @@ async def newest_in_catalogs(
 async def views_in_catalogs(
     port: Port, wanted: Selection, positions: Sequence[Position]
 ) -> list[View | None]:
-    """Read the jobs that catalogs have listed. None stands for one that is no longer in a wanted state."""
+    """Read the jobs that catalogs have listed. None stands for a job that is no longer in a wanted state."""
     stored = await port.get([JOB + position.id for position in positions]) if positions else []
     now_ms = port.now_ms()
 
@@ -245,8 +254,8 @@ async def _count_in_catalogs(port: Port, wanted: Selection) -> Counter[State]:
 async def _count_place(
     port: Port, lane: str, place: Place, wanted: Selection, *, size: int, limit: int | None
 ) -> tuple[Counter[State], bool]:
-    """Count the jobs whose messages are in one place, of which the queue has `size`. Also return whether the
-    counts are exact.
+    """Count the jobs whose messages are in one place, where the queue has `size` messages. Also return
+    whether the counts are exact. After `limit` messages, the rest is estimated.
     """
     counts = Counter[State]()
     read = 0
@@ -289,7 +298,7 @@ def with_calls(messages: Sequence[Found]) -> list[Message]:
 
 async def views_of(port: Port, messages: Sequence[Message]) -> list[View | None]:
     """Join messages with their statuses. None stands for a message that no longer counts. Lists, counts and
-    scans all go by this rule.
+    scans all use this function, so they agree.
     """
     views: list[View | None] = []
     for start in range(0, len(messages), TOGETHER):

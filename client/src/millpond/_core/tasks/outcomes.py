@@ -1,4 +1,7 @@
-"""How an attempt changes the status of its job. Owners use this, and so do workers for plain jobs."""
+"""How the outcome of an attempt changes the status of its job.
+
+Owners call `after_attempt` in `owner.running`. For a plain job, the worker calls it in `attempts`.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,12 @@ from millpond._core.tasks.history import Entry
 from millpond._core.tasks.status import UNRUNNABLE_MS, Failure, Progress, Status, cancelled
 
 Kind: TypeAlias = Literal["done", "error", "fail", "snooze", "cancelled", "unfit", "lost"]
-"""`error` is retried and `fail` is not. `unfit` is the stored name of an *unrunnable* job: this release of
-the program does not know the task, or refuses the arguments or the stored steps. `lost`: the body did not
-run, because too many workers have died with the job.
+"""How an attempt has ended.
+
+- `error` is retried if the task has attempts left, and `fail` is not.
+- `unfit` is the stored name of an *unrunnable* job: this release of the program does not know the task, or
+  refuses the arguments or the stored steps.
+- `lost`: the body did not run, because too many workers have died with the job.
 """
 
 
@@ -34,9 +40,11 @@ class ReportedOutcome(Struct, frozen=True, omit_defaults=True):
     """Whether the task has a further attempt after an error."""
     may_have_run: bool = False
     is_fenced: bool = False
-    """Whether the outcome counts only if no later delivery has begun. That of a plain job always does."""
+    """Whether the outcome counts only if no later delivery has begun. The outcome of a plain job always
+    counts.
+    """
     entries: tuple[Entry, ...] = ()
-    """What the pass has not stored yet."""
+    """The entries of the history that the pass has not stored yet."""
     is_repeat: bool = False
     """Whether a handler may have begun the message before this attempt did."""
 

@@ -1,4 +1,8 @@
-"""Sends commands to the owners of jobs, and reads what they have stored."""
+"""Sends commands to the owners of jobs, and reads what the owners have stored.
+
+Every command of a caller or a worker leaves through this module, for example from `jobs`, `attempts`,
+`passes` and `batches`.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,11 @@ from millpond._core.tasks.port import Found, Port
 from millpond._core.tasks.status import JOB, Status, status_in
 
 TOGETHER: Final = 1000
-"""The most jobs in one step of a call for many."""
+"""The most jobs in one request. Work on more jobs is split into several requests."""
 
 
 async def ask_each(port: Port, commands: Sequence[OfClient]) -> list[Answer]:
-    """Return the answer to each command. A refusal is one of them."""
+    """Return the answer to each command. A refusal is returned as `Refused`, and not raised."""
     encoded = [(command.key, encode(command)) for command in commands]
     return [decode_answer(answer) for answer in await port.ask(encoded)] if encoded else []
 

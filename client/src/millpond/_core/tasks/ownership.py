@@ -1,4 +1,8 @@
-"""What the owner of a job stores in its status, besides what callers see. `owner` has the rules."""
+"""What the owner of a job stores in its status, besides what callers see.
+
+These classes are stored as JSON, and some travel in commands. The `owner` package has the rules, and alone
+writes `Owned`. Callers make a `Request` in `jobs`, and a `Watcher` in `jobs` and `children`.
+"""
 
 from __future__ import annotations
 
@@ -40,19 +44,21 @@ class Request(Struct, frozen=True, omit_defaults=True):
     """One call that wants a job to run, and its options."""
 
     id: str
-    """It is the same when the command is sent again, and differs between calls."""
+    """Names the call. It is the same when the command is sent again, and differs between calls."""
     sent_ms: int = 0
-    """The caller's time. A delay lasts as long as the caller means it, whatever the clocks differ by."""
+    """The caller's time when it sent the request. The owner measures a delay from it, so that the delay lasts
+    as long as the caller means, whatever the two clocks differ by. 0: the due time holds as it is.
+    """
     is_named: bool = False
     """Whether the caller has chosen the job's id."""
     is_stored: bool = False
     """Whether the same call may come again from another process, and after later calls."""
     is_edit: bool = False
-    """Whether it is a debounced call that has waited for the end of a job. A later call replaces it."""
+    """Whether the call is a debounced one that has waited for the end of a job. A later call replaces it."""
     skips_overlap: bool = False
-    """Whether to make no job if another one still had its key when it was due."""
+    """Whether to make no job if another job still had the unique key when this call was due."""
     passes_depth: bool = False
-    """Whether it continues accepted work, so that a full queue takes its message."""
+    """Whether the call continues accepted work, so that a full queue takes its message (rule J3)."""
     noted_ms: int = 0
     """How long to remember which other job stands for the call."""
     trace: tuple[str, str] | None = None
@@ -60,8 +66,9 @@ class Request(Struct, frozen=True, omit_defaults=True):
     baggage: str = ""
     """The value of the header `baggage`. It is a field of its own, since older versions take only a pair."""
     watcher: Watcher | None = None
+    """The job that is to be told of this job's end."""
     found: str = ""
-    """The job that the same call has found when a released SDK sent it."""
+    """The job that already stands for this call, from a time when a released SDK sent the same call."""
 
 
 class Application(Struct, frozen=True, omit_defaults=True):
@@ -70,11 +77,15 @@ class Application(Struct, frozen=True, omit_defaults=True):
     purpose: Literal["enqueue", "retry", "redrive"]
     request: Request
     former_keys: tuple[str, ...] = ()
-    """The keys under the task's earlier names that are still to be looked at."""
+    """The keys under the task's earlier names that are still to be checked. They come before
+    the job's own.
+    """
     holder: str = ""
-    """The job that the key names. It is asked next whether it still needs the key."""
+    """The job that the key names. The owner asks that job next whether it still needs the key."""
     grant: str = ""
-    """The grant of that job. Without a `holder`, the job has let go, and this grant may be replaced."""
+    """The grant with which that job has the key. Without a `holder`, that job has let go, and the applicant
+    may replace this grant.
+    """
 
 
 class MessageName(Struct, frozen=True, omit_defaults=True):
@@ -87,7 +98,7 @@ class MessageName(Struct, frozen=True, omit_defaults=True):
 
 
 class Children(Struct, frozen=True, omit_defaults=True):
-    """The children from the index `start` on, of the batch of one step."""
+    """Some children of one step: the members of its `batch` from the index `start` up to `size`."""
 
     batch: str
     start: int
@@ -99,19 +110,27 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """The owner's part of a status. What the owner still has to send follows from it (rule J2)."""
 
     stage: Literal["applying", "asleep", "posting", "sent"] = "sent"
-    """An unfinished job asks for its key, waits without a message, has a message that is still to be
-    produced, or has one in its queue. "posting" is the stored name of the third stage.
+    """What an unfinished job is doing (rule J1).
+
+    - `applying`: it asks for its unique key.
+    - `asleep`: it waits without a message.
+    - `posting`: its message is still to be produced.
+    - `sent`: its message is in its queue.
     """
     request: str = ""
     """The id of the request that has made the job, or has last retried it."""
     token: str = ""
     """The key of the latest message that the owner has made. Each is produced at most once (rule J3)."""
     place: str = ""
+    """Where that message was produced, as in `MessageName`."""
     home: str = ""
-    """Names the state topic in which the job was made, or has last had a message produced."""
+    """Names the state topic in which the job was made, or has last had a message produced. A record whose
+    `home` is another topic comes from a backup (rule J7).
+    """
     is_refusable: bool = False
     """Whether the caller still waits for the first message, and a refusal of that removes the job."""
     wake_ms: int | None = None
+    """When a job that is asleep gets its message. None: only when something wakes it."""
     trace: tuple[str, str] | None = None
     baggage: str = ""
     application: Application | None = None
@@ -121,14 +140,15 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """Messages that no longer count, and are still to be taken out of their queue."""
     watchers: tuple[Watcher, ...] = ()
     awaits_batch: bool = False
-    """Whether it is a continuation whose batch is not complete."""
+    """Whether the job is a continuation whose batch is not complete."""
     has_groups: bool = False
-    """Whether the owner counts other jobs for it: children, or the members of its batch."""
+    """Whether the owner counts other jobs for this one: children, or the members of its batch."""
     uncancelled: tuple[Children, ...] = ()
+    """The children that the owner still has to cancel."""
     edit_ms: int | None = None
-    """When the debounced call was made that waits for this job's end."""
+    """If a debounced call waits for this job's end: when that call was made."""
     successor: str = ""
-    """The job that this call has got."""
+    """The job that the waiting debounced call has got after this job's end."""
     has_released_steps: bool = False
     """Whether a released SDK may have stored steps that are not imported yet (rule J9)."""
     is_doubted: bool = False
@@ -140,8 +160,8 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     is_graceful: bool = False
     """Whether a worker has begun the job, and its task has `graceful_cancel` (rule J13)."""
     undoing: Literal["", "asked", "resumed"] = ""
-    """Such a job is `asked` to undo its steps while a pass may run. It is `resumed` once it has got a message
-    for that purpose.
+    """How far a graceful cancellation has got. The job is `asked` to undo its steps while a pass may still
+    run. It is `resumed` once it has got a message for that purpose.
     """
     journal: Raw = NULL
     """The job's history, if that is small and the job sleeps or has ended. A history with a key of its own

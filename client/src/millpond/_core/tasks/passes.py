@@ -1,7 +1,11 @@
-"""One pass of a body through its steps: which have outcomes, what is stored, and what it waits for.
+"""One pass of a body through its steps: which steps have outcomes, what is stored, and what the job waits
+for.
 
-`tasks._steps` calls this for each call of the body. A rule for a wait only says how that wait has ended. The
-caller stores the outcome when it hands it to the body, so that the history has the body's order (rule J11).
+A rule for a wait only says how that wait has ended. The caller stores the outcome when it hands that outcome
+to the body, so that the history has the body's order (rule J11). A pass goes on only while its delivery has
+the job (rule J4).
+
+`tasks._steps` makes one `Pass` for each run of a body, and calls it for each step.
 """
 
 from __future__ import annotations
@@ -36,9 +40,11 @@ from millpond.wire.errors import InvalidArguments, InvalidRequest
 FRESH_MS: Final = 1000
 """A pass begins a step only if it has heard from the job's owner within this time (rule J4)."""
 SLOW_ANSWERS_PER_DOUBLING: Final = 3
-"""After this many questions that took longer, a pass takes the backend to be that slow."""
+"""After this many answers that each took longer than allowed, `Pass.fence` takes the backend to be that slow,
+and doubles the allowed time.
+"""
 RIDING_BYTES_MAX: Final = 64 << 10
-"""Up to this size, the last entries of a pass travel with its end, and need no command of their own."""
+"""Up to this size, the last entries of a pass travel in the command that ends the pass."""
 _JOB_CANCELLED: Final = ("millpond.tasks._raised", "JobCancelled")
 """How a stored error names that class."""
 
@@ -56,7 +62,7 @@ class TimedPage(NamedTuple):
 
 
 class Admission(NamedTuple):
-    """What a worker knows when a body begins."""
+    """What a worker knows when a body begins. `status` is None if the job is not known to have a record."""
 
     delivery: Delivery
     status: Status | None = None
@@ -66,8 +72,8 @@ class Admission(NamedTuple):
 
 
 class Pass:
-    """The steps of one pass. Its coroutines must not run side by side, and can be repeated after an error.
-    They raise Overtaken, and InvalidRequest at a bound.
+    """The steps of one pass. Its coroutines must not run side by side, and each can be repeated after an
+    error. They raise Overtaken, and InvalidRequest when the history reaches a bound.
     """
 
     def __init__(
@@ -82,15 +88,17 @@ class Pass:
         self.history = JobHistory(call)
         self.is_loaded = False
         self.failures: dict[str, Entry] = {}
-        """The failures that are not final, also those of earlier passes."""
+        """The held failures by their step, also those of earlier passes."""
         self.pending: list[Entry] = []
-        """What the next write stores. Any thread may append to it."""
+        """The entries that the next write stores. Any thread may append to the list."""
         self.waits: dict[str, Pause] = {}
-        """The waits that are not over."""
+        """The waits that are not over, by their step."""
         self.dates: set[str] = set()
-        """The waits that end at a date, and not after a duration."""
+        """The steps whose waits end at a date, and not after a duration."""
         self.skew_ms = 0
-        """How far the owner's clock is ahead of this one at least, or behind it. Waits go by the owner's."""
+        """The least by which the owner's clock is ahead of this one; negative if it is behind. Waits go by
+        the owner's clock.
+        """
         self._attempt = attempt
         self._is_redelivery = is_redelivery
         ended_attempts = 0 if admission.status is None else admission.status.attempts
@@ -99,9 +107,13 @@ class Pass:
         self._begun: dict[str, int] = {}
         """The steps that the body has called, each with the latest turn that it had got by then."""
         self._new = 0
+        """How many of the called steps the history did not have."""
         self._stored_names = 0
+        """How many steps the history had when it was loaded."""
         self._has_undone_steps = False
-        """Whether an earlier pass has gone on from a JobCancelled. Then no retry goes forward."""
+        """Whether an earlier pass has gone on from a JobCancelled. A retry of such a job only
+        undoes steps.
+        """
         self._waiting: dict[str, Entry] = {}
         """The entry that counts as the start of each wait of this pass."""
         self._taken: dict[str, int] = {}
@@ -109,9 +121,12 @@ class Pass:
         self._unanswered: Sequence[Entry] = ()
         """The entries of a `Store` whose answer has not come. They are sent again as they are."""
         self._stores = 0
+        """The `Store.number` of the latest command with new entries."""
         self._latest_expiry = 0
         self._page: Page | None = None
+        """The owner's latest answer."""
         self._heard_ms = 0
+        """When that answer was asked for. The delivery still had the job then."""
         if admission.status is not None:
             self._leave_out_arguments()
         if admission.timed_page is not None:
@@ -122,7 +137,9 @@ class Pass:
     # --- the owner --------------------------------------------------------------------------------------
 
     def _leave_out_arguments(self) -> None:
-        """Call this when the job is known to have a record."""
+        """Stop sending the job's arguments with each command. Call this when the job is known to have a
+        record.
+        """
         self._delivery = replace(self._delivery, call=replace(self._call, arguments=NULL))
 
     def _apply(self, timed_page: TimedPage) -> None:
@@ -156,7 +173,9 @@ class Pass:
     async def _store(
         self, jobs: Jobs, entries: Sequence[Entry] = (), *, takes_over: bool = False, cancels: str = ""
     ) -> None:
-        """Store entries, and catch up with the history."""
+        """Store entries, and catch up with the history. Without entries, this only checks that the delivery
+        still has the job.
+        """
         port = jobs.port
         while True:
             asked_ms = port.now_ms()
@@ -184,6 +203,7 @@ class Pass:
         await (self.flush(jobs) if self.unstored else self._store(jobs))
 
     async def load(self, jobs: Jobs) -> None:
+        """Read the whole history, with what released SDKs have stored. Call this before the first step."""
         if self.is_loaded:
             return
         if not self._has_all_chunks:
@@ -214,11 +234,15 @@ class Pass:
         self.is_loaded = True
 
     def may_have_concurrent_pass(self, now_ms: int) -> bool:
-        """Whether `fence` has anything to do."""
+        """Whether the owner was last heard so long ago that a later delivery may have begun. `fence` then
+        asks.
+        """
         return now_ms - self._heard_ms > FRESH_MS
 
     async def fence(self, jobs: Jobs) -> None:
-        """Call this before a step's function runs. Nobody tells a paused worker that it has a successor."""
+        """Raise Overtaken if a later delivery has taken over the job. Call this before a step's function
+        runs, since nobody tells a paused worker that it has a successor (rule J4).
+        """
         answers = 0
         while jobs.port.now_ms() - self._heard_ms > FRESH_MS << answers // SLOW_ANSWERS_PER_DOUBLING:
             await self._store(jobs)
@@ -227,8 +251,11 @@ class Pass:
     # --- steps ------------------------------------------------------------------------------------------
 
     def begin(self, name: str, kind: Kind, after: int = 0) -> Entry | None:
-        """Return a step's outcome, its held failure, or the start of its wait. `after`: the latest turn that
-        the body has got. Raises InvalidArguments if the step was stored as another kind.
+        """Note that the body calls a step. Returns the step's outcome, its held failure or the start of its
+        wait, and None if the step has to begin.
+
+        `after` is the latest turn that the body has got. Raises InvalidArguments if the step was stored as
+        another kind.
         """
         check_name("a step's name", name)
         if name in self._begun:
@@ -251,9 +278,13 @@ class Pass:
         return known
 
     def _runs_children_again(self, known: Entry) -> bool:
+        """Whether a step's children have failed before the job's latest retry by hand (rule J6)."""
         return known.kind == "jobs" and known.state == "held" and known.tries < self._latest.retries
 
     def step_id(self, name: str) -> str:
+        """Return an id that is the same in each pass, and differs after a retry from a step and
+        in a new run.
+        """
         return digest_of(self.history.run, self.history.generation, name)
 
     def add(self, entry: Entry) -> None:
@@ -272,14 +303,14 @@ class Pass:
         self.pending.append(replace(entry, index=self._latest_expiry))
 
     def has_left_path(self, expired: Entry) -> bool:
-        """Whether the body has not made a call that an earlier pass has made after this expiry."""
+        """Whether the body has left out a call that an earlier pass made after this expiry (rule J11)."""
         later = {name for name, entry in self.history.steps.items() if entry.turn > expired.after}
         if expired.expiry is not None:
             later.add(expired.expiry.next_step)
         return not later.issubset(self._begun)
 
     def bind(self, names: Iterable[str]) -> None:
-        """Make these failures final, since the body has gone on from them."""
+        """Make the held failures of these steps final, since the body has gone on from them."""
         for name in names:
             if (held := self.failures.get(name)) is not None:
                 self.add(final_of(held))
@@ -294,12 +325,14 @@ class Pass:
 
     @property
     def unstored(self) -> list[Entry]:
-        """What the owner may still lack."""
+        """The entries that the owner may still lack."""
         return [*self._unanswered, *_without_replaced(self.pending[:])]
 
     @property
     def has_unstored_choice(self) -> bool:
-        """Whether the body has got something that a later pass could only learn from what is unstored."""
+        """Whether the body has got an outcome that is not stored yet, and that a later pass could not find
+        again by itself. It has to be stored before a function runs (rule J11).
+        """
         # A later pass finds the end of a lone wait again, unless it raises JobCancelled in its place.
         harmless = ("waiting",) if self._is_graceful else ("waiting", "done")
         return not all(
@@ -307,7 +340,7 @@ class Pass:
         )
 
     async def flush(self, jobs: Jobs) -> None:
-        """Store what is pending. Steps that ended side by side so share a command."""
+        """Store what is pending. Steps that have ended side by side share a command."""
         while self._unanswered or self.pending:
             if not self._unanswered:
                 taken = first_chunk_of(self.pending[:])
@@ -319,7 +352,7 @@ class Pass:
 
     @property
     def is_rest_large(self) -> bool:
-        """Whether what is unstored is too much to travel with the end of the pass."""
+        """Whether the unstored entries are too large to travel in the command that ends the pass."""
         return len(encode(self.unstored)) > RIDING_BYTES_MAX
 
     @property
@@ -331,12 +364,15 @@ class Pass:
 
     @property
     def seen_signals(self) -> int:
+        """How many signals the job had at the owner's latest answer."""
         return self._latest.signals
 
     # --- waits ------------------------------------------------------------------------------------------
 
     def pause(self, now_ms: int) -> Pause:
-        """Return what the job waits for. Of several waits, it names the first."""
+        """Return what the job waits for. It names the first of several waits, and has the earliest time of
+        all.
+        """
         waits = list(self.waits.values())
         wakes = [it.wake_ms for it in waits if it.wake_ms]
         if self._call.batch_size:  # each pass keeps the results of its batch from expiring
@@ -362,7 +398,9 @@ class Pass:
         return name in self._waiting or name in self.history.waits
 
     def may_be_over(self, name: str, now_ms: int) -> bool:
-        """Whether a wait is worth another look."""
+        """Whether a wait may have ended: the job has been woken since its rule last ran, or its time has
+        come.
+        """
         pause = self.waits[name]
         return pause.seen < self._latest.wakes or 0 < pause.wake_ms <= now_ms
 
@@ -387,8 +425,8 @@ class Pass:
         return known
 
     def _by_right_clock(self, wait: Entry, now_ms: int) -> Entry | None:
-        """End a wait that began while the clock was ahead, if the job's message shows that it has lasted its
-        time (rule S5).
+        """Return a wait that began while the clock was ahead as one that ends now, if the job's message shows
+        that the wait has lasted its time (rule S5). Otherwise return None.
         """
         if wait.until_ms is None or wait.name in self.dates or not is_ahead(wait.at_ms, now_ms):
             return None
@@ -399,6 +437,7 @@ class Pass:
         return replace(wait, at_ms=now_ms, started_ms=now_ms, until_ms=now_ms)
 
     def _wait(self, entry: Entry) -> None:
+        """Note that the wait with this start is not over, so that the job can be suspended in it."""
         channels = (entry.channel,) if entry.channel else ()
         until_ms = entry.until_ms
         pause = Pause(entry.kind, entry.name, until_ms, until_ms or 0, self._latest.wakes, "", channels)
@@ -425,7 +464,7 @@ class Pass:
         return self._ended(entry, entry.until_ms or 0)
 
     async def wait(self, jobs: Jobs, name: str, until_ms: int | None) -> Entry | None:
-        """The rule of a signal. A timeout counts only after `time_out`."""
+        """The rule of a signal. If it returns a timeout, that counts only once `time_out` has stored it."""
         signals = self.history.signals
         if name not in signals and self.may_have_concurrent_pass(jobs.port.now_ms()):
             await self._store(jobs)  # a signal that came during the pass then needs no further one
@@ -441,8 +480,11 @@ class Pass:
         return None
 
     async def time_out(self, jobs: Jobs, timeout: Entry) -> Entry:
-        """Store a timeout, unless a signal has come first. Returns the wait's outcome, which is to be stored
-        unless it is the timeout. A released caller stores its signal elsewhere (rule J9).
+        """Store a wait's timeout, unless a signal has come first. Returns the wait's outcome. The caller
+        still has to store that outcome if it is the signal.
+
+        A released caller stores its signal in the released history, so the timeout goes there first (rule
+        J9).
         """
         earlier = await close_signal(jobs.port, self._call, timeout.name)
         if earlier is not None and earlier.at_ms >= self.history.dropped_ms:
@@ -452,7 +494,9 @@ class Pass:
         return replace(timeout, state="done") if timeout.name in self.history.signals else timeout
 
     async def receive(self, jobs: Jobs, name: str, channel: str, until_ms: int | None) -> Entry | None:
-        """The rule of a message. It is taken when its outcome is added, and only if `is_unread` then."""
+        """The rule of a message. The message stays in its channel until the caller adds the outcome, which it
+        may do only if `is_unread` is still true (rule J12).
+        """
         now_ms = self._now_ms(jobs)
         known = self._waiting.get(name) or self.history.waits.get(name)
         entry = known or Entry(name, "waiting", now_ms, "message", now_ms, until_ms, channel=channel)
@@ -482,8 +526,8 @@ class Pass:
         digests: Sequence[str] = (),
         timeout_ms: int | None = None,
     ) -> Entry | None:
-        """The rule of children, which are enqueued once (rule J6). It is over when all have ended, and a
-        timeout cancels them. If some have no result, the outcome is a failure that is held.
+        """The rule of children, which are enqueued once (rule J6). The wait is over when all children have
+        ended, and a timeout cancels them. If some have no result, the outcome is a held failure.
         """
         entry = self._waiting.get(name) or self.history.waits.get(name)
         is_new = entry is None
@@ -516,6 +560,9 @@ class Pass:
         return children.outcome_of(self._ended(entry, 0), ended, is_overdue=is_overdue)
 
     def _begin_round(self, jobs: Jobs, entry: Entry, timeout_ms: int | None) -> Entry:
+        """Begin to wait for children, in the round of the job's latest retry by hand. The timeout counts from
+        now.
+        """
         now_ms = self._now_ms(jobs)
         until_ms = None if timeout_ms is None else now_ms + timeout_ms
         entry = replace(entry, at_ms=now_ms, started_ms=entry.started_ms or now_ms, until_ms=until_ms)
@@ -527,7 +574,7 @@ class Pass:
 
 
 def _without_replaced(entries: Sequence[Entry]) -> list[Entry]:
-    """Leave out the held failures that a later one of these entries makes final, or releases."""
+    """Leave out each held failure that a later one of these entries turns into `failed` or `tried`."""
     settled = {entry.name for entry in entries if entry.state in ("failed", "tried")}
     last = {entry.name: entry for entry in entries if entry.name in settled and entry.state != "expired"}
     return [it for it in entries if it.state != "held" or it.name not in settled or last[it.name] is it]

@@ -1,4 +1,8 @@
-"""What the rules of tasks need from a backend: queues of messages, keys with versions, and owners."""
+"""What the rules of tasks need from a backend: queues of messages, keys with versions, and owners.
+
+The rules in this package reach the world only through `Port`. `tasks.backends` implements it for a cluster, a
+directory and memory, and `tests/sim/tasks` implements it with faults.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +19,14 @@ T = TypeVar("T")
 ROUNDS_MAX: Final = 1000
 """How often a conditional write is tried. Each conflict means that somebody else has made progress."""
 AHEAD_MAX: Final = 100
-"""How many messages are read to find the place of one among them. Programs poll for it."""
+"""How many messages are read to find the position of a message in its queue. The bound is low, because
+programs poll for that position.
+"""
 
 Place: TypeAlias = Literal["scheduled", "ready", "leased", "waiting", "dead", "settled"]
+"""Where a message is. A `scheduled` message has not entered its queue yet. A `waiting` one has, and waits
+there for a retry, the end of a snooze or a slot of its limit. A `settled` one will not be delivered again.
+"""
 
 
 class Outgoing(NamedTuple):
@@ -39,11 +48,14 @@ class Repeated(NamedTuple):
 
 
 class Found(NamedTuple):
-    """Where a message is. One that is `waiting` without `due_ms` waits for a slot of its limit."""
+    """A message, and where it is. A message that is `waiting` without `due_ms` waits for a slot
+    of its limit.
+    """
 
     place: Place
     value: bytes
     failures: int = 0
+    """How many of the message's attempts the queue has counted as failed."""
     reason: str = ""
     due_ms: int | None = None
     worker: str = ""
@@ -56,13 +68,13 @@ class QueueConditions(NamedTuple):
 
     is_paused: bool = False
     workers: int | None = 0
-    """None: there are some, but the backend does not count them."""
+    """How many workers the queue has. None: there are some, but the backend does not count them."""
     is_busy: bool = False
     """Whether the workers hold as many of the lane's messages as they run at once."""
     rate: float | None = None
     ready: int = 0
     ahead: int | None = None
-    """About how many messages begin first. None if that is not known, as when they take turns."""
+    """About how many messages begin before this one. None if that is not known, as in a fair queue."""
     hides_limits: bool = False
     """Whether a message that waits at its limit looks ready, as with earlier brokers."""
 
@@ -80,7 +92,9 @@ class Page(NamedTuple):
 
     found: list[Found]
     withdraw: Callable[[list[str]], Awaitable[Mapping[str, bool]]]
-    """Takes keys, and returns those that it has cancelled, each with whether its message may have run."""
+    """Takes the keys of messages, and returns those that it has cancelled, each with whether it
+    may have run.
+    """
     cursor: Any = None
     """Where the next page begins. None after the last."""
 
@@ -160,12 +174,12 @@ class Port(Protocol):
         """Read keys."""
 
     async def put(self, writes: list[Put]) -> list[Stored]:
-        """Write keys that no owner protects, each on its own. Returns what each key has then: the new value,
-        or the conflicting one.
+        """Write keys that no owner protects. Each write succeeds or conflicts on its own. Returns what each
+        key has then: the new value, or the conflicting one.
         """
 
     async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
-        """Have encoded commands decided, each by the owner of the key beside it. Returns their answers."""
+        """Send each encoded command to the owner of the key that is paired with it. Returns the answers."""
 
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         """Return a key's value as soon as it has another version, or None after `seconds`."""
@@ -175,7 +189,7 @@ class Port(Protocol):
 
 
 class Lease(Protocol):
-    """A message that a worker holds. `millpond.Message` is one, and describes the members."""
+    """A message that a worker holds. `millpond.Message` implements this, and describes the members."""
 
     @property
     def attempt(self) -> int: ...
@@ -197,7 +211,7 @@ class Lease(Protocol):
 
 
 def page_of(port: Port, lane: str, found: list[Found], cursor: Any = None) -> Page:
-    """Return a page of a backend in which it is cheap to find a message by its key."""
+    """Make a `Page` for a backend in which it is cheap to withdraw messages one by one, by their keys."""
 
     async def withdraw(keys: list[str]) -> dict[str, bool]:
         ends = await port.together([port.withdraw(lane, key) for key in keys])

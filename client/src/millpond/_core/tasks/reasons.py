@@ -1,4 +1,8 @@
-"""Says in one sentence why a job waits."""
+"""Says in one sentence why a job waits.
+
+`describing` first asks for a reason of the job's own. Only if there is none does it read the conditions of
+the job's queue.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,9 @@ class Reason(NamedTuple):
 
 
 def own_reason(view: View, info: JobInfo, now_ms: int) -> Reason | None:
-    """Return why a job would wait however idle its workers were, if it would."""
+    """Return why a job would wait however idle its workers were. None: only its queue can
+    explain the wait.
+    """
     status, found = view
     if status.awaits_batch:
         so_far = (
@@ -112,4 +118,5 @@ def queue_reason(view: View, conditions: QueueConditions, now_ms: int) -> Reason
 
 
 def _span(ms: int) -> str:
+    """Word a duration, rounded up to whole seconds."""
     return duration(-(-ms // 1000))

@@ -1,4 +1,9 @@
-"""How a worker declares its tasks and schedules, while other releases run beside it. `deploys` decides."""
+"""How a worker declares its tasks and schedules, while other releases of the program run beside it.
+
+`deploys` decides; this module reads and writes the keys, and schedules the ticks. It also keeps the list of
+tasks that callers without the program's code read. `tasks.worker` runs a `Declarer`, and `tasks.admin` reads
+the list.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +32,8 @@ _TASKS: Final = "tasks"
 
 
 class _Earlier(Struct):
-    """What the workers of feature level 10 store. Their newest release declares its schedules, which
-    are `current`, and removes the other `schedules`.
+    """What the workers of feature level 10 store. Their newest release declares its schedules, which are
+    `current`, and removes the other `schedules`.
     """
 
     seen_ms: dict[str, int] = {}
@@ -48,7 +53,7 @@ _decode_tasks: Final = json.Decoder(list[Declaration]).decode
 
 
 class Declarer:
-    """Speaks for one worker. `code` is a digest of its program.
+    """Declares the tasks of one worker. `code` is a digest of its program.
 
     `warn` is told of each schedule that is removed, and of schemas that the list of tasks has no room for.
     """
@@ -76,7 +81,7 @@ class Declarer:
         """The tasks whose lack of a schema this worker has warned of."""
 
     async def declare(self) -> None:
-        """Say that this worker lives, and bring the schedules that it answers for up to date."""
+        """Say that this worker lives, and bring the schedules that its release decides up to date."""
         port = self._port
         is_start = not self._has_declared
         stored, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
@@ -112,7 +117,9 @@ class Declarer:
         self._has_declared = True
 
     def _name_release(self, schedules: list[str]) -> str:
-        """Queues without tasks or schedules do not count, since each host may have its own."""
+        """Choose the name of this worker's release, from its code and its queues. Queues without tasks or
+        schedules do not count, since each host may have one of its own.
+        """
         if self._queues is not None:
             used = {task.queue for task in self._tasks} | {name.partition("/")[0] for name in schedules}
             self._queues = [queue for queue in self._queues if queue in used]
@@ -145,6 +152,9 @@ class Declarer:
                 known.removed.pop(name, None)
 
     async def _apply(self, known: Deploys) -> None:
+        """Make the scheduled ticks match the plans, make up missed runs, and note that this release has done
+        so.
+        """
         port = self._port
         plans = known.decided_by(self._release)
         began_ms = self._port.now_ms()
@@ -176,6 +186,7 @@ class Declarer:
         await update(port, DEPLOYS_KEY, note)
 
     async def _remove(self, known: Deploys, queue: str, key: str) -> None:
+        """Cancel a repeated message that is no longer wanted, if this worker answers for it."""
         has_moved = any(key == key_of_ticks(it) for task in self._served for it in (task.name, *task.aliases))
         if not (has_moved or known.releases[self._release].serves(queue)):
             return
@@ -203,8 +214,9 @@ class Declarer:
     async def _publish_tasks(self) -> None:
         """List the tasks of all living releases.
 
-        The list is read before the releases. So if a release starts after that, and lists its own tasks, this
-        worker's write fails instead of removing them. So a worker that starts writes even the same list.
+        The list is read before the releases, and written on the condition that it is unchanged. So if a
+        release starts in between and lists its own tasks, this worker's write fails instead of removing them.
+        For that to hold, a worker that starts writes the list even if it stays the same.
         """
         port = self._port
         if self._has_declared:
@@ -226,7 +238,8 @@ class Declarer:
 def _united_tasks(
     known: Deploys, listed: Stored, lists: Sequence[Stored], *, keeps_all: bool
 ) -> list[Declaration]:
-    """Return each task as the newest living release has it, with the schemas of all. `lists` has their tasks.
+    """Return each task as the newest living release has it, with the schemas of all. `listed` is the current
+    list, and `lists` has the tasks of each living release.
 
     Tasks of queues without a worker stay listed. `keeps_all`: workers of feature level 10 are running. They
     have no list of their own, so nobody knows which tasks and types they take.

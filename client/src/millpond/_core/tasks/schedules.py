@@ -1,8 +1,11 @@
 """Schedules that programs make at run time. Each is a key, and a repeated tick that makes its jobs.
 
-Scheduling has no conditions, so each change of the times gets a tick of its own, which counts once the
-key names it. It is scheduled before that, and any other tick removes itself when it comes. So callers that
-die or stall cannot stop a schedule, or bring one back.
+The key can be written on a condition, but a message cannot be scheduled on one. So each change of the times
+gets a tick of its own, which counts once the key names its token. The tick is scheduled before the key is
+written, and a tick that the key does not name removes itself when it comes. Callers that die or stall
+therefore cannot stop a schedule, or bring one back.
+
+`tasks._schedules` and `tasks.admin` change and list schedules. Workers handle the ticks through `attempts`.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ INDEX_KEYS: Final = 256
 LATE_MS: Final = 10_000
 """How long a broker may take to send a run, by the clock of a caller."""
 CALLER_MS: Final = 60_000
-"""How long a tick waits for its caller to name it."""
+"""How long a tick waits for its caller to write the key that names it."""
 
 
 class Schedule(Struct, frozen=True, omit_defaults=True):
@@ -56,17 +59,19 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     skips_overlap: bool = False
     is_paused: bool = False
     token: str = ""
-    """That of its tick, and of its entry in the index."""
+    """Names the schedule's current tick, and its entry in the index."""
     active_ms: int = 0
-    """When it was made or resumed."""
+    """When the schedule was made or resumed."""
     changed_ms: int = 0
-    """When it got this tick. Up to then, the runs of earlier ticks count."""
+    """When the schedule got its current tick. Up to then, the runs of earlier ticks count."""
     queue: str | None = None
     priority: Priority | None = None
     """This and `queue` are set if the caller has chosen others than the task's."""
 
     def inherits(self, due_ms: int) -> bool:
-        """Whether a run of an earlier tick counts."""
+        """Whether the run of an earlier tick counts: it was due before the change, or the new times have it
+        too.
+        """
         is_planned = due_ms <= self.changed_ms or next_run(self.when, due_ms - 1) == due_ms
         return is_planned and self.active_ms < due_ms
 
@@ -82,7 +87,7 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
 
     @property
     def ticks(self) -> object:
-        """All that its tick depends on."""
+        """All that the schedule's tick depends on. A change of anything else needs no new tick."""
         return self.when, self.is_paused, self.call.queue, self.call.priority, self.call.fair
 
 
@@ -157,7 +162,9 @@ async def list_schedules(port: Port, *, prefix: str, after: str | None, limit: i
 async def run_schedule(
     jobs: Jobs, call: TaskCall, due_ms: int, find: Callable[[str], TaskInfo | None]
 ) -> bool:
-    """Handle a tick that was due at this time. Returns False if it has to come again."""
+    """Handle a tick that was due at this time. Returns False if the tick has to come again. `find` returns
+    the worker's task of a name.
+    """
     port = jobs.port
     tick = _decode_tick(call.arguments)
     (stored,) = await port.get([key := _key_of(tick.schedule)])
@@ -211,7 +218,9 @@ async def _change(
 
 
 async def _prepared(port: Port, name: str, old: Schedule | None, new: Schedule, version: int) -> Schedule:
-    """Give a schedule its tick and its entry in the index."""
+    """Schedule the tick of a new version of a schedule, and list it in the index. Returns the version to
+    store.
+    """
     if old is not None and old.ticks == new.ticks:
         new = replace(new, token=old.token, active_ms=old.active_ms, changed_ms=old.changed_ms)
         with suppress(Forbidden):  # it exists, and is another principal's
@@ -233,6 +242,9 @@ async def _prepared(port: Port, name: str, old: Schedule | None, new: Schedule, 
 
 
 async def _repeat(port: Port, name: str, schedule: Schedule, version: int) -> None:
+    """Schedule the tick of a schedule that is not paused. `version`: as in `_TickArguments`, or
+    -1 for none.
+    """
     if not schedule.is_paused:
         token = schedule.token
         tick = schedule_tick(token, schedule.call, _TickArguments(name, token, version, port.now_ms()))
@@ -270,6 +282,9 @@ def _schedule_in(stored: Stored) -> Schedule | None:
 
 
 def _put_of(key: str, schedule: Schedule | None, version: int) -> Put:
+    """Return the write of a schedule. A removed one stays as null for a while, so that its key keeps a
+    version.
+    """
     return Put(key, encode(schedule), version, FAILED_MS if schedule is None else None)
 
 

@@ -1,9 +1,11 @@
 """The JSON Schema that a worker declares for a task's arguments, and the check of callers that lack its code.
 
 A schema names only the JSON types that a worker takes. It has no required fields, enum values or ranges, and
-allows unknown fields, because a job with those can wait for the next release. It has no `anyOf` either, so a
-check visits each value once. `tasks/_declared_types.py` makes schemas, and `client/go/schema.go` has the same
-check.
+allows unknown fields, because a job that fails on those can wait for the next release. It has no `anyOf`
+either, so a check visits each value once.
+
+`tasks._declared_types` makes schemas, `releases` lists them, and `tasks.admin` checks arguments.
+`client/go/schema.go` has the same check.
 """
 
 from __future__ import annotations
@@ -53,7 +55,8 @@ ANY: Final = Schema()
 class Declaration(TaskInfo, frozen=True, kw_only=True):
     """A task with the different schemas of its living releases, the newest first.
 
-    It has none if one of those releases has declared none. Its arguments are not checked then.
+    If one of those releases has declared no schema, the task has none at all, and its arguments are not
+    checked.
     """
 
     schemas: tuple[Raw, ...] = ()
@@ -83,7 +86,7 @@ def with_earlier_schemas(task: Declaration, earlier: Declaration | None) -> Decl
 
 
 def too_large_schemas(tasks: Sequence[Declaration]) -> set[str]:
-    """Return the tasks with the largest schemas, without which the list has at most LIST_BYTES_MAX."""
+    """Return the tasks whose schemas have to go, the largest first, for the list to fit LIST_BYTES_MAX."""
     sizes = {task.name: sum(map(len, task.schemas)) for task in tasks if task.schemas}
     excess_bytes = len(encode(tasks)) - LIST_BYTES_MAX
     names = set[str]()

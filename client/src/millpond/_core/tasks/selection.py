@@ -1,4 +1,7 @@
-"""Which jobs a list or a count has, and in which order. Owners and callers both go by this (rule J10)."""
+"""Which jobs a list or a count has, and in which order (rule J10).
+
+The owners (`owner.catalog`) and the callers (`listing`, `tasks.scans`) both use this module, so they agree.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ class Selection(Struct, frozen=True, omit_defaults=True):
     tasks: tuple[str, ...] = ()
     queue: str | None = None
     waiting: bool | None = None
-    """Whether only the jobs count that have `View.is_waiting`, or only the others."""
+    """True: only the jobs that have `View.is_waiting`. False: only the others. None: all."""
 
     def has_state(self, state: str, *, is_waiting: bool) -> bool:
         return state in self.states and self.waiting in (None, is_waiting)
@@ -53,7 +56,9 @@ class Position(NamedTuple):
 
     @property
     def number(self) -> int:
-        """The position in a catalog. Jobs of one millisecond share it if their chosen ids begin alike."""
+        """The position in a catalog: the time, followed by the first bytes of the id. Jobs of one millisecond
+        share a number if their chosen ids begin alike.
+        """
         is_generated = _GENERATED.fullmatch(self.id) is not None
         start = (
             bytes.fromhex(self.id) if is_generated else self.id.encode()[:_ID_BYTES].ljust(_ID_BYTES, b"\0")
@@ -63,19 +68,19 @@ class Position(NamedTuple):
 
     @property
     def order(self) -> tuple[int, str]:
-        """It is greater for a newer job."""
+        """The key by which lists are sorted. It is greater for a newer job."""
         return self.number, self.id
 
 
 def is_listed(call: TaskCall) -> bool:
-    """False for the continuation with which a released SDK wakes a parent."""
+    """Whether users see a job. They do not see the continuation with which a released SDK wakes a parent."""
     return purpose_of(call) != "wake"
 
 
 def catalog_state(status: Status) -> State | None:
     """Return the state under which a catalog has a job. None: only its queue can tell, or it is no job yet.
 
-    A job that is there as failed counts only while it has its dead letter.
+    A job that a catalog has as failed counts only while it has its dead letter.
     """
     if status.is_tentative or not is_listed(status.call):
         return None

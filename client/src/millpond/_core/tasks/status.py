@@ -1,6 +1,13 @@
-"""The stored status of a job, and how its state follows from that and from where its message is.
+"""The stored status of a job, and how its state follows from that status and from where its message is.
 
-An ordinary job with retries has no status until it ends or fails. A final status changes only by a retry.
+A `Status` has a *phase*, which is stored. Users see a *state*, which `View` derives from the phase and from
+the queue's answer about the message. `JobInfo` describes a job for users. Two things hold:
+
+- A plain job with retries has no status until it ends, or an attempt fails.
+- A final status changes only by a retry or a redrive.
+
+The `owner` package writes statuses, and `attempts` writes those of plain jobs. `jobs`, `listing` and
+`describing` read them for callers. `client/go/job_status.go` has the same rules.
 """
 
 from __future__ import annotations
@@ -25,8 +32,11 @@ State: TypeAlias = Literal[
     "scheduled", "queued", "running", "retrying", "done", "failed", "cancelled", "expired"
 ]
 Phase: TypeAlias = Literal["held", "open", "failing", "done", "failed", "cancelled", "expired"]
-"""`held`: it has no message in a queue. `open`: its message says the state. `failing`: its last attempt has
-failed, and its message is to become a dead letter.
+"""The stored stage of a job. The last four are final.
+
+- `held`: the job has no message in a queue.
+- `open`: the job has a message, whose place in the queue says the job's state.
+- `failing`: the last attempt has failed, and the message is to become a dead letter.
 """
 WaitsFor: TypeAlias = Literal[
     "time",
@@ -44,16 +54,19 @@ WaitsFor: TypeAlias = Literal[
 ]
 STATES: Final[tuple[State, ...]] = get_args(State)
 FINAL: Final[dict[str, State]] = {state: state for state in STATES[4:]}
+"""The final phases, each with the state of the same name."""
 
 STATUS_BYTES_MAX: Final = 1_000_000
 ERRORS_MAX: Final = 10
 """A status has the errors of this many attempts, the latest ones."""
 DONE_MS_MIN: Final = 3_600_000
-"""The least time for which a done job is remembered, so that its message finds it if it comes again."""
+"""The least time for which a done job's status is stored, so that a repeated delivery finds it."""
 UNRUNNABLE_MS: Final = 3_600_000
 """How long a job waits for a release that knows its task and takes its arguments."""
 CANCEL_MS: Final = 5000
-"""How long others leave the final status to whoever withdraws a cancelled job's message, who knows more."""
+"""How long after a cancellation others leave the final status to whoever withdraws the job's message. Only
+that party learns whether the job may have run.
+"""
 BATCH_INCOMPLETE: Final = "BatchIncomplete"
 """The type of the error of a continuation that has waited in vain."""
 
@@ -89,8 +102,8 @@ class Status(Struct, frozen=True, omit_defaults=True):
     phase: Phase = "open"
     attempts: int = 0
     earlier_attempts: int = 0
-    """The attempts before the last `retry` or redrive, which the queue no longer counts, less
-    `unbegun_attempts`. Adding the queue's count gives the job's attempts.
+    """What to add to the queue's count to get the job's attempts. It is the number of attempts before the
+    last `retry` or redrive, which the queue no longer counts, less `unbegun_attempts`.
     """
     errors: tuple[Failure, ...] = ()
     result: Raw = NULL
@@ -99,16 +112,19 @@ class Status(Struct, frozen=True, omit_defaults=True):
     finished_ms: int | None = None
     worker: str = ""
     has_begun: bool = False
-    """Whether a worker has taken the job, so that it cannot be replaced. A plain job does not store it."""
+    """Whether a worker has taken the job, so that `debounce` cannot replace it. A plain job does not store
+    this.
+    """
     cancel_ms: int | None = None
-    """When it was asked to cancel the job."""
+    """When a caller asked to cancel the job."""
     unfit_since_ms: int | None = None
     """Since when the job is unrunnable: workers have not known the task, or have refused its arguments."""
     is_adopted: bool = False
     """Whether a batch has found this unique job, and counts it as a member."""
     holder: tuple[bool, int, str] | None = None
-    """The latest delivery that has begun: whether it was redriven, its attempt, and an id. Only that one may
-    end the job, and so free its key or id for another.
+    """The latest delivery that has begun, as (whether it was redriven, its attempt, its id). No earlier
+    delivery may end the job, and so free the job's key or id for another (rule J4). The properties
+    `holder_rank` and `holder_id` name the parts.
     """
     has_steps: bool = False
     """Whether the job is known to have a history."""
@@ -141,7 +157,9 @@ class Status(Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_owned_message(self) -> bool:
-        """Whether the owner has produced that message. Then no worker begins it without asking."""
+        """Whether the owner has produced the job's message. No worker begins such a message
+        without asking.
+        """
         return self.owned is not None and bool(self.owned.token) and self.owned.token == self.call.token
 
     @property
@@ -169,7 +187,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
 
     @property
     def awaits_batch(self) -> bool:
-        """Whether it is a continuation that waits for its batch."""
+        """Whether the job is a continuation that waits for its batch."""
         return self.phase == "held" and (self.owned is None or self.owned.awaits_batch)
 
     @property
@@ -179,12 +197,15 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return f"{self.call.token}/{self.phase}/{self.attempts}/{self.earlier_attempts}/{holder}"
 
     def is_forgotten(self, now_ms: int) -> bool:
+        """Whether callers are told that the job is unknown. Its status may be stored for longer
+        (`kept_ms`).
+        """
         return now_ms >= self.forgotten_ms
 
     @property
     def forgotten_ms(self) -> int:
-        """When `keep` has passed. A failed job stays as long as its dead letter, and so does one whose batch
-        waits for its retry.
+        """When the job's `keep` has passed. A failed job stays as long as its dead letter, and so does a job
+        whose batch waits for its retry.
         """
         if self.finished_ms is None or not self.is_final or self.phase == "failed":
             return NEVER_MS
@@ -194,6 +215,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.finished_ms + self.call.keep_ms
 
     def ended(self, phase: Phase, now_ms: int) -> Status:
+        """Return this status with a final phase."""
         return replace(self, phase=phase, finished_ms=now_ms)
 
     def with_error(self, failure: Failure) -> Status:
@@ -211,7 +233,9 @@ def status_in(stored: Stored) -> Status | None:
 
 
 def put_of(status: Status, version: int, now_ms: int) -> Put:
-    """Return the write of a status. If it is too large, older errors and then a done job's arguments go."""
+    """Return the write of a status. A status that is too large loses its older errors, and then its
+    arguments.
+    """
     value = encode(status)
     call = status.call
     while len(value) > STATUS_BYTES_MAX and len(status.errors) > 1:
@@ -232,12 +256,17 @@ def kept_ms(status: Status, now_ms: int) -> int | None:
 
 
 def remembered_ms(call: TaskCall) -> int:
-    """Return until when a job without a status cannot have been done. Later, that may have expired."""
+    """Return until when a missing status proves that a job is not done. Later, the status may
+    have expired.
+    """
     return max(call.enqueued_ms, call.due_ms or 0) + max(call.keep_ms, DONE_MS_MIN)
 
 
 def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None:
-    """Return the final status of an unfinished job that no worker will finish, or None if one still may."""
+    """Return the final status of an unfinished job that no worker will finish, or None if a worker still may.
+
+    `found` is where the job's message is, or None if its queue does not have it.
+    """
     if found is not None and found.place == "dead":
         if status.phase == "failing":
             return replace(status, phase="failed")
@@ -274,6 +303,7 @@ class View(NamedTuple):
 
     @property
     def state(self) -> State:
+        """The state that users see."""
         status, found = self
         if status.is_final:
             return FINAL[status.phase]

@@ -1,4 +1,4 @@
-"""Describes the steps of a job, for people and programs."""
+"""Describes the steps of a job, for people and programs. `describing` puts them into a `JobInfo`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from millpond._core.tasks.owner.commands import CUT
 from millpond._core.tasks.status import StepInfo, StepTry, time_of
 
 _STATES: Final = {"held": "failed", "tried": "failed", "sent": "received"}
+"""The states that users see, where they differ from those of entries."""
 
 
 def steps_of(history: JobHistory) -> tuple[StepInfo, ...]:
@@ -41,7 +42,9 @@ def _info_of(history: JobHistory, entry: Entry) -> StepInfo:
 
 
 def _result_of(history: JobHistory, entry: Entry) -> tuple[Any, int | None]:
-    """Return a step's result, or else the size of one that was not read."""
+    """Return a step's result and None, or else None and the size of a result that was left out
+    as too large.
+    """
     parts = [entry]
     if entry.kind == "signal" and entry.name in history.signals:
         parts = [history.signals[entry.name]]

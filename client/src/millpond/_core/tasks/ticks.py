@@ -1,5 +1,7 @@
-"""Ticks: the messages that brokers repeat. Each makes the job of one run, whose id has the run's time, so
-a run happens once however many ticks it has.
+"""Ticks: the messages that brokers repeat for a periodic task. A worker turns each into the job of one run.
+
+The id of that job has the run's time, so a run happens once however many ticks it has. `releases` schedules
+ticks and makes up missed runs. `attempts` and `schedules` enqueue the runs.
 """
 
 from __future__ import annotations
@@ -16,9 +18,9 @@ from millpond._core.tasks.status import DONE_MS_MIN
 from millpond.wire.clocks import is_ahead
 
 RECENT_MS: Final = 180_000
-"""Missed runs of this age are all made up. That is longer than it takes to notice a worker's death."""
+"""Missed runs up to this age are all made up. That is longer than it takes to notice a worker's death."""
 MISSED_MS: Final = 86_400_000
-"""An older run is not made up."""
+"""A run that was missed longer ago than this is not made up."""
 
 
 def key_of_ticks(task: str) -> str:
@@ -59,7 +61,9 @@ async def enqueue_run(jobs: Jobs, call: TaskCall, name: str, due_ms: int) -> Non
 
 
 async def make_up(jobs: Jobs, task: TaskInfo, after_ms: int, until_ms: int) -> None:
-    """Enqueue the runs between two times that have no job: all recent ones, or else the latest."""
+    """Enqueue the runs between two times, in case they have no job: all recent ones, or else
+    the latest one.
+    """
     tick = _tick_of(task)
     when = times_of(task)
     runs = list[int]()

@@ -1,4 +1,8 @@
-"""Waits until jobs have ended, also through an outage."""
+"""Waits until jobs have ended, also through an outage.
+
+A caller waits for a change of the job's key. Nobody writes that key if the queue has lost a plain job's
+message, so the caller also asks the queue now and then. `tasks.job` and `tasks.admin` call this module.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +16,17 @@ from millpond._core.tasks.status import JOB, Status, View, status_in
 from millpond.wire.errors import MillpondError, UnknownJob
 
 POLL_SECONDS: Final = (1.0, 2.0, 4.0)
-"""The times after which a waiting caller asks the queue whether it has lost the job. The last repeats."""
+"""The pauses after which a waiting caller asks the queue whether it has lost the job. The last
+one repeats.
+"""
 OUTAGE_MS: Final = 60_000
-"""How long a caller that waits without a timeout bears with a cluster that is away."""
+"""How long a caller that waits without a timeout keeps trying while the cluster does not answer."""
 
 
 async def wait(
     jobs: Jobs, job: str, lane: str | None, until_ms: int | None, *, is_coming: bool = False
 ) -> View:
-    """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, it is known to exist,
+    """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, the job is known to exist,
     unless it `is_coming` from an outbox.
     """
     view = await jobs.inspect(job) if lane is None else None
@@ -57,7 +63,7 @@ async def wait(
 
 
 def view_if_done(stored: Stored, now_ms: int) -> View | None:
-    """Return what `wait` would if it found this status, if that needs no further question."""
+    """Return what `wait` would return for this stored status, or None if `wait` would have to ask further."""
     status = status_in(stored)
     if status is None or status.phase != "done" or status.is_forgotten(now_ms):
         return None
@@ -74,9 +80,12 @@ async def wait_for_all(
     is_coming: bool = False,
     since_ms: int | None = None,
 ) -> list[Status]:
-    """Return the statuses of jobs when all have ended. It ends early at a job that is unfinished at
-    `until_ms` or, unless it `collects`, has ended without a result; the list then has only that one.
-    A job whose `keep` has passed after `since_ms`, by default now, counts while its status is stored.
+    """Return the statuses of jobs when all have ended.
+
+    It returns early, with only that job's status, if a job is unfinished at `until_ms`. Unless it `collects`,
+    it does the same for a job that has ended without a result.
+
+    A job whose `keep` has passed only after `since_ms`, by default now, counts while its status is stored.
     """
     since_ms = jobs.port.now_ms() if since_ms is None else since_ms
     ended: dict[str, Status] = {}
@@ -113,8 +122,8 @@ async def _get_or_nothing(jobs: Jobs, ids: Sequence[str]) -> list[Stored]:
 
 
 async def job_of_edit(jobs: Jobs, job: str, until_ms: int | None) -> str | None:
-    """Wait until the debounced call that waits for a job has got its own, and return that.
-    If no call waits, return `job`. At `until_ms`, return None.
+    """Wait until the debounced call that waits for the end of `job` has got a job of its own, and return the
+    id of that. If no call waits, return `job`. At `until_ms`, return None.
     """
     port = jobs.port
     answered_ms = jobs.port.now_ms()

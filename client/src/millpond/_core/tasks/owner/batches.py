@@ -1,8 +1,11 @@
 """Jobs that wait for other jobs: the continuation of a batch, and a parent with its children (rule J6).
 
 Whoever makes the members enqueues them, each with a watcher. A member's end is then a command to the owner of
-the waiting job, which counts it. That owner also checks the first uncounted member now and then, since a
-caller may die before it has enqueued all, and a restore may have the two jobs at different moments.
+the waiting job, which counts each member once. That owner also checks the first uncounted member now and
+then, since a caller may die before it has enqueued all members, and a restore may have the two jobs at
+different moments.
+
+`machine` calls the handlers and the checks.
 """
 
 from __future__ import annotations
@@ -48,10 +51,10 @@ from millpond.wire.jobs import NO_MESSAGE
 SILENT_MS: Final = 60_000
 """A caller that has sent no part of its batch for this long counts as dead."""
 CHECKED_GROUPS_MAX: Final = 16
-"""Of a job that waits in many steps side by side, only the first groups are checked."""
+"""If a job waits for children in many steps side by side, only this many of the steps are checked."""
 
 UNSENT: Final = "not all jobs of its batch were enqueued"
-"""Why a continuation has expired whose caller has died."""
+"""The error of a continuation that has expired because the caller of its batch has died."""
 
 
 def hold(change: Change, command: Hold) -> Answer:
@@ -187,7 +190,9 @@ def checks_of(change: Change, status: Status) -> list[Effect]:
 
 
 def member_missing(change: Change, status: Status, watch: Watch, *, was_sent: bool) -> None:
-    """Go on although a member has no record: it was never enqueued, or is forgotten."""
+    """Decide what a waiting job does about a member without a record, which was never enqueued or is
+    forgotten.
+    """
     watcher = watch.watcher
     steps = Steps.of(change, status)
     group = steps.group(watcher.step)

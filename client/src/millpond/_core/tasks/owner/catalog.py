@@ -1,7 +1,9 @@
 """Lists and counts the jobs of one partition from its catalog (rule J10).
 
-The first such command makes the catalog, so an app that nobody looks at pays nothing for it. Each command
-first reads what the log has got since the last one, a step at a time.
+The first such command makes the catalog, so an app whose jobs nobody lists pays nothing for it. Each command
+first reads what the log has got since the previous one, a slice at a time.
+
+`machine` calls the two handlers, and `_runtime.job_owner` keeps an existing catalog current.
 """
 
 from __future__ import annotations
@@ -21,7 +23,9 @@ from millpond.wire.jobs import NEVER_MS
 LISTED_MAX: Final = 500
 """The most jobs in one answer. Each costs a read of the log."""
 STEP_BYTES: Final = 256 << 10
-"""What a step of reading, or a list, counts towards the size of its change. The change then takes no more."""
+"""What reading a slice, or making a list, counts towards the size of its change. That fills the change, so
+that other work gets a turn before the next slice.
+"""
 _NEWEST: Final = (1 << 8 * POSITION_BYTES) - 1
 
 
@@ -65,14 +69,16 @@ def _is_wanted(wanted: Selection, group: Group) -> bool:
 
 
 def _position_at(change: Change, number: int, version: int) -> Position | None:
-    """Return None for a record that a client has stored under the key of another job."""
+    """Return the position of a listed record. None: a client has stored it under the key of another job."""
     key = change.partition.key_at(version) or ""
     position = Position.with_number(number, key.removeprefix(JOB))
     return position if position.number == number else None
 
 
 def current_catalog(change: Change) -> JobCatalog | None:
-    """Do a step towards a catalog of the whole log, and return that if it is complete. Raises Cold."""
+    """Add the next slice of the log to the catalog. Returns the catalog if it is complete now, and otherwise
+    None. Raises Cold.
+    """
     index = change.partition.index
     if index.catalog is None:
         index.catalog = JobCatalog()

@@ -1,4 +1,8 @@
-"""A change of one partition's keys, which is stored in one batch or not at all."""
+"""A change of one partition's keys, which is stored in one batch or not at all.
+
+The handlers of commands read and write only through a `Change`. `_runtime.job_owner` and
+`tasks.backends._memory_owner` make one for a `Partition`, and append its `writes`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,9 @@ Rights: TypeAlias = Callable[[Right, "TaskCall"], None]
 
 
 class Cold(Exception):
-    """Reading the record with this version would wait for the disk (rule 70)."""
+    """Reading the record with this version would wait for the disk (rule 70). Whoever has made the change
+    loads that part of the log, and decides the command again.
+    """
 
     def __init__(self, version: int, size_bytes: int = 1) -> None:
         """`size_bytes`: how much of the log is wanted from there on."""
@@ -33,7 +39,7 @@ class KeyValue(NamedTuple):
     value: bytes
     is_protected: bool
     version: int = 0
-    """0 if the current change has written it."""
+    """The version of the key, or 0 if the current change has written it."""
 
 
 class LogSlice(NamedTuple):
@@ -62,13 +68,13 @@ class Partition(Protocol):
 
     @property
     def home(self) -> str:
-        """A name of the state topic that a restore changes."""
+        """Tells this state topic from a restored copy of it."""
 
     def packs_histories(self) -> bool:
         """Whether every broker that may lead the partition can read the forms of a small history."""
 
     def read(self, key: str) -> KeyValue | None:
-        """Raises Cold."""
+        """Return a key's value, or None if it has none. Raises Cold."""
 
     def has(self, key: str) -> bool: ...
 
@@ -93,7 +99,9 @@ def allow_all(_right: Right, _call: TaskCall) -> None:
 
 
 class Change:
-    """Collects writes. Reads see them, and the writes of a command that raises are taken back."""
+    """Collects the writes of several commands. Reads see those writes. `roll_back` takes back the writes of a
+    command that has raised.
+    """
 
     def __init__(self, partition: Partition, now_ms: int, new_id: Callable[[], str]) -> None:
         self.partition = partition
@@ -137,6 +145,7 @@ class Change:
 
     @property
     def savepoint(self) -> int:
+        """Marks the writes so far, for `roll_back` and `keys_since`. It grows with each write."""
         return len(self._undo)
 
     def keys_since(self, savepoint: int) -> list[str]:
@@ -144,6 +153,7 @@ class Change:
         return list(dict.fromkeys(key for key, _ in self._undo[savepoint:]))
 
     def roll_back(self, savepoint: int) -> None:
+        """Take back the writes since a savepoint."""
         while len(self._undo) > savepoint:
             key, before = self._undo.pop()
             if before is None:

@@ -1,7 +1,9 @@
-"""The unread messages of a job, and the idempotency keys of those that it has got (rule J12).
+"""The unread messages of a job, and the idempotency keys of the messages that it has got (rule J12).
 
 Both are parts of the job's history, but lie outside its chunks. So a pass reads only the messages that it
 takes, and a new run of the job keeps the rest.
+
+`running` adds and peeks at messages, and `steps` takes one when it stores the step that has received it.
 """
 
 from __future__ import annotations
@@ -23,7 +25,9 @@ UNREAD_BYTES_MAX: Final = 16 << 20
 """The bounds of all unread messages of one job."""
 KEY_PARTS: Final = 64
 KEYS_PER_PART: Final = 256
-"""A part forgets its oldest key beyond this. So a job knows at least about its latest 10,000 keys."""
+"""The idempotency keys are spread over KEY_PARTS parts, and a part forgets its oldest key beyond this number.
+So a job knows at least about its latest 10,000 keys.
+"""
 RESENT_MS: Final = 600_000
 """How long a message without an idempotency key is known. Only its own call can send it again."""
 
@@ -32,6 +36,8 @@ _DIGITS: Final = 16
 
 
 class _Unread(NamedTuple):
+    """An entry of the inbox. The message's value is a part of its own."""
+
     number: int
     channel: str
     at_ms: int
@@ -39,12 +45,13 @@ class _Unread(NamedTuple):
 
 
 class _Sent(NamedTuple):
-    """What is known about an idempotency key."""
+    """What is known about an idempotency key: digests of the request that has used it, and of its value."""
 
     request: str
     value: str
     """Both are digests."""
     until_ms: int | None
+    """When the entry may be forgotten. None for a key that the caller has chosen."""
 
 
 _decode_inbox: Final = json.Decoder(list[_Unread]).decode
@@ -80,11 +87,12 @@ class Channels:
         return Delivered(is_new=sent.request == _digest(message.request))
 
     def _keys_beside(self, key: str) -> dict[str, _Sent]:
+        """Return the part that has this key, with all other keys in it."""
         return _decode_keys(self._steps.read(_part_of(key)) or b"{}")
 
     def add(self, message: Message, now_ms: int, *, is_awaited: bool) -> None:
         """Store a new message. Raises InvalidRequest at a bound, unless the job waits for this message: a
-        channel that it does not read must not block one that it does.
+        channel that the job does not read must not block one that it does read.
         """
         head = self._steps.head
         inbox = self._inbox()
@@ -120,7 +128,7 @@ class Channels:
         self._save_inbox([it for it in self._inbox() if it.number != number])
 
     def remove(self) -> None:
-        """Delete all that is stored."""
+        """Delete all messages and idempotency keys."""
         for unread in self._inbox():
             self._steps.delete(f"message:{unread.number}")
         self._save_inbox([])
@@ -133,6 +141,7 @@ def _digest(*parts: object) -> str:
 
 
 def _key_of(message: Message) -> str:
+    """Return what a repeat of a message is known by: its idempotency key, or else its request."""
     if message.idempotency_key:
         return _digest(message.channel, message.idempotency_key)
     return _digest(message.request)

@@ -1,7 +1,11 @@
-"""The commands that an owner takes, and its answers. Both travel as JSON.
+"""The commands that an owner takes, and its answers. Both travel as JSON, tagged with the name of their
+class.
 
 Every command can be sent again: a repeat changes nothing more, and gets the same answer. An owner that is
 still at work answers `Later`, and the command is decided again when the job has changed.
+
+Callers and workers send commands through `owner_client`, and owners send them to each other as `effects`.
+`machine` names the handler of each. `client/go` sends the same JSON.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ class Delivery(Struct, frozen=True, omit_defaults=True):
 
     id: str
     call: TaskCall
-    """Its arguments may be left out if the job is known to have a record."""
+    """The message. Its arguments may be left out if the job is known to have a record."""
     attempt: int
     is_redriven: bool = False
     trace: tuple[str, str] | None = None
@@ -48,7 +52,9 @@ class Sighting(Struct, frozen=True, omit_defaults=True):
     failures: int = 0
     reason: str = ""
     topic: Literal["same", "missing", "another"] = "same"
-    """Whether the topic of its name is the one to which it was produced. If not, it counts as settled."""
+    """Whether the topic with the queue's name is still the one to which the message was produced. If it is
+    missing or another one, `place` is `settled`.
+    """
 
 
 class _Command(Struct, frozen=True, omit_defaults=True, tag_field="command", tag=str.lower):
@@ -76,12 +82,17 @@ class Hold(_Command, frozen=True):
     call: TaskCall
     request: Request
     enqueued_ms: int
-    """That of the members."""
+    """The `enqueued_ms` of the members."""
     collects: bool
+    """Whether a member counts however it ends, and not only when it is done."""
     sent: int = 0
+    """How many members the caller has enqueued so far."""
     is_first: bool = False
-    """Whether the caller begins with this command. It then revives a batch that was given up."""
+    """Whether this is the caller's first command for the batch. Only such a command revives a batch that was
+    given up.
+    """
     is_relayed: bool = False
+    """Whether an outbox sends the members. The owner then waits much longer for the next ones."""
 
 
 class Signal(_Command, frozen=True):
@@ -92,6 +103,7 @@ class Signal(_Command, frozen=True):
     call: TaskCall | None = None
     trace: tuple[str, str] | None = None
     has_imported: bool = False
+    """Whether the caller has imported the steps of a released SDK, after the answer `Unconverted`."""
 
 
 class Message(_Command, frozen=True):
@@ -100,7 +112,7 @@ class Message(_Command, frozen=True):
     channel: str
     value: Raw
     request: str
-    """It is the same when the command is sent again, and differs between calls."""
+    """Names the call. It is the same when the command is sent again, and differs between calls."""
     idempotency_key: str = ""
     call: TaskCall | None = None
 
@@ -112,8 +124,9 @@ class Cancel(_Command, frozen=True):
     withdraws: bool = False
     """Whether the caller takes the message back itself, and then sends `Withdrawn`."""
     is_child: bool = False
-    """Whether the job's parent is cancelled. The job may then still be on its way."""
+    """Whether the job's parent cancels it. The job may then not have been enqueued yet."""
     has_imported: bool = False
+    """As for a signal."""
     round: int = 0
     """For a child: the parent's round that is cancelled."""
     force: bool = False
@@ -121,14 +134,14 @@ class Cancel(_Command, frozen=True):
 
 
 class Withdrawn(_Command, frozen=True):
-    """Say that the message with this key is settled, since its job is being cancelled."""
+    """Say that the message with the key `message` was taken out of its queue, for the job's cancellation."""
 
     message: str
     may_have_run: bool
 
 
 class Drop(Struct, frozen=True):
-    """Drops steps at a retry, if the history still has as many chunks as `slots` says."""
+    """The steps that a retry drops. It holds only if the history still has as many chunks as `slots` says."""
 
     entry: Entry
     names: tuple[str, ...]
@@ -205,7 +218,7 @@ class Begin(_Command, frozen=True):
     delivery: Delivery
     may_have_run: bool = False
     stores_start: bool = False
-    """Whether to store the start of a plain job too."""
+    """Whether to store the start even if the job is plain. A job without retries needs that (rule Q6)."""
     starts_stored_since_ms: int | None = None
     """For a job without retries: since when every worker stores such starts (rule Q6)."""
     is_graceful: bool = False
@@ -219,10 +232,13 @@ class Store(_Command, frozen=True):
     seen: int
     entries: tuple[Entry, ...] = ()
     attempt: int = 0
+    """The job's attempt, which becomes `Page.advanced_at` if an entry is a result."""
     takes_over: bool = False
     """Whether to begin by fencing earlier deliveries of a plain job, for which no `Begin` was sent."""
     number: int = 0
-    """It grows with each `Store` of a delivery that has other entries, so that a repeat adds none."""
+    """Counts the delivery's commands that have new entries. A repeat has the same number, and
+    adds nothing.
+    """
     cancels: str = ""
     """The step whose unfinished children are to be cancelled."""
 
@@ -260,13 +276,15 @@ class Finish(_Command, frozen=True):
 
 
 class Import(_Command, frozen=True):
-    """Add entries of a released history. After the `last` ones, nobody looks there again."""
+    """Add entries of a released SDK's history. After a command with `is_last`, nobody reads that history
+    again.
+    """
 
     entries: tuple[Entry, ...]
     is_last: bool = False
     call: TaskCall | None = None
     generation: int = 0
-    """That of the released history. Its entries do not count after a later retry from a step."""
+    """The generation of the released history. Its entries do not count after a later retry from a step."""
     dropped: tuple[str, ...] = ()
     """With the entry of a retry from a step: the steps that it drops."""
     wakes: int | None = None
@@ -279,6 +297,7 @@ class Wake(_Command, frozen=True):
     """Give a job its next pass, or start a continuation whose batch a released SDK has counted."""
 
     ends_batch: bool = False
+    """Whether the job is such a continuation."""
     checks: bool = False
     """With `ends_batch`: do not start the continuation, but count its members from now on."""
 
@@ -306,10 +325,12 @@ class Take(_KeyCommand, frozen=True):
 
     replaces: str = ""
     only_looks: bool = False
+    """Whether only to ask if the key is free, as for the key under an earlier name of the task."""
     debounced_ms: int | None = None
     """When the call was made, if it is debounced."""
     is_edit: bool = False
     unless_freed_after_ms: int | None = None
+    """For a run that skips an overlap: when it was due. It gets no key that was freed after that time."""
 
 
 class Free(_KeyCommand, frozen=True):
@@ -322,13 +343,15 @@ class Free(_KeyCommand, frozen=True):
 
 
 class Offer(_Command, frozen=True):
-    """Ask the holder of a unique key whether it stands for a call. A debounced one is given as `call`."""
+    """Ask the job that has a unique key whether it stands for a call. Only a debounced call is given as
+    `call`.
+    """
 
     unique: str
     request: Request
     call: TaskCall | None = None
     seen: str = ""
-    """The holder's stamp, for which its queue has just been asked."""
+    """The stamp that the holder had when the applicant's owner asked the queue about the holder's message."""
 
 
 class OpenClaim(_Command, frozen=True):
@@ -411,7 +434,7 @@ class Accepted(_Answer, frozen=True):
     job: str
     is_new: bool = False
     edit_ms: int = 0
-    """For a debounced call that waits for this job's end: its time."""
+    """If the call is a debounced one that has to wait for this job's end: the call's time."""
 
 
 class Described(_Answer, frozen=True):
@@ -436,7 +459,9 @@ class Page(_Answer, frozen=True):
     slots: tuple[Raw, ...] = ()
     length: int = 0
     wakes: int = 0
-    """How many signals, messages, completed groups and graceful cancellations the job has got."""
+    """How many signals, messages, completed groups and graceful cancellations the job has got. A pass that
+    has seen fewer has missed one of them.
+    """
     advanced_at: int = 0
     """The attempt that has stored the latest result."""
     is_overfull: bool = False
@@ -484,14 +509,14 @@ class Counted(_Answer, frozen=True):
 
 
 class Listing(_Answer, frozen=True):
-    """Some jobs, the newest first. There may be more even if they are fewer than the limit."""
+    """Some jobs, the newest first. `has_more` can be true although they are fewer than the limit."""
 
     jobs: tuple[Position, ...]
     has_more: bool
 
 
 class Taken(_Answer, frozen=True):
-    """The job has the unique key now, or could have it."""
+    """The job has the unique key now. After `only_looks`, it could have the key, and there is no grant."""
 
     grant: str = ""
 
@@ -506,7 +531,9 @@ class Occupied(_Answer, frozen=True):
 
 
 class Unchecked(_Answer, frozen=True):
-    """The holder of a key has this message, which may have been purged. The applicant asks the queue."""
+    """The holder of a key has this message, which may have been purged. The applicant's owner has to ask the
+    queue, and then send its `Offer` again.
+    """
 
     message: MessageName
     stamp: str
@@ -520,7 +547,7 @@ class Vacated(_Answer, frozen=True):
 
 
 class Watched(_Answer, frozen=True):
-    """The job will tell its watcher of its end, or is about to."""
+    """The job will tell its watcher of its end. If it has `ended`, it is about to."""
 
     state: Literal["unfinished", "ended"]
 

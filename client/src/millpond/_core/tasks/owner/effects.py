@@ -1,7 +1,10 @@
 """What an owner has to do outside its partition. It follows from a job's status alone (rule J2).
 
 So a status and its outgoing messages are one record. An effect stays until its outcome has changed the
-status, and the next leader derives the same ones.
+status, and the next leader derives the same effects.
+
+`records.save` asks for the effects to mark a record as due, and `machine` to hand them out. `performing` does
+them.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ class Withdraw(NamedTuple):
 
     message: MessageName
     stamp: str
+    """The job's stamp when the effect was derived. It shows whether the queue's answer is outdated."""
 
 
 class Discard(NamedTuple):
@@ -60,7 +64,7 @@ class Send(NamedTuple):
 
     commands: tuple[Command, ...]
     was_sent: bool = False
-    """For a check of a member: whether it had to exist when the check began."""
+    """For a check of a member: whether its caller had enqueued the member when the check began."""
 
 
 Effect: TypeAlias = Produce | Withdraw | Discard | Find | Send
@@ -94,7 +98,7 @@ def message_name(status: Status) -> MessageName:
 
 
 def effects_of(change: Change, status: Status) -> tuple[list[Effect], int]:
-    """Return what is to be done for a job now, and else when there may be something."""
+    """Return what is to be done for a job now, and the time at which its record is due for something else."""
     effects: list[Effect] = []
     due_ms = NEVER_MS
     if status.withdraw_ms is not None and not status.is_final:
@@ -118,7 +122,7 @@ def effects_of(change: Change, status: Status) -> tuple[list[Effect], int]:
 
 
 def timer_of(status: Status, owned: Owned) -> int:
-    """Return when an unfinished job wakes or expires."""
+    """Return when an unfinished job wakes or expires, or NEVER_MS."""
     if owned.stage == "asleep" and owned.wake_ms is not None:
         return owned.wake_ms
     can_expire = status.has_owned_message and status.phase == "open" and not status.has_begun
@@ -156,6 +160,7 @@ def counts_for(status: Status, watcher: Watcher) -> bool:
 
 
 def _next_question(call: TaskCall, application: Application) -> Command:
+    """Return the command that takes an application for a unique key one step further (rule J5)."""
     request = application.request
     is_new = application.purpose == "enqueue"
     key = application.former_keys[0] if application.former_keys else call.key
@@ -175,6 +180,9 @@ def _next_question(call: TaskCall, application: Application) -> Command:
 
 
 def _end_for(status: Status, watcher: Watcher) -> MemberEnded:
+    """Return the command that tells a watcher of a job's end. A parent also gets the result or
+    the failure.
+    """
     call = status.call
     if not watcher.step:
         return MemberEnded(watcher.job, watcher, call.id)

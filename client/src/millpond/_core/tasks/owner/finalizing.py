@@ -1,4 +1,8 @@
-"""The end of a job, however it comes about, and what follows from it."""
+"""The end of a job, and what follows from it. Besides an attempt's outcome, that can be a cancellation, or
+the news that the job's message is gone.
+
+Whatever ends a job calls `end`. `machine` calls the handlers here, and the other handlers call `end`.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,9 @@ BULK_MS: Final = 60_000
 
 
 def void_key(job: str) -> str:
-    """Return the key that says that a child was cancelled before it came. Its value is the parent's round."""
+    """Return the key that says that a child was cancelled before it was enqueued. It has the
+    parent's round.
+    """
     return f"void:{job}"
 
 
@@ -53,8 +59,9 @@ def is_void(change: Change, job: str, watcher: Watcher) -> bool:
 
 
 def end(change: Change, status: Status) -> Status:
-    """Store a status that has just become final. Its history will go with it, and its children are cancelled
-    with it. The effects of the new record free its key and tell its watchers.
+    """Store a status that has just become final. The job's history is to be removed with its record, and the
+    children of a cancelled job are cancelled too. The effects of the new record free the job's unique key and
+    tell its watchers.
     """
     status = replace(status, withdraw_ms=None)
     if status.is_plain:
@@ -81,7 +88,9 @@ def with_uncancelled(status: Status, children: tuple[Children, ...]) -> Status:
 
 
 def end_unbegun(change: Change, status: Status) -> Status:
-    """As `end`, for an owned job that no worker has. Its message is taken out of the queue."""
+    """As `end`, for an owned job that no worker has begun. The owner then takes its message out
+    of the queue.
+    """
     return end(change, with_owned(status, stale=(*owned_of(status).stale, message_name(status))))
 
 
@@ -91,8 +100,8 @@ def is_undecided(status: Status) -> bool:
 
 
 def lacks_import(change: Change, status: Status) -> bool:
-    """Whether the steps of a released SDK have to be imported first. If so, a waiting job gets a pass, which
-    imports them for callers that cannot.
+    """Whether the steps of a released SDK have to be imported first. If so, a suspended job is woken, so that
+    its pass imports them for callers that cannot.
     """
     if not owned_of(status).has_released_steps:
         return False
@@ -102,7 +111,9 @@ def lacks_import(change: Change, status: Status) -> bool:
 
 
 def cancel(change: Change, command: Cancel) -> Answer:
-    """Cancel a job. One that a worker may have is cancelled when its queue has decided that (rule Q15)."""
+    """Cancel a job. A job that a worker may have begun ends only when its queue has withdrawn the message
+    (rule Q15).
+    """
     status = load(change, command.job)
     if status is None and command.is_child:
         change.write(void_key(command.job), encode(command.round), FAILED_MS)
@@ -146,6 +157,9 @@ def _undoes_steps(status: Status) -> bool:
 
 
 def _undoing(change: Change, status: Status) -> Status:
+    """Begin a graceful cancellation (rule J13): cancel the children, and see to it that the job
+    gets a pass.
+    """
     has_failed = status.phase == "failing"  # it stays so, since "cancelled" would say that it was undone
     if has_failed or owned_of(status).undoing:
         return status
@@ -168,6 +182,9 @@ def with_last_pass(change: Change, status: Status, *, discards: bool) -> Status:
 
 
 def _cancelling(change: Change, status: Status, *, withdraws: bool) -> Status:
+    """End a job that no worker can have begun, and otherwise plan the withdrawal of its message. `withdraws`:
+    the caller takes the message back itself.
+    """
     is_unbegun = status.has_owned_message and status.phase == "open" and not status.has_begun
     if is_unbegun or not status.has_message:
         ended = cancelled(with_owned(status), change.now_ms, may_have_run=False)
@@ -204,7 +221,9 @@ def report(change: Change, command: Report) -> Answer:
 
 
 def reconciled(change: Change, status: Status, sighting: Sighting | None) -> Status:
-    """End a job whose message is settled or dead, and send a message again that its queue has never had."""
+    """Bring an unfinished job in line with its queue (rule J7). End it if its message is settled or dead, and
+    produce an owned message again that the queue has never had.
+    """
     if sighting is not None and sighting.topic != "same" and is_restored(change, status):
         if sighting.topic == "missing":
             return status

@@ -1,4 +1,11 @@
-"""The one function that decides every change of a job, and the changes that come from the owner itself."""
+"""`decide`, the one function that decides every change of a job, and the inputs that come from the owner
+itself.
+
+An input is a command, a record that is due (`Tick`), or the outcome of an effect (`Performed`). Deciding it
+uses no clock, randomness or I/O besides what the `Change` offers. An input that raises leaves no write.
+
+`_runtime.job_owner` and `tasks.backends._memory_owner` call this module.
+"""
 
 from __future__ import annotations
 
@@ -53,17 +60,17 @@ LOCAL_BYTES_MAX: Final = 1 << 20
 
 
 class Produced(NamedTuple):
-    """The queue has a message."""
+    """The outcome of `Produce`: the queue has the message, at this place."""
 
     place: str
 
 
 class Unsure(NamedTuple):
-    """It is not known whether the queue has a message."""
+    """The outcome of `Produce` if it is not known whether the queue has the message."""
 
 
 class Searched(NamedTuple):
-    """Where a message is, and what a withdrawal has done to it."""
+    """The outcome of `Find` and `Withdraw`: where the message is, and what the withdrawal has done to it."""
 
     sighting: Sighting | None
     withdrawal: Withdrawal | None = None
@@ -85,7 +92,9 @@ class Tick(NamedTuple):
 
     key: str
     is_by_clock_ahead: bool = False
-    """Whether the time of `wait_begun_ahead_ms` has passed, and not the stored one (rule S5)."""
+    """Whether the record is due because its wait has lasted `wait_begun_ahead_ms`, although the stored time
+    has not come (rule S5).
+    """
 
 
 Input: TypeAlias = Command | Performed | Tick
@@ -156,10 +165,14 @@ def _decide_local_effects(change: Change, savepoint: int) -> bool:
 
 
 def _is_local(change: Change, effect: Send) -> bool:
+    """Whether an effect is a single command for this partition."""
     return len(effect.commands) == 1 and change.partition.is_local(effect.commands[0].key)
 
 
 def _decide_locally(change: Change, key: str, effect: Send) -> bool:
+    """Decide the command of an effect of the record `key`, and store its outcome. Returns False if the effect
+    stays, to be performed after the commit.
+    """
     if change.size_bytes > LOCAL_BYTES_MAX:
         return False
     savepoint = change.savepoint
@@ -200,6 +213,7 @@ def checks_for(change: Change, key: str) -> list[Effect]:
 
 
 def _tick(change: Change, tick: Tick) -> None:
+    """Wake or expire a job whose time has come, or clean up a history."""
     if tick.key.startswith(HEAD):
         Steps(change, "", tick.key.removeprefix(HEAD)).handle_timer()
         return
@@ -236,6 +250,7 @@ def _wait_begun_ahead_ms(status: Status, now_ms: int) -> int | None:
 
 
 def _end_wait_begun_ahead(change: Change, status: Status) -> None:
+    """Give a job its message now, since its wait has lasted long enough by the monotonic clock (rule S5)."""
     if (waited_ms := _wait_begun_ahead_ms(status, change.now_ms)) is None:
         return
     if status.is_suspended:  # its pass ends the waits that have lasted their time
@@ -286,6 +301,7 @@ def _after_produce(change: Change, status: Status, outcome: Outcome) -> None:
 
 
 def _after_search(change: Change, status: Status, effect: Find, sighting: Sighting | None) -> None:
+    """Bring a job in line with what its queue has said, unless the job has changed since (rule J7)."""
     if owned_of(status).is_doubted:
         status = save(change, with_owned(status, is_doubted=False))
     is_current = status.stamp == effect.stamp and not status.is_final
@@ -294,6 +310,7 @@ def _after_search(change: Change, status: Status, effect: Find, sighting: Sighti
 
 
 def _after_withdrawal(change: Change, status: Status, effect: Withdraw, outcome: Searched) -> None:
+    """End a job that is being cancelled, or note that its worker has not stopped yet."""
     sighting, withdrawal = outcome
     if status.is_final or status.call.message_key != effect.message.key or withdrawal is None:
         return
@@ -308,6 +325,7 @@ def _after_withdrawal(change: Change, status: Status, effect: Withdraw, outcome:
 
 
 def _after_send(change: Change, status: Status, effect: Send, answer: Answer) -> None:
+    """Store the answer of another owner, so that the effect is no longer derived."""
     owned = owned_of(status)
     command = effect.commands[0]
     if isinstance(command, c.Watch):
@@ -356,13 +374,16 @@ def _watch(change: Change, command: c.Watch) -> Answer:
 
 
 def _open_claim(change: Change, command: c.OpenClaim) -> None:
-    """Otherwise an applicant would take the key from a job that is about to run (rule J9)."""
+    """Store the status of a released SDK's job that so far has only its unique key. Without a status, an
+    applicant would take the key from a job that is about to run (rule J9).
+    """
     could_be_forgotten = change.now_ms >= remembered_ms(command.call)
     if not (could_be_forgotten or change.has(command.key)):
         save(change, Status(command.call))
 
 
 def _keep(change: Change, command: c.Keep) -> None:
+    """Write an ended job's record again, which renews its time to live."""
     if (status := load(change, command.job)) is not None and status.is_final:
         save(change, status)
 

@@ -4,6 +4,9 @@ A job can get an owner while its message is still one that released workers run,
 a worker repeats the write of its outcome until that succeeds, and stores no other result meanwhile. So the
 owner takes over what the write says about the current message. It refuses a write that begins an attempt or
 gives the job another message, because the writer does not know the steps and signals that the owner has.
+
+The broker's `jobs.commands` turns such a write into an `Overwrite`. Here, `stored` is the owner's status, and
+`written` the one that the released SDK wants to store.
 """
 
 from __future__ import annotations
@@ -92,9 +95,7 @@ def _starts_continuation(stored: Status, written: Status) -> bool:
 
 
 def _is_about_released_message(stored: Status, written: Status) -> bool:
-    """Whether an unfinished job has a message that no owner has produced, and the write keeps that
-    message.
-    """
+    """Whether the job is unfinished, no owner has produced its message, and the write keeps that message."""
     if stored.is_final or not stored.has_released_message:
         return False
     return written.has_message and written.call.token == stored.call.token
@@ -107,7 +108,9 @@ def _begins_attempt(stored: Status, written: Status) -> bool:
 
 
 def _may_have_overtaken_worker(status: Status) -> bool:
-    """Whether the delivery that has the job is not the first of its message."""
+    """Whether the delivery that has the job is not the first of its message, so that an earlier one may still
+    run.
+    """
     if status.holder is None:
         return False
     is_redriven, attempt, _ = status.holder

@@ -1,4 +1,8 @@
-"""Does the effects of committed records, through whatever a backend has for queues and for other owners."""
+"""Does the effects of committed records, through whatever a backend has for queues and for other owners.
+
+It changes no record. `_runtime.job_owner` and `tasks.backends._memory_owner` call `perform`, and give its
+outcome back to `machine.decide` as `Performed`.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +81,7 @@ async def perform(backend: EffectBackend, effect: Effect) -> Outcome:
 
 
 async def _send(backend: EffectBackend, commands: Sequence[Command]) -> Answer:
+    """Send commands, and the further ones that their answer calls for. Returns the answer that counts."""
     answers = await backend.send(commands)
     last = commands[-1]
     answer = answers[-1]

@@ -1,4 +1,9 @@
-"""Reads and writes the record of a job, and makes the transitions that several commands share."""
+"""Reads and writes the record of a job, and makes the transitions that several commands share.
+
+Only `save` writes a status, and it derives the record's mark from that status, so the two cannot disagree. A
+transition returns a new status, which its caller has to save. The handlers of commands in this package call
+this module.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,11 @@ WATCHERS_MAX: Final = 100
 
 
 def load(change: Change, job: str) -> Status | None:
-    """Return a job's status. An owner's part that a client may have forged is left out."""
+    """Return a job's status, or None if it has no record. Raises Cold and ValueError.
+
+    Any client can write an unprotected record, so the owner's part of such a record is left out, unless the
+    job is closed and nothing can follow from it.
+    """
     if (kept := change.read(JOB + job)) is None:
         return None
     status = decode_status(kept.value)
@@ -41,7 +50,9 @@ def is_closed(status: Status) -> bool:
 
 
 def save(change: Change, status: Status) -> Status:
-    """Write a status with its mark. It does not expire while something is still to be done for it."""
+    """Write a status with its mark, and return the status as it is stored. The record does not expire while
+    the owner still has something to do for it.
+    """
     if _has_outdated_history(change, status):
         status = with_owned(status, journal=NULL)
     if status.owned is not None and status.phase in ("held", "open"):
@@ -74,14 +85,18 @@ def described(status: Status) -> Described:
 
 
 def without_values(status: Status) -> Status:
-    """Leave out what may be large, and what the sender of a command has or does not need."""
+    """Leave out the arguments, the result and the history. They may be large, and the sender of a command has
+    them already or does not need them.
+    """
     if status.owned is not None and status.owned.journal != NULL:
         status = with_owned(status, journal=NULL)
     return replace(status, call=replace(status.call, arguments=NULL), result=NULL)
 
 
 def owned_of(status: Status) -> Owned:
-    """Return the owner's part of a status, or the one that takes over a job without an owner (rule J9)."""
+    """Return the owner's part of a status. For a job without an owner, return the part that it would get
+    (rule J9).
+    """
     if status.owned is not None:
         return status.owned
     call = status.call
@@ -99,7 +114,9 @@ def with_owned(status: Status, **changes: Any) -> Status:
 
 
 def with_watcher(status: Status, watcher: Watcher) -> Status:
-    """Make a job tell a watcher of its end. If it stays as it is, the watcher's checks find out (rule J6)."""
+    """Make a job tell a watcher of its end. If the job has too many watchers, it stays as it is, and the
+    watcher's checks find out about the end (rule J6).
+    """
     watchers = owned_of(status).watchers
     if watcher in watchers or (len(watchers) >= WATCHERS_MAX and not status.is_final):
         return status
@@ -108,7 +125,9 @@ def with_watcher(status: Status, watcher: Watcher) -> Status:
 
 
 def without_message(status: Status, call: TaskCall, *, discards: bool) -> Status:
-    """Give a job this call, and let its current message count no longer."""
+    """Give a job this call, and let its current message count no longer. `discards`: the owner also has to
+    take that message out of its queue, because no worker is about to settle it.
+    """
     stale = owned_of(status).stale
     if discards and status.has_message:
         stale = (*stale, message_name(status))
@@ -118,7 +137,9 @@ def without_message(status: Status, call: TaskCall, *, discards: bool) -> Status
 
 
 def to_be_produced(change: Change, status: Status) -> Status:
-    """Give a job without a message a new token, under which the owner then produces one."""
+    """Give a new token to a job that has no message. The owner produces a message with that key after the
+    commit.
+    """
     token = change.tokens[JOB + status.call.id] = change.new_id()
     return with_owned(status, stage="posting", token=token, wake_ms=None)
 
@@ -131,7 +152,9 @@ def as_produced(change: Change, status: Status, place: str) -> Status:
 
 
 def planned(change: Change, status: Status, wake_ms: int | None) -> Status:
-    """Let a job without a message sleep until this time, or produce its message at once."""
+    """Let a job without a message sleep until `wake_ms`. If that is None or past, produce its message at
+    once.
+    """
     if wake_ms is not None and wake_ms > change.now_ms:
         return with_owned(status, stage="asleep", wake_ms=wake_ms, is_refusable=False)
     return to_be_produced(change, status)
@@ -152,7 +175,9 @@ def woken(change: Change, status: Status) -> Status:
 
 
 def may_be_scheduled(status: Status) -> bool:
-    """Whether a job's message may still wait for its time outside its queue, where owners do not look."""
+    """Whether a job's message may still be with the scheduler. Owners search only queues, so they would not
+    find it there.
+    """
     return status.call.due_ms is not None and not status.has_owned_message and status.holder is None
 
 

@@ -1,4 +1,8 @@
-"""What happens between a job's first delivery and its end: commands of workers, signals and messages."""
+"""What happens between a job's first delivery and its end: the commands of workers, signals and messages.
+
+A worker's command counts only if its message is the one that the record names (rule J3), and if no later
+delivery of that message has begun (rule J4). `machine` calls the handlers.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +93,7 @@ def _status_for(change: Change, delivery: Delivery) -> tuple[Status | None, Stat
 
 
 def _plain(call: TaskCall | None) -> Status | None:
-    """Return the status of a job that has only its message, if a caller has brought that."""
+    """Return the status of a job that has only its message, if the caller has sent that message along."""
     return None if call is None else Status(call)
 
 
@@ -99,6 +103,7 @@ def _may_change(status: Status, delivery: Delivery) -> bool:
 
 
 def _held_by(status: Status, delivery: Delivery) -> Status:
+    """Return the status of a job that this delivery has begun."""
     return replace(status, has_begun=True, holder=(*delivery.rank, delivery.id))
 
 
@@ -114,7 +119,9 @@ def _with_steps(status: Status, trace: tuple[str, str] | None, baggage: str = ""
 
 
 def begin(change: Change, command: Begin) -> Answer:
-    """Decide whether a delivery runs. If not, the answer is Unknown, Overtaken or the job's status."""
+    """Decide whether a delivery runs. If it does not, the answer is Unknown, Overtaken or the
+    job's status.
+    """
     delivery = command.delivery
     if note := take_note(change, request_note_key(delivery.id)):
         return note
@@ -167,7 +174,9 @@ def _is_new_redrive(stored: Status | None, delivery: Delivery) -> bool:
 
 
 def _without_unbegun_attempts(change: Change, status: Status, command: Begin) -> Status:
-    """Take off the attempts that the queue has counted for workers that died before the start (rule Q6)."""
+    """Take off the attempts that the queue has counted for workers that died before they began the job (rule
+    Q6).
+    """
     call = status.call
     lost = command.delivery.attempt - 1
     since_ms = command.starts_stored_since_ms
@@ -184,7 +193,7 @@ def _without_unbegun_attempts(change: Change, status: Status, command: Begin) ->
 
 
 def store(change: Change, command: Store) -> Answer:
-    """Add to the history for the delivery that has the job. Without entries, only check that it has."""
+    """Add entries to the history, if this delivery still has the job. Without entries, only check that."""
     delivery = command.delivery
     entries = command.entries
     stored, status = _status_for(change, delivery)
@@ -216,6 +225,7 @@ def store(change: Change, command: Store) -> Answer:
 
 
 def _is_repeat(steps: Steps, command: Store) -> bool:
+    """Whether the history has the entries of this command already."""
     delivery, _, number = steps.head.last_store.rpartition(":")
     return delivery == command.delivery.id and (command.number or command.seen) <= int(number)
 
@@ -260,6 +270,7 @@ def _require_use(change: Change, call: TaskCall) -> None:
 
 
 def _appended(change: Change, status: Status, entries: Sequence[Entry], delivery: Delivery | None) -> Status:
+    """Add entries to a job's history and save that. Returns the status, which the caller has to save."""
     steps = Steps.of(change, status)
     steps.append(entries)
     steps.save()
@@ -269,7 +280,9 @@ def _appended(change: Change, status: Status, entries: Sequence[Entry], delivery
 
 
 def suspend(change: Change, command: Suspend) -> Answer:
-    """Let a job wait without a message. It goes on at once if its pass has missed a signal or a child."""
+    """Let a job wait without a message. It goes on at once if its pass has missed a signal or a
+    child's end.
+    """
     delivery = command.delivery
     pause = command.pause
     outcome = command.outcome
@@ -408,7 +421,9 @@ def peek(change: Change, command: Peek) -> Answer:
 
 
 def signal(change: Change, command: Signal) -> Answer:
-    """Store a signal, unless an earlier one of its name or its deadline has come first."""
+    """Store a signal and wake the job, unless an earlier signal of that name or the wait's deadline came
+    first.
+    """
     name = command.name
     value = command.value
     if len(value) > VALUE_BYTES_MAX:
@@ -455,7 +470,9 @@ def signal(change: Change, command: Signal) -> Answer:
 
 
 def finish(change: Change, command: Finish) -> Answer:
-    """Store the end of an attempt. The answer is Unknown, Overtaken or the job's status."""
+    """Store the end of an attempt. The answer is Overtaken, the job's status, or Unknown if the delivery's
+    message does not count any more.
+    """
     delivery = command.delivery
     outcome = command.outcome
     stored, status = _status_for(change, delivery)

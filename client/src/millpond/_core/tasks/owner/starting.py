@@ -1,7 +1,10 @@
 """How a job starts or starts again: its id, its unique key, `debounce`, a retry and a redrive (rule J5).
 
-A job that needs a key is stored first, with an application, and cannot run yet. If another job turns out to
-stand for the call, the record goes, and a *note* keeps the answer for the command that waits for it.
+A job that needs a unique key is stored first, with an `Application`, and cannot run yet. Its command gets the
+answer `Later` meanwhile. If another job turns out to stand for the call, the record is deleted. A *note*,
+which is a key of its own, then keeps the answer until the command is decided again.
+
+`machine` calls the handlers, and `running` calls this module for redrives and waiting edits.
 """
 
 from __future__ import annotations
@@ -53,14 +56,14 @@ from millpond.wire.errors import InvalidRequest
 from millpond.wire.jobs import NO_MESSAGE, Need
 
 RESENT_MS: Final = 600_000
-"""How long the note of a call stays that only its own caller can send again."""
+"""How long a note stays if only the call's own caller can send the command again."""
 
 
 # --- notes ----------------------------------------------------------------------------------------------
 
 
 def stored_note_key(job: str, enqueued_ms: int) -> str:
-    """Return the key that says which job a stored call has found."""
+    """Return the key of the note that says which job stands for a stored call."""
     return f"note:{enqueued_ms}:{job}"
 
 
@@ -78,7 +81,7 @@ def request_note_key(request: str) -> str:
 
 
 def take_note(change: Change, key: str, *, keeps: bool = False) -> Answer | None:
-    """Return a noted answer, if there is one. Unless the note `keeps`, it has served its purpose."""
+    """Return the answer in a note, if there is one. The note is deleted, unless the caller `keeps` it."""
     if (value := change.value(key)) is None:
         return None
     if not keeps:
@@ -87,11 +90,14 @@ def take_note(change: Change, key: str, *, keeps: bool = False) -> Answer | None
 
 
 def _is_note_kept(call: TaskCall, request: Request) -> bool:
-    """Whether deciding the same call a second time could run its task once more."""
+    """Whether a call's note has to stay after it was read. Without the note, a repeat of the call could run
+    its task once more.
+    """
     return request.is_stored or call.is_debounced
 
 
 def _note(change: Change, call: TaskCall, request: Request, answer: Accepted) -> Accepted:
+    """Store the answer to a call as its note, and return that answer."""
     ttl_ms = max(request.noted_ms, DONE_MS_MIN) + call.keep_ms if request.is_stored else RESENT_MS
     change.write(_note_key(call, request), encode(answer), ttl_ms)
     return answer
@@ -153,7 +159,7 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
 
 
 def _covers(known: TaskCall, call: TaskCall) -> bool:
-    """Whether a known call is the same as this one, or a later one."""
+    """Whether a known call is the same as `call`, or a later one. Then `call` brings nothing new."""
     if known.enqueued_ms == call.enqueued_ms:
         return known.arguments == call.arguments
     return known.enqueued_ms > call.enqueued_ms
@@ -178,7 +184,11 @@ def _is_late_edit(status: Status, call: TaskCall, request: Request) -> bool:
 
 
 def _after(later: TaskCall, call: TaskCall) -> TaskCall:
-    """Return a call that repeats a later one. That job may have begun before this call was committed."""
+    """Return `call` with the arguments of a `later` call, and a time just after that call.
+
+    An older stored call must not bring its outdated arguments back. But it must not be dropped either: the
+    later call's job may have begun before the data behind the older call were committed.
+    """
     return replace(call, arguments=later.arguments, enqueued_ms=later.enqueued_ms + 1)
 
 
@@ -191,6 +201,7 @@ def _stands_for(change: Change, status: Status, call: TaskCall, request: Request
 
 
 def _found_by_id(change: Change, status: Status, call: TaskCall, request: Request) -> Answer:
+    """Answer a call for which the job with the same id stands."""
     if call.is_debounced and request.is_named and not status.is_final:
         change.partition.check_room()
         return _note(change, call, request, _debounce(change, status, call, request) or Accepted(call.id))
@@ -204,8 +215,8 @@ def _found_by_id(change: Change, status: Status, call: TaskCall, request: Reques
 
 
 def watch(change: Change, status: Status, watcher: Watcher) -> bool:
-    """Make a job tell a watcher of its end. A parent's new round first starts a child again that has no
-    result (rule J6). Returns whether it has.
+    """Make a job tell a watcher of its end. If the watcher is a new round of the job's parent, and the job
+    has ended without a result, start the job again (rule J6). Returns whether the job was started again.
     """
     member = status.call.member
     is_child = member is not None and member.batch == watcher.member.batch
@@ -220,6 +231,7 @@ def watch(change: Change, status: Status, watcher: Watcher) -> bool:
 
 
 def _create(change: Change, call: TaskCall, request: Request) -> None:
+    """Store the record of a new job."""
     watchers = () if request.watcher is None else (request.watcher,)
     owned = Owned(
         request=request.id,
@@ -262,7 +274,7 @@ def refuse(change: Change, status: Status, refusal: Refused) -> None:
 
 
 def _is_replaceable(status: Status) -> bool:
-    """Whether a debounced call can take the place of a job, because that still waits."""
+    """Whether a job still waits, so that a debounced call can take its place."""
     call = status.call
     is_waiting = status.phase in ("held", "open") and not status.has_begun and status.cancel_ms is None
     is_fenced = bool(call.token)  # the first delivery of a plain message would not ask the owner
@@ -270,7 +282,11 @@ def _is_replaceable(status: Status) -> bool:
 
 
 def _debounce(change: Change, status: Status, call: TaskCall, request: Request) -> Accepted | None:
-    """Let an unfinished job stand for a debounced call. None: the call needs a job of its own."""
+    """Let an unfinished job stand for a debounced call. None: the call needs a job of its own.
+
+    The call replaces a job that still waits. If the job cannot be replaced, and the two cannot exist side by
+    side, the call is stored as an edit that waits for the job's end.
+    """
     known = status.call
     edit_ms = owned_of(status).edit_ms or 0
     found = Accepted(status.call.id)
@@ -317,7 +333,7 @@ def with_waiting_edit(change: Change, status: Status) -> Status:
 
 
 def edit_handed_over(change: Change, status: Status, command: Enqueue, answer: Answer) -> None:
-    """Note which job the edit of an ended job has got."""
+    """Note that the edit of an ended job is enqueued, and which job it has got."""
     if status.is_final and owned_of(status).edit_ms == command.call.enqueued_ms:
         change.delete(edit_key(status.call.id))
         successor = answer.job if isinstance(answer, Accepted) else ""
@@ -360,7 +376,9 @@ def _offer(change: Change, command: Offer) -> Answer:
 
 
 def application_answered(change: Change, status: Status, application: Application, answer: Answer) -> None:
-    """Take the next step towards a unique key."""
+    """Take the next step towards a unique key, after an answer of the key's owner or of the job that has the
+    key.
+    """
     former_keys = application.former_keys
     request = application.request
     freed_ms = answer.at_ms if isinstance(answer, Vacated) else 0
@@ -394,6 +412,7 @@ def _start_with_key(change: Change, status: Status, application: Application) ->
 def _give_up_application(
     change: Change, status: Status, application: Application, answer: Accepted | Refused
 ) -> None:
+    """End an application whose key stays with another job, and keep the answer for the command that waits."""
     call = status.call
     request = application.request
     if application.purpose != "enqueue":
@@ -446,7 +465,7 @@ def retry(change: Change, command: Retry) -> Answer:
 def apply_again(
     change: Change, status: Status, purpose: Literal["retry", "redrive"], request: Request
 ) -> None:
-    """Open an ended job again, once it has its unique key."""
+    """Start an ended job again. A unique job first has to apply for its key."""
     if status.call.is_unique:
         save(change, with_owned(status, application=Application(purpose, request)))
     else:
@@ -456,6 +475,7 @@ def apply_again(
 def _start_again(
     change: Change, ended: Status, purpose: Literal["retry", "redrive"], request: Request
 ) -> None:
+    """Open an ended job again. It keeps its attempts, its errors and its history."""
     if ended.owned is not None:
         stays_cancelled = ended.phase == "failed" and ended.owned.undoing
         ended = with_owned(

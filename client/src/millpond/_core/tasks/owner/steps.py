@@ -3,7 +3,7 @@
 A history is a *head* and its *parts*. The owner never replays it. Besides the chunks, it keeps only what it
 needs to decide a race: the state of each signal, and which members of each group have ended.
 
-Each key costs its leader memory, so a history takes as few as it can. It has one of three forms:
+Each key costs its leader memory, so a history takes as few keys as it can. It has one of three forms:
 
 - A small history of a job that runs is one key: the head, with its parts inside. A step then does not rewrite
   the job's record, for which callers wait.
@@ -11,7 +11,8 @@ Each key costs its leader memory, so a history takes as few as it can. It has on
   again, and that key counts from then on.
 - A large history has a key for each part, so that a step writes no more than its own chunk and the head.
 
-All keys lie in the partition of the job's record, and are named by the job's run.
+All keys lie in the partition of the job's record, and are named by `history.run_of`. The handlers in
+`running`, `batches` and `finalizing` each make a `Steps` for their command.
 """
 
 from __future__ import annotations
@@ -38,9 +39,11 @@ from millpond.wire.jobs import NEVER_MS, Mark
 SMALL_BYTES: Final = 4096
 """Up to this size, a head has its parts inside."""
 MEMBERS_PER_CHUNK: Final = 128
-"""The members of a group in one part. A member that ends alone rewrites about 3 KB."""
+"""How many members of a group one part, a *member chunk*, has. Counting a single member
+rewrites about 3 KB.
+"""
 MEMBERS_MAX: Final = 10_000_000
-"""The members of a group. All its member chunks are deleted in one change."""
+"""The most members of a group. The bound exists because all its member chunks are deleted in one change."""
 SIGNAL_PARTS: Final = 64
 """How many parts the states of a job's signals are spread over."""
 PAGE_CHUNKS: Final = 500
@@ -53,7 +56,7 @@ READ_BYTES: Final = 2 << 20
 REMOVED_TOGETHER: Final = 500
 """How many chunks of a forgotten job are deleted in one change."""
 RECHECK_MS: Final = 3_600_000
-"""How long a history stays if its job is still stored when it was to go."""
+"""When to check again, if a history is due for removal but its job still has a record."""
 
 _CHUNK_PREFIX: Final = "slot:"
 """Stored keys and fields call a chunk of a history a *slot*."""
@@ -72,10 +75,13 @@ class Head(Struct, omit_defaults=True):
     """The chunks from this number up to `first_slot` are of earlier runs, and are still to be deleted."""
     size_bytes: int = 0
     signals: int = 0
+    """How many signals the current run has got."""
     has_unshared_signal: bool = False
     """Whether the job has a signal that released callers may not find in their history (rule J9)."""
     wakes: int = 0
+    """As in `Page`."""
     advanced_at: int = 0
+    """As in `Page`."""
     generation: int = 0
     """How often the job was retried from a step, or has begun a new run."""
     is_overfull: bool = False
@@ -87,14 +93,15 @@ class Head(Struct, omit_defaults=True):
     messages: int = 0
     """The number of the latest message that the job has got."""
     unread: int = 0
+    """How many messages wait in the job's channels."""
     remove_ms: int = NEVER_MS
-    """When the job may be forgotten."""
+    """When the job's record may be gone, so that the history can go too."""
     parts: dict[str, Raw] | None = None
     """The parts of a small history by name. None: each part has its own key."""
 
 
 class SignalState(Struct, frozen=True, omit_defaults=True):
-    """What decides between a signal and its deadline."""
+    """What decides the race between a signal and its deadline. `digest` is that of a sent signal's value."""
 
     state: Literal["waiting", "sent", "timed_out"]
     until_ms: int | None = None
@@ -102,13 +109,16 @@ class SignalState(Struct, frozen=True, omit_defaults=True):
 
 
 class Group(Struct, omit_defaults=True):
-    """Jobs that one job waits for. Their ids follow from the group's."""
+    """The jobs that one job waits for: the children of a step, or a batch. Their ids follow from the group's
+    id.
+    """
 
     size: int
     collects: bool = True
+    """Whether a member counts however it ends, and not only when it is done."""
     counted: int = 0
     first_chunk: int = 0
-    """All members in earlier member chunks are counted."""
+    """The first member chunk that may have an uncounted member."""
     enqueued_ms: int = 0
     sent: int = 0
     """How many members of a batch its caller has enqueued."""
@@ -125,10 +135,12 @@ _decode_member_chunk: Final = json.Decoder(dict[int, str]).decode
 
 
 class Steps:
-    """The history of one run, within one command. Call `save` after changing it."""
+    """The history of one job, as one command sees it. Call `save` after changing it."""
 
     def __init__(self, change: Change, job: str, run: str, in_record: Raw = NULL) -> None:
-        """`in_record`: the head that the job's record has."""
+        """`in_record` is the head that lies in the job's record, if any. A head with its own
+        key comes first.
+        """
         self._change = change
         self._run = run
         self._stored = change.value(HEAD + run)
@@ -146,6 +158,7 @@ class Steps:
         return cls(change, status.call.id, run_of(status.call), in_record)
 
     def save(self) -> None:
+        """Write the head if it has changed. A history that has outgrown its head gets a key for each part."""
         head = self.head
         value = encode(head)
         if head.parts is not None and len(value) > SMALL_BYTES:
@@ -173,6 +186,7 @@ class Steps:
         return f"{kind}:{self._run}:{rest}"
 
     def read(self, name: str) -> bytes | None:
+        """Return a part, wherever it lies."""
         if self.head.parts is None:
             return self._change.value(self._key_of(name))
         part = self.head.parts.get(name)
@@ -201,7 +215,9 @@ class Steps:
         return f"{_CHUNK_PREFIX}{self.head.first_slot + number}"
 
     def append(self, entries: Iterable[Entry], attempt: int = 0) -> None:
-        """Store the entries that have not lost a race, as one chunk."""
+        """Store the entries that have not lost a race, as one chunk. `attempt` is the one that
+        has made them.
+        """
         if taken := [entry for entry in entries if self._take(entry)]:
             head = self.head
             chunk = encode(taken)
@@ -267,12 +283,14 @@ class Steps:
         return f"signals:{zlib.crc32(name.encode()) % SIGNAL_PARTS}"
 
     def _signals(self, name: str) -> dict[str, SignalState]:
+        """Return the part that has the state of this signal, with all other signals in it."""
         return _decode_signals(self.read(self._signals_part(name)) or b"{}")
 
     def signal(self, name: str) -> SignalState | None:
         return self._signals(name).get(name)
 
     def _take_for_signal(self, entry: Entry) -> bool:
+        """Note the start of a wait, a signal or a timeout. Returns False if the entry has lost the race."""
         signals = self._signals(entry.name)
         known = signals.get(entry.name)
         if entry.state == "waiting":
@@ -308,6 +326,9 @@ class Steps:
         return _decode_group(self.read(self._group_part(name)) or b"")
 
     def set_group(self, name: str, batch: str, group: Group) -> None:
+        """Store the group of the step `name`, whose members' ids follow from `batch`. Raises
+        InvalidRequest.
+        """
         if group.size > MEMBERS_MAX:
             raise InvalidRequest(
                 reason=f"a job can wait for up to {MEMBERS_MAX:,} others, not {group.size:,}"
@@ -331,7 +352,7 @@ class Steps:
             self.write(self._group_part(entry.name), group)
 
     def children(self, only: str = "") -> tuple[Children, ...]:
-        """Return the children that the job waits for in one step, or in all."""
+        """Return the children that the job waits for: in the step `only`, or else in all steps."""
         names = [name for name in self.head.groups if name and only in ("", name)]
         groups = {self.head.groups[name]: self.group(name) for name in names}
         return tuple(Children(batch, 0, it.size, it.round) for batch, it in groups.items() if it is not None)
@@ -343,11 +364,17 @@ class Steps:
         return f"{self._group_part(name)}:{number}"
 
     def member_chunk(self, name: str, number: int) -> dict[int, str]:
-        """Return the counted members of a chunk, each with the job that stands for it."""
+        """Return the counted members of a member chunk by their index, each with the job that
+        stands for it.
+        """
         return _decode_member_chunk(self.read(self._member_chunk_part(name, number)) or b"{}")
 
     def count(self, name: str, index: int, job: str) -> bool:
-        """Count a member as ended. Returns False if it was. A step's group goes when it is complete."""
+        """Count a member as ended. Returns False if it was counted before, or the group has no such member.
+
+        A step's group is removed when it is complete. A batch stays, since its continuation reads the
+        members.
+        """
         group = self.group(name)
         number = index // MEMBERS_PER_CHUNK
         assert group is not None, "the caller has found it"
@@ -365,6 +392,7 @@ class Steps:
         return True
 
     def first_uncounted(self, name: str, group: Group) -> int | None:
+        """Return the index of the first member that is not counted, or None if all are."""
         chunk = self.member_chunk(name, group.first_chunk)
         start = group.first_chunk * MEMBERS_PER_CHUNK
         return next(
@@ -406,7 +434,7 @@ class Steps:
             self.delete(f"signals:{number}")
 
     def remove_some(self) -> None:
-        """Delete a part of the history. The head goes last."""
+        """Delete as much of the history as fits one change. The head goes last, and stays due until then."""
         head = self.head
         for _ in range(min(head.slots, REMOVED_TOGETHER)):
             head.slots -= 1
@@ -439,6 +467,7 @@ class Steps:
 
 
 def _without_large(chunk: bytes, value_bytes_max: int) -> bytes:
+    """Return a chunk in which each larger value is replaced by its size."""
     if len(chunk) <= value_bytes_max:
         return chunk
     entries = [

@@ -1,7 +1,11 @@
 """The owner of a unique key (rule J5).
 
-A key names a job and a grant. That the job has ended is known to the job's owner, so an applicant asks there,
-and then takes the key on the condition that it still has that grant. Freeing a key only lets it expire.
+A key names a job and a *grant*: a new id for each time that the key is taken. Only the job's owner knows
+whether the job has ended. So an applicant asks there, and then takes the key on the condition that the key
+still has the same grant. A key that was never freed therefore blocks nobody, and freeing a key only lets it
+expire.
+
+`machine` calls `take` and `free` for the commands of other owners.
 """
 
 from __future__ import annotations
@@ -25,10 +29,10 @@ class UniqueKey(Struct, frozen=True, omit_defaults=True):
     """The value of a unique key. Released SDKs read and write it too."""
 
     call: TaskCall | None = None
-    """Its `id` is the job that has the key, and its `token` is the grant."""
+    """Says who has the key: its `id` is the job, and its `token` is the grant. None: the key is free."""
     freed_ms: int = 0
     last_debounced: tuple[int, str] | None = None
-    """The time and the job of the latest debounced call that has taken the key."""
+    """The latest debounced call that has taken the key."""
 
 
 decode_key: Final = json.Decoder(UniqueKey).decode
@@ -40,7 +44,9 @@ def has_overlapped(freed_ms: int, due_ms: int, now_ms: int) -> bool:
 
 
 def take(change: Change, command: Take) -> Answer:
-    """Give a key to a job, or say which job to ask."""
+    """Give a key to a job, or say which job to ask. The answer is Accepted if the call needs no
+    job any more.
+    """
     key = decode_key(change.value(command.key) or b"{}")
     holder = key.call
     is_replaced = holder is not None and command.replaces and holder.token == command.replaces

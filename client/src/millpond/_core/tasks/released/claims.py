@@ -1,7 +1,9 @@
-"""Decides whether a released SDK's message counts. It has a claim: the versions that its sender saw.
+"""Decides whether a released SDK's message counts. Such a message has a *claim*: the versions of the keys
+that its sender saw.
 
-The sender writes the job's status after it has sent the message, and may die in between. So the worker
-repeats that step. Versions never come back, and both reach the same verdict.
+The sender writes the job's status after it has sent the message, on the condition of those versions, and may
+die in between. So the worker repeats that write. A key never gets an earlier version back, so sender and
+worker reach the same verdict. `attempts` calls `counts` before it admits such a message.
 """
 
 from __future__ import annotations
@@ -45,6 +47,9 @@ async def counts(jobs: Jobs, call: TaskCall, lease: Lease) -> bool:
 
 
 async def _has_key(port: Port, call: TaskCall) -> bool:
+    """Take the job's unique key if the claim asks for that. Returns False if another message
+    has got the key.
+    """
     assert call.claim is not None, "it is being claimed"
     if call.claim.key_version is None:
         return True

@@ -1,7 +1,11 @@
-"""The messages with which released SDKs see to it that a continuation does not wait for ever.
+"""Handles the messages with which released SDKs see to it that a continuation does not wait for ever.
 
-A guard looks at the first members that are not counted. It counts those that have ended without a worker's
-help, and lets the continuation expire if one can never be done. A reminder does so for a single job.
+- A *guard* checks the first members of its batch that are not counted. It counts those that have ended
+  without a worker's help, and lets the continuation expire if one can never be done.
+- A *reminder* does the same for a single job.
+- A *watch* has a list of members, and counts them as they end.
+
+`attempts` passes these messages on to `Guards`, and `tasks._stored` calls `enqueue_members`.
 """
 
 from __future__ import annotations
@@ -24,13 +28,15 @@ from millpond._core.tasks.status import BATCH_INCOMPLETE, FAILED_MS, JOB, Failur
 from millpond.wire.errors import Forbidden, UnknownJob
 
 GUARD_MS: Final = (5000, 600_000)
-"""The least and the most time between two looks of a guard."""
+"""The least and the most time between two checks of a guard."""
 SPARE_GUARD_MS: Final = 3_600_000
-"""How often a second guard looks. A purge takes the first one if that waits in the queue just then."""
+"""How often a batch's second guard checks. It is there because a purge takes the first guard if that waits in
+the queue just then.
+"""
 MEMBER_SECONDS: Final = 1.0
-"""How often a reminder looks whether its member has ended."""
+"""How often a reminder checks whether its member has ended."""
 FAILED_MEMBER_SECONDS: Final = 60.0
-"""How often a reminder looks whether a member that has failed was retried."""
+"""How often a reminder checks whether a member that has failed was retried."""
 
 _decode_watched: Final = json.Decoder(list[tuple[str, Member]]).decode
 
@@ -50,7 +56,7 @@ async def enqueue_members(jobs: Jobs, calls: list[TaskCall], then: TaskCall) -> 
 
 
 class Guards:
-    """Handles those messages in one worker. `tell` gets each continuation that has expired."""
+    """Handles guards, reminders and watches in one worker. `tell` gets each continuation that has expired."""
 
     def __init__(self, jobs: Jobs, tell: Callable[[Status], None]) -> None:
         self._jobs = jobs
@@ -58,7 +64,7 @@ class Guards:
         self._tell = tell
 
     async def handle(self, call: TaskCall) -> float | None:
-        """Returns the seconds after which the same message is to come again, if it is."""
+        """Handle one message. Returns the seconds after which it is to come again, or None if it is done."""
         if call.kind == "watch":
             await self._watch(call)
         elif call.batch_size is not None:
@@ -85,7 +91,9 @@ class Guards:
         return None
 
     async def _tell_owner(self, guard: TaskCall, then: Status) -> None:
-        """Say how far a released caller has got with a batch that today's SDK has begun."""
+        """Tell the continuation's owner how far a released caller has got with a batch that today's SDK has
+        begun.
+        """
         record = await read_record(self._port, guard.id)
         if record is not None and await self._hold_if_sent_on(then.call, record) and not record.is_sent:
             await self._send_again(guard)
@@ -103,8 +111,11 @@ class Guards:
         return True
 
     async def revives(self, then: Status) -> bool:
-        """Call this for a continuation that its owner has given up. The owner does not hear of a released
-        caller that sends the rest of the batch. The continuation waits again, or that caller gets an error.
+        """Call this for a continuation that its owner has given up. Returns whether the continuation waits
+        again.
+
+        The owner does not hear of a released caller that sends the rest of the batch. So either the
+        continuation is revived here, or the batch is marked so that such a caller gets an error.
         """
         if not (_waits_for_caller(then) and (record := await read_record(self._port, then.call.id))):
             return False
@@ -116,7 +127,9 @@ class Guards:
         return await self._hold_if_sent_on(then.call, await read_record(self._port, record.id) or record)
 
     async def _check(self, record: Record, then: Status, version: int) -> bool:
-        """Look at one chunk of members. Returns whether to go on at once."""
+        """Check the uncounted members of one chunk. Returns whether all have ended, so that the next chunk is
+        due at once.
+        """
         if self._port.now_ms() - max(record.sent_ms, record.guarded_ms) > FAILED_MS:
             record = await change_record(
                 self._port, record, lambda it: replace(it, guarded_ms=self._port.now_ms())
@@ -140,7 +153,7 @@ class Guards:
         return len(ended) == len(indexes)
 
     async def _give_up(self, record: Record, digest: str) -> bool:
-        """Stop a caller that has been silent for too long. Returns whether the batch has none now."""
+        """Stop a caller that has been silent for too long. Returns whether the batch has no caller now."""
         if self._port.now_ms() - record.sent_ms < (FAILED_MS if record.is_relayed else SILENT_MS):
             return False
         given_up = replace(record, given_up=record.given_up + 1, digest=digest)
@@ -185,7 +198,9 @@ class Guards:
             return await self._jobs.read(job)
 
     async def _send_again(self, guard: TaskCall) -> None:
-        """Schedule the next look. Unlike a message that waits in its queue, that survives a purge."""
+        """Schedule a guard's next check. Unlike a message that waits in its queue, a scheduled one survives a
+        purge.
+        """
         now_ms, (least, most) = self._port.now_ms(), GUARD_MS
         wait_ms = SPARE_GUARD_MS if guard.notes else min(most, max(least, now_ms - guard.enqueued_ms))
         await self._jobs.send([replace(guard, token=self._port.new_id(), due_ms=now_ms + wait_ms)])
@@ -208,11 +223,14 @@ def _waits_for_caller(then: Status) -> bool:
 
 
 def _is_guarded(then: Status) -> bool:
-    """Whether a continuation waits for its batch, and its owner does not count that."""
+    """Whether a continuation waits for its batch, and its owner does not count the members."""
     return then.awaits_batch and not (then.owned is not None and then.owned.has_groups)
 
 
 def _counts(status: Status | None, *, collects: bool) -> bool:
+    """Whether a member has ended in a way that its batch counts. One without a status is long
+    over, or lost.
+    """
     return collects if status is None else status.phase == "done" or (collects and status.is_final)
 
 

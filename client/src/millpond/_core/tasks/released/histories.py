@@ -1,6 +1,10 @@
-"""Reads the history that a released SDK has stored, and gives it to the job's owner.
+"""Reads the history that a released SDK has stored, and gives it to the job's owner (rule J9).
 
-That history is a row of keys, each with some entries, which stay until they expire.
+That history is a row of keys, each with one chunk of entries, which stay until they expire. Whoever writes
+the next key first has appended. Released passes and callers read nothing else, so today's SDK also appends
+fences, signals and timeouts there.
+
+`passes`, `jobs`, `describing` and `repair_messages` call this module.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ def _chunk_key(run: str, number: int) -> str:
 
 
 async def _read(port: Port, call: TaskCall) -> JobHistory:
+    """Read all chunks of a job's released history, up to the first key that is absent."""
     history = JobHistory(call)
     run = run_of(call)
     count = READ_CHUNKS[0]
@@ -55,7 +60,9 @@ async def _read(port: Port, call: TaskCall) -> JobHistory:
 
 
 def _counts(history: JobHistory, entry: Entry) -> bool:
-    """No owner has kept out what came too late, so signals and drops name their generation."""
+    """Whether an entry of a released history counts. No owner has kept out what came too late, so signals and
+    drops name the generation that they are meant for.
+    """
     if entry.state == "timed_out":
         return entry.name not in history.signals
     if entry.state == "drop":
@@ -87,13 +94,16 @@ async def entries_of_released(port: Port, call: TaskCall) -> list[Entry]:
 
 
 async def fence_released_pass(port: Port, call: TaskCall) -> None:
-    """Take the next chunk, as a released successor would. A released pass that still runs then stops."""
+    """Append an empty chunk, as the pass of a released worker would. A released pass that still runs then
+    stops.
+    """
     await _append(port, call, lambda _: {"entries": [], "writer": port.new_id(), "message": call.message_key})
 
 
 async def copy_signal(port: Port, call: TaskCall, name: str, value: bytes, sent_ms: int) -> None:
-    """Store a signal that the owner has taken where a released worker looks for it. `sent_ms` is from before
-    that, so that a late copy does not bring back a signal that a retry from a step has dropped.
+    """Copy a signal that the owner has taken to where released workers read it. `sent_ms` is a time from
+    before the owner took it, so that a late copy does not bring back a signal that a retry from a step has
+    dropped.
     """
 
     def chunk_for(history: JobHistory) -> dict[str, object] | None:
@@ -104,9 +114,9 @@ async def copy_signal(port: Port, call: TaskCall, name: str, value: bytes, sent_
 
 
 async def close_signal(port: Port, call: TaskCall, name: str) -> Entry | None:
-    """Store a timeout where released callers look for it. Returns a signal that was there before it.
+    """Store a wait's timeout where released callers read it. Returns the signal that was there first, if any.
 
-    A released caller reports that its signal counts if this history has taken it. So a wait times out only
+    A released caller reports that its signal counts if this history has taken it. So a wait may time out only
     after this call.
     """
 
@@ -138,8 +148,12 @@ async def _append(
 async def import_history(
     port: Port, call: TaskCall, known: JobHistory | None = None, *, is_last: bool, wakes: int | None = None
 ) -> bool:
-    """Give the owner the entries that it lacks, and return whether there were any. `known`: what it has.
-    `is_last`: no released worker can store further ones. `wakes`: see `Import`.
+    """Give the owner the entries of a job's released history that it lacks, and return whether there were
+    any.
+
+    - `known`: the history that the owner has, if the caller has read it.
+    - `is_last`: no released worker can store further entries.
+    - `wakes`: as in `Import`.
     """
     released = await _read(port, call)
     plain = None if call.token else call

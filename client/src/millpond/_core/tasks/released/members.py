@@ -1,8 +1,11 @@
 """The finished members of a released SDK's batch: a set of job ids, so that a repeated job counts once.
 
-The set is split into chunks, each a key of its own, and one more key lists the chunks that are complete.
-Whoever has added a member goes through all later steps, so a worker that dies between two loses nothing:
-its message comes again, and the steps are repeated.
+The set is split into chunks, each a key of its own, and one more key, the *root*, lists the chunks that are
+complete. Whoever adds a member also updates the root and starts the continuation, even if the member was
+counted before. So a worker that dies between two of these writes loses nothing: its message comes again, and
+the writes are repeated.
+
+`attempts` and `guards` count members, and `describing` reads them.
 """
 
 from __future__ import annotations
@@ -20,15 +23,15 @@ from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_co
 from millpond._core.tasks.status import Status
 
 CHUNK: Final = 128
-"""The members in one key. A member that finishes alone rewrites about 3 KB."""
+"""How many members one key has. Counting a single member rewrites about 3 KB."""
 COUNTED_MS: Final = 365 * 86_400_000
-"""How long a member stays counted. Another may run late, and then wait a month for each of its retries."""
+"""How long a member stays counted. Another member may run late, and wait a month for each of its retries."""
 
 _decode: Final = json.Decoder(dict[int, str]).decode
 
 
 async def count_released_members(port: Port, statuses: Sequence[Status]) -> None:
-    """Count those of these ended jobs that count for a released SDK's batch."""
+    """Count those of these ended jobs that belong to a released SDK's batch, if their end counts for it."""
     calls = [
         status.call
         for status in statuses
@@ -65,7 +68,9 @@ async def _add_members(port: Port, calls: Sequence[TaskCall]) -> list[str]:
 
 
 async def first_uncounted(port: Port, batch: str, size: int) -> list[int]:
-    """Return the members to count in the first chunk that is not listed as complete."""
+    """Return the uncounted members of the first chunk that has any. Complete chunks on the way are listed in
+    the root.
+    """
     complete = _members_in((await port.get([f"batch:{batch}"]))[0])
     for number in range(ceil(size / CHUNK)):
         if number not in complete:

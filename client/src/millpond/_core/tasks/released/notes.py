@@ -1,4 +1,8 @@
-"""The keys in which released SDKs have noted which other job stands for a call, or which call waits."""
+"""The keys in which released SDKs have noted which other job stands for a call, or which call waits.
+
+Today's callers read these keys, in `jobs` and `batches`, so that a call that a released SDK has sent before
+does not run again. They write only the time of a waiting edit, which released callers need.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +23,18 @@ class LatestEdit(Struct, frozen=True):
     """The latest edit of a job. A released caller reads it to learn which job its call has got."""
 
     order: tuple[int, int] = (0, 0)
+    """The edit's time, and a number that orders the edits of one millisecond."""
     job: str = ""
-    """It is empty while the edit waits."""
+    """The job that the edit has got. It is empty while the edit waits."""
     errand: tuple[str, str] | None = None
     """The lane and the key of the repair message that carries the edit, while that waits."""
     after: str = ""
-    """The job for whose end it waits, or has waited."""
+    """The job for whose end the edit waits, or has waited."""
 
     def outdates(self, order: tuple[int, int]) -> bool:
+        """Whether the edit with this order has nothing left to do: a later one exists, or it
+        has got its job.
+        """
         return (self.order, bool(self.job)) > (order, False)
 
 

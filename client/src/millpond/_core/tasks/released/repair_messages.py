@@ -1,7 +1,8 @@
 """The repair messages of released SDKs. They ask a worker to finish what their sender may not have.
 
 An `edit` is a debounced call that waits for the end of a running job. A `wake` repeats a signal or a
-cancellation, or says that a job's children have ended. Each becomes a command to the job's owner.
+cancellation, or says that a job's children have ended. Each becomes a command to the job's owner (rule J9).
+`attempts` calls `handle`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from millpond.wire.errors import Forbidden, InvalidRequest, UnknownJob
 class _Edit(Struct, frozen=True):
     call: TaskCall
     number: int
-    """It orders the edits of one millisecond."""
+    """Orders the edits of one millisecond."""
 
 
 class _Wake(Struct, frozen=True):
@@ -57,6 +58,9 @@ async def handle(jobs: Jobs, message: TaskCall) -> bool:
 
 
 async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
+    """Enqueue an edit, unless a later one has replaced it. Returns False while the job that it waits for
+    runs.
+    """
     call = edit.call
     port = jobs.port
     key = latest_edit_key(call)

@@ -1,4 +1,8 @@
-"""Finds out from the workers' declarations whether those of a released SDK are running."""
+"""Finds out from the workers' declarations whether workers of a released SDK are running.
+
+`releases` writes those declarations. `attempts`, `jobs` and `describing` call `running_workers`. This module
+decodes only the fields that it needs, because `deploys` imports it.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +17,15 @@ DEPLOYS_KEY: Final = "deploys"
 LEVEL_10_KEY: Final = "releases"
 """The key under which workers of feature level 10 declare."""
 STORES_STARTS: Final = "s-"
-"""Begins the name of a release whose workers ask the owners of jobs, and store the starts that need it."""
+"""Begins the name of a release that runs today's SDK: its workers ask the owners of jobs, and store the start
+of a job without retries (rule Q6).
+"""
 GONE_MS: Final = 120_000
 """After this time without a word, a worker counts as dead."""
 UNHEARD_MS: Final = 2 * GONE_MS
-"""How long after its release was last heard a worker may still have begun a job, by anybody's clock."""
+"""How long after its release was last heard a worker may still have begun a job, whatever the clocks differ
+by.
+"""
 
 
 class _Release(Struct):
