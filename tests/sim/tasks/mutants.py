@@ -50,7 +50,7 @@ MUTANTS = {
         judge.ONE_END, starting._stands_for, "return not is_over or", "return False and"
     ),
     "a renamed task has another limit": Mutant(judge.LIMITS, Task.slot_of, "self.name)[0]", "self.name)[-1]"),
-    "a key is taken from its holder": Mutant(judge.UNIQUE, unique.take, "and not is_replaced", "and False"),
+    "a key is taken from its holder": Mutant(judge.UNIQUE, unique.take, "if not is_replaced:", "if False:"),
     "a continuation does not wait for its last member": Mutant(
         judge.THEN, batches.hold, "group.counted == group.size", "group.counted >= group.size - 1"
     ),
@@ -69,7 +69,7 @@ MUTANTS = {
         judge.ONE_ATTEMPT, running._without_unbegun_attempts, "status.holder is not None or ", ""
     ),
     "a job that never began is lost": Mutant(
-        judge.NOT_LOST, running._without_unbegun_attempts, "if since_ms is None or", "if True or"
+        judge.NOT_LOST, running._without_unbegun_attempts, "if since_ms is None:", "if True:"
     ),
 }
 STEP_MUTANTS = {
@@ -79,7 +79,9 @@ STEP_MUTANTS = {
     "a job that runs is woken": Mutant(
         steps.OVERLAP, records.woken, "not status.is_suspended", "status.is_final"
     ),
-    "a paused worker goes on without a look": Mutant(steps.ONCE, Pass.fence, "> FRESH_MS <<", "> 10**12 <<"),
+    "a paused worker goes on without a look": Mutant(
+        steps.ONCE, Pass.fence, "allowed_ms = FRESH_MS", "allowed_ms = 10**12"
+    ),
     "a second signal counts": Mutant(
         steps.SIGNALS, running.signal, "known.digest == digest_of(value)", "True"
     ),
@@ -89,9 +91,7 @@ STEP_MUTANTS = {
     "a timeout ignores the signal of a released caller": Mutant(
         steps.SIGNALS, Pass.time_out, "if earlier is not None and", "if False and"
     ),
-    "a deadline needs a worker": Mutant(
-        steps.DEADLINE, running.signal, "status.is_final or is_late", "status.is_final"
-    ),
+    "a deadline needs a worker": Mutant(steps.DEADLINE, running.signal, "is_past_deadline or ", ""),
     "each pass makes new children": Mutant(
         steps.CHILDREN, children.enqueue, "id_of_named_batch(entry.batch)", "jobs.port.new_id()"
     ),
@@ -106,8 +106,8 @@ FAILING_STEP_MUTANTS = {
     "a job without a message is only marked as cancelled": Mutant(
         failing_steps.CANCELS,
         finalizing._cancelling,
-        "else end(change, ended)",
-        "else save(change, replace(status, cancel_ms=1))",
+        "return end(change, ended)",
+        "return save(change, replace(status, cancel_ms=1))",
     ),
     "children outlive a cancelled job": Mutant(
         failing_steps.ORPHANS, finalizing.end, '== "cancelled"', "is None"
@@ -127,6 +127,6 @@ WORKFLOW_MUTANTS = {
         workflows.UNDONE, finalizing._undoes_steps, "return owned_of(status).is_graceful", "return False"
     ),
     "a retry starts no child again": Mutant(
-        workflows.ENDS, starting.watch, "is_new_round and status.is_final and", "False and"
+        workflows.ENDS, starting.watch, "is_new_round and has_no_result", "False"
     ),
 }

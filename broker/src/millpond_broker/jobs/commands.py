@@ -77,7 +77,7 @@ def overwrite(
             deliver(KeyResult(call_id, KeyOutcome.FAILED, error=owned_job_error()))
         elif isinstance(answer, MillpondError):
             deliver(KeyResult(call_id, KeyOutcome.FAILED, error=answer))
-        else:  # the record has changed meanwhile
+        else:  # the record has changed meanwhile, or the owner has to ask the queue first
             deliver(KeyResult(call_id, KeyOutcome.AGAIN))
 
     if write.value is None or not key.startswith(JOB):

@@ -42,7 +42,21 @@ MISSED_MAX: Final = 1000
 _PLACE: Final = re.compile(r"(\d{1,9}) (\w+) (\d{1,18})")
 
 Action = Literal["find", "withdraw", "discard"]
-_Waiting = tuple[Produce, asyncio.Future[str | MillpondError]]
+
+
+class _Destination(NamedTuple):
+    """What the messages of one batch have in common."""
+
+    lane: str
+    priority: Priority
+    passes_depth: bool
+
+
+class _Waiting(NamedTuple):
+    """A message to produce, and the future that gets its place or its error."""
+
+    request: Produce
+    done: asyncio.Future[str | MillpondError]
 
 
 class _Place(NamedTuple):
@@ -57,8 +71,11 @@ class _Place(NamedTuple):
 
     @classmethod
     def of(cls, text: str) -> _Place | None:
-        found = _PLACE.fullmatch(text)
-        return None if found is None else cls(int(found[1]), found[2], int(found[3]))
+        match = _PLACE.fullmatch(text)
+        if match is None:
+            return None
+        partition, topic, offset = match.groups()
+        return cls(int(partition), topic, int(offset))
 
 
 class Lanes:
@@ -77,7 +94,7 @@ class Lanes:
         self._clock = clock
         self._ask = ask
         self._tasks = Tasks("owner")
-        self._waiting: dict[tuple[str, Priority, bool], list[_Waiting]] = {}
+        self._waiting: dict[_Destination, list[_Waiting]] = {}
         self._missed_since: dict[str, float] = {}
 
     async def stop(self) -> None:
@@ -93,10 +110,15 @@ class Lanes:
         main = self.name_of(lane)
         main_id = image.topic_ids.get(main)
         name = companion(main, priority)
-        found = image.topic_ids.get(name)
-        if main_id is None or found is None or (found != main_id and companion_id(found, main_id) != found):
-            raise UnknownTopic(topic=main if main_id is None else name)
-        return image.topics[found]
+        topic_id = image.topic_ids.get(name)
+        if main_id is None:
+            raise UnknownTopic(topic=main)
+        if topic_id is None:
+            raise UnknownTopic(topic=name)
+        # A topic with the name of a priority topic may be a stranger, or belong to an earlier main topic.
+        if topic_id != main_id and companion_id(topic_id, main_id) != topic_id:
+            raise UnknownTopic(topic=name)
+        return image.topics[topic_id]
 
     # --- producing --------------------------------------------------------------------------------------
 
@@ -104,26 +126,28 @@ class Lanes:
         """Append a message, and return its `_Place` as text. Requests of one turn share a batch."""
         message = request.message
         done = asyncio.get_running_loop().create_future()
-        if (key := (message.lane, message.priority, request.passes_depth)) not in self._waiting:
-            self._waiting[key] = []
-            self._tasks.start(self._produce_waiting(key), "produce")
-        self._waiting[key].append((request, done))
-        if isinstance(place := await done, MillpondError):
+        destination = _Destination(message.lane, message.priority, request.passes_depth)
+        if destination not in self._waiting:
+            self._waiting[destination] = []
+            self._tasks.start(self._produce_waiting(destination), "produce")
+        self._waiting[destination].append(_Waiting(request, done))
+        place = await done
+        if isinstance(place, MillpondError):
             raise place
         return str(place)
 
-    async def _produce_waiting(self, key: tuple[str, Priority, bool]) -> None:
+    async def _produce_waiting(self, destination: _Destination) -> None:
         """Produce the messages that have gathered for one destination during this turn of the loop."""
         await asyncio.sleep(0)
         batch = list[_Waiting]()
         size_bytes = 0
-        for each in self._waiting.pop(key):
+        for waiting in self._waiting.pop(destination):
             if size_bytes >= BATCH_BYTES:
                 self._tasks.start(self._produce_batch(batch), "produce")
                 batch = []
                 size_bytes = 0
-            batch.append(each)
-            size_bytes += len(each[0].message.value)
+            batch.append(waiting)
+            size_bytes += len(waiting.request.message.value)
         await self._produce_batch(batch)
 
     async def _produce_batch(self, batch: Sequence[_Waiting]) -> None:
@@ -131,16 +155,9 @@ class Lanes:
         try:
             outcomes += await self._append([request for request, _ in batch])
         except MillpondError as error:
-            is_refusal = error.outcome is Outcome.NOT_WRITTEN and not isinstance(
-                error, BrokerNotReady | UnknownTopic
-            )
-            if (
-                len(batch) > 1
-                and is_refusal
-                and (not error.retriable or (isinstance(error, QueueFull) and error.room))
-            ):
-                for each in batch:  # some of them may be taken
-                    await self._produce_batch([each])
+            if len(batch) > 1 and _may_take_some(error):
+                for waiting in batch:
+                    await self._produce_batch([waiting])
                 return
             outcomes = [error] * len(batch)
         for (_, done), outcome in zip(batch, outcomes, strict=True):
@@ -175,7 +192,8 @@ class Lanes:
             first_offset = await self._ask(
                 Append(topic.topic_id, number, bytes(batch.data), first.passes_depth)
             )
-        except BrokerNotReady as error:  # also the error for a broker that has not answered
+        except BrokerNotReady as error:
+            # A broker that has not answered causes this error too, so the batch may have been written.
             unknown = copy(error)
             unknown.outcome = Outcome.UNKNOWN
             raise unknown from None
@@ -191,8 +209,8 @@ class Lanes:
         return (await self._search(message, "find")).sighting
 
     async def withdraw(self, message: MessageName) -> Withdrawal:
-        found = await self._search(message, "withdraw")
-        return Withdrawal(found.is_cancelled, not found.never_ran)
+        searched = await self._search(message, "withdraw")
+        return Withdrawal(searched.is_cancelled, may_have_run=not searched.never_ran)
 
     async def discard(self, message: MessageName) -> None:
         await self._search(message, "discard")
@@ -210,27 +228,31 @@ class Lanes:
             return Searched(Sighting("settled", topic="missing"))
         self._missed_since.pop(topic.name, None)
         place = _Place.of(message.place)
-        is_placed = place is not None and place.partition < len(topic.partitions)
-        found = await self._search_in(
-            topic, message, action, place.partition if place and is_placed else None
-        )
-        if found.sighting is None and place is not None:
+        number = None
+        if place is not None and place.partition < len(topic.partitions):
+            number = place.partition
+        in_queue = await self._search_in(topic, message, action, number)
+        if in_queue.sighting is None and place is not None:
             if place.topic != name_of_id(topic.topic_id):
-                found = replace(found, sighting=Sighting("settled", topic="another"))
-            elif place.offset < found.log_start:  # retention or a trim has removed it
-                found = replace(found, sighting=Sighting("settled"))
-        if found.is_cancelled or (found.sighting is not None and found.sighting.place != "settled"):
-            return found
+                in_queue = replace(in_queue, sighting=Sighting("settled", topic="another"))
+            elif place.offset < in_queue.log_start:  # retention or a trim has removed it
+                in_queue = replace(in_queue, sighting=Sighting("settled"))
+        is_unsettled = in_queue.sighting is not None and in_queue.sighting.place != "settled"
+        if in_queue.is_cancelled or is_unsettled:
+            return in_queue
 
         image = self._image()
-        if (letters := image.topic_ids.get(topic.name + DEAD_LETTERS)) is None:
-            if found.has_letters:
+        letters = image.topic_ids.get(topic.name + DEAD_LETTERS)
+        if letters is None:
+            if in_queue.has_letters:
                 raise BrokerNotReady(
                     reason=f"this broker has not heard of the dead letters of {topic.name!r} yet"
                 )
-            return found
+            return in_queue
         letter = await self._search_in(image.topics[letters], message, action, None)
-        return found if letter.sighting is None else letter
+        if letter.sighting is None:
+            return in_queue
+        return letter
 
     def _check_deleted(self, name: str) -> None:
         """Raise BrokerNotReady unless this topic has been unknown for DELETED_SECONDS."""
@@ -248,13 +270,24 @@ class Lanes:
         """Search the partition `number` of a topic, or else all its partitions until one has the message."""
         if topic.config.restoring:
             raise BrokerNotReady(reason=f"topic {topic.name!r} is being restored")
-        found = Searched()
+        searched = Searched()
         group = self.name_of(message.lane)
-        for each in range(len(topic.partitions)) if number is None else (number,):
-            found = decode_searched(await self._ask(Search(topic.topic_id, each, group, message.key, action)))
-            if found.sighting is not None:
+        numbers = range(len(topic.partitions)) if number is None else (number,)
+        for partition in numbers:
+            request = Search(topic.topic_id, partition, group, message.key, action)
+            searched = decode_searched(await self._ask(request))
+            if searched.sighting is not None:
                 break
-        return found
+        return searched
+
+
+def _may_take_some(error: MillpondError) -> bool:
+    """Whether a queue that has refused a batch with this error may take some of its messages one by one."""
+    if error.outcome is not Outcome.NOT_WRITTEN or isinstance(error, BrokerNotReady | UnknownTopic):
+        return False
+    if not error.retriable:
+        return True
+    return isinstance(error, QueueFull) and bool(error.room)
 
 
 def name_of_id(topic_id: bytes) -> str:
@@ -266,7 +299,9 @@ def _headers_of(request: Produce) -> Headers:
     headers = headers_of(request.message.value) or {}
     if request.trace is not None:
         parent, state = request.trace
-        headers |= {TRACEPARENT: parent.encode()} | ({TRACESTATE: state.encode()} if state else {})
+        headers[TRACEPARENT] = parent.encode()
+        if state:
+            headers[TRACESTATE] = state.encode()
     if request.baggage:
-        headers |= {BAGGAGE: request.baggage.encode()}
+        headers[BAGGAGE] = request.baggage.encode()
     return Headers.from_items(tuple(headers.items()))

@@ -43,12 +43,10 @@ class PartitionJobs:
         """`ask` sends a request to the leader of its partition."""
         self.keys: Final = keys
         self.lanes: Final = lanes
-        self.produce, self.find, self.withdraw, self.discard = (
-            lanes.produce,
-            lanes.find,
-            lanes.withdraw,
-            lanes.discard,
-        )
+        self.produce = lanes.produce
+        self.find = lanes.find
+        self.withdraw = lanes.withdraw
+        self.discard = lanes.discard
         self.now_ms: Final = clock.now_ms
         self._partition = keys.partition
         self._rules = rules
@@ -84,12 +82,15 @@ class PartitionJobs:
     def _no_room(self) -> TooManyKeys | None:
         """Return the error for new work if the partition has as many keys as it may."""
         rules = self._partition.options.keys or self._rules
-        return rules.too_many(self._partition.name) if self.keys.index.weight >= rules.keys_max else None
+        if self.keys.index.weight < rules.keys_max:
+            return None
+        return rules.too_many(self._partition.name)
 
     async def apply(self, change: Callable[[Records], Sequence[Write]]) -> asyncio.Future[None]:
         arrived_at = self.keys.current_end()
         if writes := change(self._records):
-            self._records.appended(writes, self._partition.append_keys(batch_of(writes, self.now_ms())))
+            batch = batch_of(writes, self.now_ms())
+            self._records.appended(writes, self._partition.append_keys(batch))
         return self.keys.committed(arrived_at)
 
     async def preload(self, version: int, size_bytes: int) -> None:
@@ -98,11 +99,12 @@ class PartitionJobs:
 
     async def send(self, commands: Sequence[Command]) -> list[Answer]:
         """Have commands decided, with one request for each partition."""
-        positions: dict[int, list[int]] = {}
+        positions_by_partition: dict[int, list[int]] = {}
         for at, command in enumerate(commands):
-            positions.setdefault(self._partition_of(command.key), []).append(at)
+            positions_by_partition.setdefault(self._partition_of(command.key), []).append(at)
         answers: dict[int, Answer] = {}
-        for number, some in positions.items():
-            request = Decide(self._partition.topic_id, number, [encode(commands[at]) for at in some])
-            answers |= zip(some, map(decode_answer, decode_answers(await self._ask(request))), strict=True)
+        for number, positions in positions_by_partition.items():
+            request = Decide(self._partition.topic_id, number, [encode(commands[at]) for at in positions])
+            encoded_answers = decode_answers(await self._ask(request))
+            answers |= zip(positions, map(decode_answer, encoded_answers), strict=True)
         return [answers[at] for at in range(len(commands))]

@@ -217,7 +217,8 @@ class JobOwners:
         is_cancelled = never_ran = False
 
         if state is State.DEAD and request.action == "discard":
-            if not self._partitions.find(*queue[1:]).name.topic.endswith(DEAD_LETTERS):
+            partition = self._partitions.find(request.topic_id, request.partition)
+            if not partition.name.topic.endswith(DEAD_LETTERS):
                 raise BrokerNotReady(reason="the dead letter is still being posted")
             await queues.change(queue, [Range(offset, offset + 1)], [], leader_epoch=epoch)
         elif state is not State.DEAD and request.action != "find":
@@ -226,8 +227,8 @@ class JobOwners:
             if state is State.READY:
                 raise BrokerNotReady(reason="a new leader waits for the workers of the last one")
         sighting = Sighting(_PLACES[state], listed.failures, listed.reason)
-        if state is State.DEAD and (letter := _letter_in(found.message.headers)) is not None:
-            sighting = letter
+        if state is State.DEAD:
+            sighting = _letter_in(found.message.headers) or sighting
         is_settled = state is State.SETTLED
         return Searched(
             sighting, is_cancelled and is_settled, never_ran, queues.has_letters(request.topic_id)

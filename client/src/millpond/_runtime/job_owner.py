@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from millpond._core.tasks.owner.catalog import current_catalog
 from millpond._core.tasks.owner.change import Change, Cold, Partition, Rights, Write, allow_all
@@ -124,6 +124,20 @@ class _Input:
         """Whether a later input of the same change has written its key."""
 
 
+class _Planned(NamedTuple):
+    """The effects of a record, and the commit that they have to wait for."""
+
+    effects: list[Effect]
+    committed: asyncio.Future[None]
+
+
+class _WaitBegunAhead(NamedTuple):
+    """A record whose wait began while the clock was ahead. The shortest wait sorts first."""
+
+    length_ms: int
+    version: int
+
+
 class _Batch:
     """What one change has decided."""
 
@@ -151,9 +165,9 @@ class JobOwner:
         """The records that the current change has found due. Their effects begin even if it does not write
         them.
         """
-        self._fresh: dict[str, str] = {}
+        self._fresh_tokens: dict[str, str] = {}
         """By key: the token that this owner has made and not tried to produce (rule J3)."""
-        self._next: dict[str, tuple[list[Effect], asyncio.Future[None]] | None] = {}
+        self._planned: dict[str, _Planned | None] = {}
         """The keys whose effects are under way, each with the effects to do after those, if there are any."""
         self._partition: Partition | None = None
         self._has_changed = asyncio.Event()
@@ -175,8 +189,8 @@ class JobOwner:
         self._error = error
         await self._tasks.stop()
         for waiting in (self._inbox, *self._parked.values()):
-            for each in waiting:
-                each.done(error)
+            for given in waiting:
+                given.done(error)
         self._inbox.clear()
         self._parked.clear()
 
@@ -195,12 +209,13 @@ class JobOwner:
         futures = [self._loop.create_future() for _ in commands]
         for command, future in zip(commands, futures, strict=True):
             self.submit(command, partial(_resolve, future))
-        return [_raised(await future) for future in futures]
+        return [_value_or_raise(await future) for future in futures]
 
     async def _run(self, work: Callable[[Change], T]) -> T:
         """Run a function within the next change, and return its result once that change is committed."""
-        self._add(_Input(work, partial(_resolve, future := self._loop.create_future())))
-        result: T = _raised(await future)
+        future = self._loop.create_future()
+        self._add(_Input(work, partial(_resolve, future)))
+        result: T = _value_or_raise(await future)
         return result
 
     def _add(self, given: _Input) -> None:
@@ -218,15 +233,24 @@ class JobOwner:
                 try:
                     committed = await self._host.apply(partial(self._decide_batch, batch))
                 except MillpondError as error:
-                    for each in batch.inputs or [self._inbox.popleft() for _ in range(len(self._inbox))]:
-                        each.done(error)
+                    self._fail(batch, error)
                 except asyncio.CancelledError:
-                    self._inbox.extend(batch.inputs)  # which `stop` tells
+                    self._inbox.extend(batch.inputs)  # so that `stop` gives them its error
                     raise
                 else:
                     self._follow_up(batch, committed)
                 await asyncio.sleep(0)
             await self._has_input.wait()
+
+    def _fail(self, batch: _Batch, error: MillpondError) -> None:
+        """Give an error to the inputs of a change. If the change could not even begin, all that
+        wait get it.
+        """
+        failed = batch.inputs
+        if not failed:
+            failed = [self._inbox.popleft() for _ in range(len(self._inbox))]
+        for given in failed:
+            given.done(error)
 
     def _decide_batch(self, batch: _Batch, partition: Partition) -> list[Write]:
         """Decide some inputs. In a directory, this runs in a thread while `_decide_inputs` waits."""
@@ -234,13 +258,16 @@ class JobOwner:
         self._partition = partition
         self._due_keys = []
         put_off: list[tuple[_Input, Write | None]] = []
-        while self._inbox and len(batch.inputs) < CHANGE_INPUTS and change.size_bytes < CHANGE_BYTES:
-            batch.inputs.append(each := self._inbox.popleft())
-            each.result = _result_of(each, change)
-            if isinstance(each.result, Later):
-                put_off.append((each, change.written.get(each.key)))
-        for each, write in put_off:
-            each.is_outdated = change.written.get(each.key) is not write
+        while self._inbox:
+            if len(batch.inputs) >= CHANGE_INPUTS or change.size_bytes >= CHANGE_BYTES:
+                break
+            given = self._inbox.popleft()
+            batch.inputs.append(given)
+            given.result = _result_of(given, change)
+            if isinstance(given.result, Later):
+                put_off.append((given, change.written.get(given.key)))
+        for given, write in put_off:
+            given.is_outdated = change.written.get(given.key) is not write
         batch.written = list(change.written)
         batch.tokens = change.tokens
         for key in (*batch.written, *self._due_keys):
@@ -255,14 +282,17 @@ class JobOwner:
         for key in batch.written:
             self._unpark(key)
         answered = []
-        for each in batch.inputs:
-            if isinstance(each.result, Cold):
-                self._tasks.start(self._add_when_cached(each, each.result), "preloading")
-            elif isinstance(each.result, Later) and self._loop.time() < each.until:
-                self._add(each) if each.is_outdated or each.result.is_reading else self._park(each)
+        for given in batch.inputs:
+            if isinstance(given.result, Cold):
+                self._tasks.start(self._add_when_cached(given, given.result), "preloading")
+            elif isinstance(given.result, Later) and self._loop.time() < given.until:
+                if given.is_outdated or given.result.is_reading:
+                    self._add(given)
+                else:
+                    self._park(given)
             else:
-                answered.append(each)
-        committed.add_done_callback(partial(_tell, answered))
+                answered.append(given)
+        committed.add_done_callback(partial(_hand_out_results, answered))
 
         for key, effects in batch.effects.items():
             self._plan(key, effects, committed, batch.tokens.get(key))
@@ -277,14 +307,15 @@ class JobOwner:
             given.done(error)
             return
         except asyncio.CancelledError:
-            self._inbox.append(given)  # which `stop` tells
+            self._inbox.append(given)  # so that `stop` gives it its error
             raise
         self._add(given)
 
     def _park(self, given: _Input) -> None:
         """Let a command wait until its key is written, but no longer than LATER_SECONDS."""
         if given.key not in self._parked:
-            waiting = self._parked[given.key] = list[_Input]()
+            waiting = list[_Input]()
+            self._parked[given.key] = waiting
             self._loop.call_later(LATER_SECONDS, self._unpark_if_same, given.key, waiting)
         self._parked[given.key].append(given)
         self._parked_count += 1
@@ -294,9 +325,9 @@ class JobOwner:
             self._unpark(key)
 
     def _unpark(self, key: str) -> None:
-        for each in self._parked.pop(key, ()):
+        for given in self._parked.pop(key, ()):
             self._parked_count -= 1
-            self._add(each)
+            self._add(given)
 
     # --- effects ----------------------------------------------------------------------------------------
 
@@ -307,33 +338,37 @@ class JobOwner:
         and not begun. `token` is the one that this change has made for the job, if any.
         """
         if not any(isinstance(effect, Produce) for effect in effects):
-            self._fresh.pop(key, None)
+            self._fresh_tokens.pop(key, None)
         elif token is not None:
-            self._fresh[key] = token
-        if key in self._next:
-            self._next[key] = effects, committed
-        elif effects and len(self._next) < BUSY_MAX:
-            self._next[key] = effects, committed
+            self._fresh_tokens[key] = token
+        if key in self._planned:  # its task goes on with these
+            self._planned[key] = _Planned(effects, committed)
+        elif effects and len(self._planned) < BUSY_MAX:
+            self._planned[key] = _Planned(effects, committed)
             self._tasks.start(self._do_effects(key), "effects")
 
     async def _do_effects(self, key: str) -> None:
         """Do the planned effects of one record, until it has no further ones."""
         try:
-            while (planned := self._next[key]) is not None and planned[0]:
-                (effects, committed), self._next[key] = planned, None
-                await asyncio.shield(committed)
-                await _side_by_side([self._do_effect(key, effect) for effect in effects])
+            while True:
+                planned = self._planned[key]
+                if planned is None or not planned.effects:
+                    return
+                self._planned[key] = None
+                await asyncio.shield(planned.committed)
+                await _side_by_side([self._do_effect(key, effect) for effect in planned.effects])
         except MillpondError:  # it was not committed
             self._has_failed = True
         finally:
-            del self._next[key]
+            del self._planned[key]
 
     async def _do_effect(self, key: str, effect: Effect) -> bool:
         """Do an effect, and store its outcome. Returns whether the job has made progress."""
         try:
-            outcome = await (
-                self._produce(key, effect) if isinstance(effect, Produce) else perform(self._host, effect)
-            )
+            if isinstance(effect, Produce):
+                outcome = await self._produce(key, effect)
+            else:
+                outcome = await perform(self._host, effect)
             if isinstance(outcome, Later):
                 return False
             has_written = await self._run(partial(_has_written, Performed(key, effect, outcome)))
@@ -344,18 +379,20 @@ class JobOwner:
 
     async def _produce(self, key: str, request: Produce) -> Outcome:
         """Produce a message, unless that may have happened before (rule J3)."""
-        if self._fresh.get(key) != request.message.key:
+        if self._fresh_tokens.get(key) != request.message.key:
             return Unsure()
-        del self._fresh[key]
+        del self._fresh_tokens[key]
         try:
             return await perform(self._host, request)
         except MillpondError as error:
             if error.outcome is not Written.NOT_WRITTEN:
                 await asyncio.sleep(AGAIN_MS / 1000)
                 return Unsure()
-            if not request.passes_depth and (isinstance(error, QueueFull) or not error.retriable):
+            is_refusal = isinstance(error, QueueFull) or not error.retriable
+            if is_refusal and not request.passes_depth:  # the job's caller waits, and gets the error
                 return Refused.of(error)
-            self._fresh.setdefault(key, request.message.key)
+            # The message was certainly not written, so the same token may be tried again.
+            self._fresh_tokens.setdefault(key, request.message.key)
             if isinstance(error, UnknownTopic):
                 return Refused.of(error)
             raise
@@ -365,7 +402,8 @@ class JobOwner:
     async def _fire_timers(self) -> None:
         """Wait until records are due, and decide them. This also repeats the effects that have failed."""
         least_s, most_s = TIMER_SECONDS
-        after = last_ms = 0
+        after = 0
+        last_ms = 0
         while True:
             self._has_changed.clear()
             was_set_back = self._host.now_ms() < last_ms - AGAIN_MS
@@ -374,10 +412,13 @@ class JobOwner:
                 with suppress(MillpondError):
                     await self._run(lambda change: change.partition.index.make_postponed_due())
             due_ms = 0 if self._partition is None else self._partition.index.next_due_ms
-            if (left_s := (due_ms - self._host.now_ms()) / 1000) > 0:
+            left_s = (due_ms - self._host.now_ms()) / 1000
+            if left_s > 0:
+                timeout_s = None if due_ms == NEVER_MS else min(left_s, most_s)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(None if due_ms == NEVER_MS else min(left_s, most_s)):
+                    async with asyncio.timeout(timeout_s):
                         await self._has_changed.wait()
+                # A busy partition changes all the time, and must not cause a search for each change.
                 await asyncio.sleep(least_s if self._has_changed.is_set() else 0)
                 continue
             try:
@@ -386,9 +427,12 @@ class JobOwner:
             except MillpondError:
                 versions = []
                 self._has_failed = True
-            after = versions[-1] if len(versions) == DUE_TOGETHER else 0
-            if self._has_failed or not after:  # effects that keep failing must not take all the time
-                await asyncio.sleep(5 * least_s if self._has_failed else least_s)
+            may_have_more = len(versions) == DUE_TOGETHER
+            after = versions[-1] if may_have_more else 0
+            if self._has_failed:  # effects that keep failing must not take all the time
+                await asyncio.sleep(5 * least_s)
+            elif not after:
+                await asyncio.sleep(least_s)
             self._has_failed = False
 
     def _take_due(self, after: int, change: Change) -> list[int]:
@@ -404,7 +448,7 @@ class JobOwner:
     async def _fire_timers_ahead(self) -> None:
         """End the waits that began while the clock was ahead, once they have lasted their time (rule S5)."""
         correction = LastCorrection()
-        waits: list[tuple[int, int]] = []  # a heap of (length, version)
+        waits: list[_WaitBegunAhead] = []  # a heap
         searched_to = 0
         while True:
             await asyncio.sleep(AHEAD_SECONDS)
@@ -418,31 +462,36 @@ class JobOwner:
                 continue
             with suppress(MillpondError):  # the next round goes on from there
                 while versions := await self._run(partial(_waiting_after, searched_to)):
-                    found = [self._run(partial(_wait_begun_ahead, version)) for version in versions]
-                    for wait in filter(None, await _side_by_side(found)):
+                    reads = [self._run(partial(_wait_begun_ahead, version)) for version in versions]
+                    for wait in filter(None, await _side_by_side(reads)):
                         heapq.heappush(waits, wait)
                     searched_to = versions[-1]
                 await self._end_waits(waits, waited_ms)
 
-    async def _end_waits(self, waits: list[tuple[int, int]], waited_ms: int) -> None:
+    async def _end_waits(self, waits: list[_WaitBegunAhead], waited_ms: int) -> None:
         """Take the waits that have lasted their time from the heap. After an error they are still in it."""
-        while waits and waits[0][0] <= waited_ms:
-            ended: list[tuple[int, int]] = []
-            while waits and waits[0][0] <= waited_ms and len(ended) < DUE_TOGETHER:
+
+        def is_shortest_over() -> bool:
+            return bool(waits) and waits[0].length_ms <= waited_ms
+
+        while is_shortest_over():
+            ended: list[_WaitBegunAhead] = []
+            while is_shortest_over() and len(ended) < DUE_TOGETHER:
                 ended.append(heapq.heappop(waits))
-            ticks = [partial(self._tick, version, is_by_clock_ahead=True) for _, version in ended]
+            ticks = [partial(self._tick, wait.version, is_by_clock_ahead=True) for wait in ended]
             try:
                 await _side_by_side([self._run(tick) for tick in ticks])
             except MillpondError:
-                waits += ended
+                waits.extend(ended)
                 heapq.heapify(waits)
                 raise
 
     def _tick(self, version: int, change: Change, *, is_by_clock_ahead: bool = False) -> None:
         with suppress(MillpondError):  # a damaged record holds up no other
-            if (key := change.partition.key_at(version)) is not None:
+            key = change.partition.key_at(version)
+            if key is not None:
                 decide(change, Tick(key, is_by_clock_ahead))
-                if key not in self._next:
+                if key not in self._planned:
                     self._due_keys.append(key)
 
     async def _follow_log(self) -> None:
@@ -462,12 +511,13 @@ class JobOwner:
             with suppress(MillpondError):
                 await self._run(lambda _: None)
             await asyncio.sleep(CHECK_SECONDS if self._partition is None else 0)
-        await self._check_round(self._partition.index.newest, *FIRST_CHECKS)
+        first_width, first_pause_s = FIRST_CHECKS
+        await self._check_round(self._partition.index.newest, first_width, first_pause_s)
         while True:
             await asyncio.sleep(ROUND_SECONDS)
             index = self._partition.index
             if index.checked:
-                least = min(FIRST_CHECKS[0], 1 + index.checked // ROUND_TURNS)
+                least = min(first_width, 1 + index.checked // ROUND_TURNS)
                 await self._check_round(index.newest, least, CHECK_SECONDS)
 
     async def _check_round(self, last: int, least: int, pause_s: float) -> None:
@@ -485,12 +535,17 @@ class JobOwner:
             if len(versions) < width:
                 return
             after = versions[-1]
-            width = min(2 * width, CHECKS_MAX) if has_found else least
-            await asyncio.sleep(0 if has_found else pause_s)
+            if has_found:
+                width = min(2 * width, CHECKS_MAX)
+                await asyncio.sleep(0)
+            else:
+                width = least
+                await asyncio.sleep(pause_s)
 
     async def _check(self, version: int) -> bool:
         """Check one job, again and again while that makes progress. Returns whether it has made any."""
-        if (key := await self._run(lambda change: _or_none(change.partition.key_at, version))) is None:
+        key = await self._run(lambda change: _or_none(change.partition.key_at, version))
+        if key is None:
             return False
         for turn in range(REPEATS_MAX):
             checks = await self._run(lambda change: _or_none(checks_for, change, key))
@@ -519,10 +574,14 @@ def _waiting_after(after: int, change: Change) -> list[int]:
     return change.partition.index.due_between(range(change.now_ms, NEVER_MS), after, DUE_TOGETHER)
 
 
-def _wait_begun_ahead(version: int, change: Change) -> tuple[int, int] | None:
+def _wait_begun_ahead(version: int, change: Change) -> _WaitBegunAhead | None:
     key = _or_none(change.partition.key_at, version)
-    length_ms = None if key is None else _or_none(wait_begun_ahead_ms, change, key)
-    return None if length_ms is None else (length_ms, version)
+    if key is None:
+        return None
+    length_ms = _or_none(wait_begun_ahead_ms, change, key)
+    if length_ms is None:
+        return None
+    return _WaitBegunAhead(length_ms, version)
 
 
 def _checked_between(after: int, last: int, limit: int, change: Change) -> list[int]:
@@ -543,11 +602,11 @@ def _has_written(performed: Performed, change: Change) -> bool:
     return change.savepoint > savepoint
 
 
-def _tell(inputs: list[_Input], committed: asyncio.Future[None]) -> None:
+def _hand_out_results(inputs: list[_Input], committed: asyncio.Future[None]) -> None:
     """Give inputs their results, or the error if their change was not committed."""
     error = committed.exception()
-    for each in inputs:
-        each.done(error or each.result)
+    for given in inputs:
+        given.done(error or given.result)
 
 
 def _resolve(future: asyncio.Future[Any], result: object) -> None:
@@ -555,7 +614,7 @@ def _resolve(future: asyncio.Future[Any], result: object) -> None:
         future.set_result(result)
 
 
-def _raised(result: T | MillpondError) -> T:
+def _value_or_raise(result: T | MillpondError) -> T:
     """Return a result, or raise it if it is an error."""
     if isinstance(result, MillpondError):
         raise result
@@ -567,7 +626,7 @@ async def _side_by_side(works: Sequence[Awaitable[T]]) -> list[T]:
     if len(works) == 1:
         return [await works[0]]
     results: list[Any] = await asyncio.gather(*works, return_exceptions=True)
-    for each in results:
-        if isinstance(each, BaseException):
-            raise each
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
     return results

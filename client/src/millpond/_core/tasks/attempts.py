@@ -101,7 +101,10 @@ class AttemptOutcome(NamedTuple):
     @property
     def exception(self) -> BaseException | None:
         """The exception of `raised`."""
-        return None if self.raised is None else self.raised[0]
+        if self.raised is None:
+            return None
+        exception, _ = self.raised
+        return exception
 
 
 class Ended(NamedTuple):
@@ -124,7 +127,9 @@ for the same job. It gets the job's status, and this worker's attempt if there w
 
 def wait_after(waits: Sequence[float], attempt: int) -> float | None:
     """Return the seconds between a failed attempt and the next, or None if it was the last."""
-    return waits[attempt - 1] if attempt <= len(waits) else None
+    if attempt > len(waits):
+        return None
+    return waits[attempt - 1]
 
 
 def lost_outcome(waits: Sequence[float], attempt: int) -> AttemptOutcome | None:
@@ -142,8 +147,11 @@ def lost_outcome(waits: Sequence[float], attempt: int) -> AttemptOutcome | None:
 
 def needs_status(call: TaskCall, lease: Lease) -> bool:
     """Whether a message has to pass `Attempts.admit`. The first delivery of a plain job does not."""
-    has_time = call.due_ms is not None or call.expires_ms is not None
-    return call.claim is not None or has_time or lease.may_have_run or lease.attempt > 1
+    if call.claim is not None:  # the message may not count
+        return True
+    if call.due_ms is not None or call.expires_ms is not None:  # it may be cancelled, or expired
+        return True
+    return lease.may_have_run or lease.attempt > 1
 
 
 class Attempts:
@@ -160,8 +168,8 @@ class Attempts:
     ) -> None:
         """`find` returns the worker's task of a name. `tell` gets each continuation that has expired."""
         self._failing = failing
-        self._find = find
-        self._tell = tell
+        self._find_task = find
+        self._on_expired = tell
         self._jobs = Jobs(jobs.port, is_worker=True)
         self._port = jobs.port
         self._worker = worker
@@ -185,21 +193,25 @@ class Attempts:
         """
         call = delivery.call
         port = self._port
-        if call.claim is not None and not call.is_owned and not await claims.counts(self._jobs, call, lease):
+        has_released_claim = call.claim is not None and not call.is_owned
+        if has_released_claim and not await claims.counts(self._jobs, call, lease):
             lease.ack()
             return None
+
         stores_start = lacks_retries or is_graceful
-        if not (call.token or stores_start or lease.is_redriven or has_expired(call, port.now_ms())):
+        if not stores_start and self._may_be_plain(call, lease):  # a read is cheaper than a command
             status = await self._jobs.read(call.id)
-            if status is None or (status.is_plain and status.phase == "open" and status.cancel_ms is None):
+            if status is None or _is_open_and_plain(status):
                 return Admission(delivery, status)
 
         since_ms = None
         if lacks_retries and lease.attempt > 1:  # released workers store no starts
             since_ms = (await running_workers(port)).released_until_ms
-        named = replace(delivery, call=replace(call, arguments=NULL)) if call.token else delivery
+        to_send = delivery
+        if call.token:  # the job has a record, with the arguments
+            to_send = replace(delivery, call=replace(call, arguments=NULL))
         asked_ms = port.now_ms()
-        begin = Begin(call.id, named, lease.may_have_run, lacks_retries, since_ms, is_graceful)
+        begin = Begin(call.id, to_send, lease.may_have_run, lacks_retries, since_ms, is_graceful)
         (answer,) = await ask_each(port, [begin])
         if isinstance(answer, Admitted):
             return Admission(delivery, answer.status, TimedPage(answer.page, asked_ms, port.now_ms()))
@@ -211,25 +223,33 @@ class Attempts:
             await self._settle(call, lease, answer)
         return None
 
+    def _may_be_plain(self, call: TaskCall, lease: Lease) -> bool:
+        """Whether nothing about this delivery calls for a decision of the job's owner."""
+        if call.token or lease.is_redriven:
+            return False
+        return not has_expired(call, self._port.now_ms())
+
     async def count_of(self, call: TaskCall, delivery: int, attempt: int) -> int:
         """Return which try an attempt is, if the count starts again at each new result of a step. `delivery`
         is the count without that rule, and `attempt` the number that users see.
         """
         page = await ask(self._port, ReadSteps(call.id, _NO_CHUNKS))
-        advanced_at = page.advanced_at if isinstance(page, Page) else 0
-        return min(delivery, attempt - advanced_at + 1) if 0 < advanced_at <= attempt else delivery
+        if isinstance(page, Page) and 0 < page.advanced_at <= attempt:
+            return min(delivery, attempt - page.advanced_at + 1)
+        return delivery
 
     async def suspend(self, admission: Admission, lease: Lease, outcome: AttemptOutcome) -> None:
         """Let a job wait in a step, or begin its next run, and settle its message."""
         call = admission.delivery.call
-        delivery = _named(admission)
+        delivery = _delivery_to_send(admission)
         if call.batch_size:
             await keep_batch(self._port, call)
         reported = ReportedOutcome(
             "snooze", self._port.now_ms(), progress=outcome.progress, entries=outcome.entries
         )
         command: Suspend | Continue
-        if (next_run := outcome.next_run) is not None:
+        next_run = outcome.next_run
+        if next_run is not None:
             # The successor's arguments replace those of the job, and both together may not fit a command.
             delivery = replace(delivery, call=replace(call, arguments=Raw(b"{}")))
             command = Continue(call.id, delivery, outcome=reported, **next_run._asdict())
@@ -256,12 +276,13 @@ class Attempts:
         lease.ack()
 
     async def _run_control_message(self, call: TaskCall, lease: Lease, due_ms: int) -> None:
-        is_job = call.kind == "job"  # a released SDK has made it one
-        admission = await self.admit(self.delivery_of(call, lease), lease) if is_job else None
-        if is_job and admission is None:
-            return
+        admission = None
+        if call.kind == "job":  # a released SDK has turned it into a job, which needs a status
+            admission = await self.admit(self.delivery_of(call, lease), lease)
+            if admission is None:
+                return
         if purpose_of(call) == "schedule":
-            is_done = await run_schedule(self._jobs, call, due_ms, self._find)
+            is_done = await run_schedule(self._jobs, call, due_ms, self._find_task)
         else:
             is_done = await repair_messages.handle(self._jobs, call)
         if not is_done:
@@ -269,9 +290,8 @@ class Attempts:
         elif admission is None:
             lease.ack()
         else:
-            await self.finish(
-                [Ended(call, lease, admission, AttemptOutcome("done"), None, self._port.now_ms())]
-            )
+            ended = Ended(call, lease, admission, AttemptOutcome("done"), None, self._port.now_ms())
+            await self.finish([ended])
 
     # --- after ------------------------------------------------------------------------------------------
 
@@ -282,10 +302,13 @@ class Attempts:
         plain = list[Ended]()
         others = list[Ended]()
         for ended in attempts:
-            (plain if is_plain_result(ended) else others).append(ended)
+            if is_plain_result(ended):
+                plain.append(ended)
+            else:
+                others.append(ended)
         if not others:
             await self._finish_plain(plain)
-        else:  # no failure of the one kind holds up the other
+        else:  # side by side, so that an error with one kind does not hold up the other
             await self._port.together([self._finish_plain(plain), self._finish_by_owners(others)])
 
     async def _finish_plain(self, attempts: Sequence[Ended]) -> None:
@@ -293,16 +316,15 @@ class Attempts:
         owners.
         """
         now_ms = self._port.now_ms()
-        others = []
+        with_record = []
         writes = [self.plain_write_of(ended, now_ms) for ended in attempts]
-        for ended, write, stored in zip(
-            attempts, writes, await self._port.put(writes) if writes else (), strict=True
-        ):
-            if stored.value == write.value:
-                ended.lease.ack()
-            else:
-                others.append(ended)
-        await self._finish_by_owners(others)
+        if writes:
+            for ended, write, stored in zip(attempts, writes, await self._port.put(writes), strict=True):
+                if stored.value == write.value:
+                    ended.lease.ack()
+                else:
+                    with_record.append(ended)
+        await self._finish_by_owners(with_record)
 
     def plain_write_of(self, ended: Ended, now_ms: int) -> Put:
         """Return the write that stores a plain result unless its job has a record. Any thread may call it."""
@@ -311,16 +333,18 @@ class Attempts:
 
     async def _finish_by_owners(self, attempts: Sequence[Ended]) -> None:
         commands = [
-            Finish(it.call.id, _named(it.admission), self._reported_outcome_of(it)) for it in attempts
+            Finish(ended.call.id, _delivery_to_send(ended.admission), self._reported_outcome_of(ended))
+            for ended in attempts
         ]
-        rest = []
+        settlements = []
         for ended, answer in zip(attempts, await ask_each(self._port, commands), strict=True):
-            if isinstance(answer, Described) and answer.status.phase == "done" and ended.call.member is None:
+            is_done = isinstance(answer, Described) and answer.status.phase == "done"
+            if is_done and ended.call.member is None:  # a member may have to be counted first
                 ended.lease.ack()
             else:
-                rest.append(self._after_finish(ended, answer))
-        if rest:
-            await self._port.together(rest)
+                settlements.append(self._after_finish(ended, answer))
+        if settlements:
+            await self._port.together(settlements)
 
     def _reported_outcome_of(self, ended: Ended) -> ReportedOutcome:
         outcome = ended.outcome
@@ -333,9 +357,9 @@ class Attempts:
             outcome.progress,
             outcome.error,
             outcome.module,
-            ended.wait_s is not None,
+            ended.wait_s is not None,  # is_retried
             ended.lease.may_have_run,
-            ended.admission.status is not None or outcome.has_steps,
+            ended.admission.status is not None or outcome.has_steps,  # is_fenced
             outcome.entries,
             ended.admission.is_repeat,
         )
@@ -364,36 +388,47 @@ class Attempts:
             with suppress(LeaseLost, UnknownJob):  # the next holder of the message does the rest
                 await lease.reject(_reason_of(status))
                 async with self._failing(status, ended):
-                    view = await self._jobs.inspect(
-                        call.id, call.lane
-                    )  # which tells the owner of the dead letter
-                await count_released_members(self._port, [view.status] if view.status.is_final else [])
+                    # This tells the owner of the dead letter, and so makes the job failed.
+                    view = await self._jobs.inspect(call.id, call.lane)
+                if view.status.is_final:
+                    await count_released_members(self._port, [view.status])
             return
+
         await count_released_members(self._port, [status])
-        is_given_up = (
-            status.phase == "expired" and status.errors and status.errors[-1].type == BATCH_INCOMPLETE
-        )
+        if status.phase != "expired":
+            lease.ack()
+            return
+        last_error = status.last_error
+        is_given_up = last_error is not None and last_error.type == BATCH_INCOMPLETE
         if is_given_up and not await self._guards.revives(status):
-            self._tell(status)
-        lease.expire() if status.phase == "expired" else lease.ack()
+            self._on_expired(status)
+        lease.expire()
+
+
+def _is_open_and_plain(status: Status) -> bool:
+    """Whether a job may run without a word from its owner."""
+    if status.phase != "open" or status.is_cancel_requested:
+        return False
+    return status.is_plain
 
 
 def is_plain_result(ended: Ended) -> bool:
     """Whether an attempt is done, and its job is not known to have a record or to need one."""
     call = ended.call
     outcome = ended.outcome
-    has_record = ended.admission.status is not None or outcome.has_steps
-    return outcome.kind == "done" and not (has_record or call.token or call.member)
+    if ended.admission.status is not None or outcome.has_steps:
+        return False
+    if call.token or call.member:
+        return False
+    return outcome.kind == "done"
 
 
-def _named(admission: Admission) -> Delivery:
+def _delivery_to_send(admission: Admission) -> Delivery:
     """Return a delivery, without its arguments if the owner has them."""
     delivery = admission.delivery
-    return (
-        delivery
-        if admission.status is None
-        else replace(delivery, call=replace(delivery.call, arguments=NULL))
-    )
+    if admission.status is None:
+        return delivery
+    return replace(delivery, call=replace(delivery.call, arguments=NULL))
 
 
 def _pause_after(waited_ms: int) -> float:
@@ -405,4 +440,8 @@ def _pause_after(waited_ms: int) -> float:
 
 
 def _reason_of(status: Status) -> str:
-    return f"{status.errors[-1].type}: {status.errors[-1].message}" if status.errors else ""
+    """Return the reason that the queue stores with a failed message."""
+    last = status.last_error
+    if last is None:
+        return ""
+    return f"{last.type}: {last.message}"

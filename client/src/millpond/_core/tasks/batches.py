@@ -104,29 +104,39 @@ def plan(
     """Give calls their ids and places in a batch. `token` is a new id."""
     batch = id_of_named_batch(name) if name else token
     size = len(calls)
+    all_calls = list(calls)
+    if then is not None:
+        all_calls.append(then)
     digest = hashlib.blake2b(digest_size=8)
-    for call in (*calls, *([then] if then else ())) if name else ():
-        digest.update(json.encode([call.task, json.decode(call.arguments)], order="sorted"))
-    last = calls[-1] if calls else then
+    if name:  # only a named batch can be resumed by another call
+        for call in all_calls:
+            digest.update(json.encode([call.task, json.decode(call.arguments)], order="sorted"))
     record = Record(
         batch,
         size,
-        last.lane if last else "",
-        now_ms,
-        max(now_ms, last.last_due_ms) + max(last.keep_ms, DONE_MS_MIN) if last else now_ms,
+        lane="",
+        enqueued_ms=now_ms,
+        kept_ms=now_ms,
         name=name,
         token=token,
         digest=digest.hexdigest(),
-        task=calls[0].task if calls else "",
-        due_ms=calls[0].last_due_ms if calls else 0,
         has_then=then is not None,
         collects=collects,
         is_unique=any(call.key for call in calls),
         sent_ms=now_ms,
     )
+    last = then
+    if calls:
+        last = calls[-1]
+        record = replace(record, task=calls[0].task, due_ms=calls[0].last_due_ms)
+    if last is not None:
+        kept_ms = max(now_ms, last.last_due_ms) + max(last.keep_ms, DONE_MS_MIN)
+        record = replace(record, lane=last.lane, kept_ms=kept_ms)
+
     first = Member(batch, 0, size, collects, is_watched=True)
     members = members_of(calls, first, now_ms, is_named=bool(name), is_counted=then is not None)
-    then = then and replace(then, id=batch, batch_size=size, former_due_ms=_repeats_until(now_ms, bool(name)))
+    if then is not None:
+        then = replace(then, id=batch, batch_size=size, former_due_ms=_repeats_until(now_ms, bool(name)))
     return Planned(record, members, then)
 
 
@@ -169,11 +179,17 @@ async def change_record(
     """Change the stored record of a batch, starting from `record` if there is none. Returns what is stored
     then.
     """
-    least_ms = NAMED_MS if record.name else 2 * FAILED_MS if record.has_then else KNOWN_MS_MIN
+    if record.name:
+        least_ms = NAMED_MS
+    elif record.has_then:
+        least_ms = 2 * FAILED_MS
+    else:
+        least_ms = KNOWN_MS_MIN
     ttl_ms = least_ms + max(0, record.kept_ms - port.now_ms())
 
     def changed(value: bytes | None) -> bytes:
-        return encode(change(record if value is None else _decode(value)))
+        current = record if value is None else _decode(value)
+        return encode(change(current))
 
     return _decode(await update(port, f"record:{record.id}", changed, stored, ttl_ms) or b"")
 
@@ -181,32 +197,41 @@ async def change_record(
 async def keep_batch(port: Port, then: TaskCall) -> None:
     """Keep the results of a batch for its continuation, which calls this at least every RENEWED_MS."""
     key = f"kept:{then.id}"
-    if port.now_ms() - then.enqueued_ms < RENEWED_MS or (await port.get([key]))[0].value is not None:
+    if port.now_ms() - then.enqueued_ms < RENEWED_MS:
+        return
+    (last_renewal,) = await port.get([key])  # it expires when the next one is due
+    if last_renewal.value is not None:
         return
     ids = await member_ids(port, then)
     for start in range(0, len(ids), TOGETHER):
         await ask_all(port, [Keep(job) for job in ids[start : start + TOGETHER]])
-    if (record := await read_record(port, then.id)) is not None:
-        await change_record(port, record, lambda it: replace(it, guarded_ms=port.now_ms()))
+    record = await read_record(port, then.id)
+    if record is not None:
+        await change_record(port, record, lambda latest: replace(latest, guarded_ms=port.now_ms()))
     await port.put([Put(key, b"true", None, RENEWED_MS)])
 
 
 async def find_batch(port: Port, name: str) -> Record:
     """Return the batch with this id, be it chosen or generated. Raises UnknownJob."""
-    for batch in (id_of_named_batch(name), name) if is_id(name) else ():
-        if (record := await read_record(port, batch)) is not None:
-            return record
-    if is_id(name) and (record := await _children_of_step(port, name)) is not None:
-        return record
-    raise UnknownJob(id=name)
+    if not is_id(name):
+        raise UnknownJob(id=name)
+    record = await read_record(port, id_of_named_batch(name))
+    if record is None:
+        record = await read_record(port, name)
+    if record is None:
+        record = await _children_of_step(port, name)
+    if record is None:
+        raise UnknownJob(id=name)
+    return record
 
 
 async def _children_of_step(port: Port, name: str) -> Record | None:
     """Make a record for the children of a step. They have none, but the first child knows all its fields."""
     batch = id_of_named_batch(name)
     first = await read_status(port, id_of_member(batch, 0))
-    if first is None or (member := first.call.member) is None:
+    if first is None or first.call.member is None:
         return None
+    member = first.call.member
     call = first.call
     kept_ms = call.enqueued_ms + FAILED_MS
     return Record(
@@ -225,7 +250,9 @@ async def _children_of_step(port: Port, name: str) -> Record | None:
 async def jobs_in(port: Port, record: Record, indexes: Sequence[int]) -> list[str]:
     """Return the ids of the jobs that stand for these members."""
     ids = [id_of_member(record.id, index) for index in indexes]
-    for start in range(0, len(ids) if record.is_unique else 0, TOGETHER):
+    if not record.is_unique:
+        return ids
+    for start in range(0, len(ids), TOGETHER):
         part = ids[start : start + TOGETHER]
         answers = await ask_all(port, [Recall(job, record.enqueued_ms) for job in part])
         notes = await port.get([found_key(job, record.enqueued_ms) for job in part])
@@ -250,29 +277,34 @@ async def enqueue_batch(jobs: Jobs, planned: Planned) -> tuple[Record, list[Enqu
         return replace(own, is_sent=True), await jobs.enqueue_many(planned.calls, noted_ms=KNOWN_MS_MIN)
 
     def begun(record: Record) -> Record:
-        return record if _is_closed(record) else replace(record, sent_ms=port.now_ms())
+        if _is_closed(record):
+            return record
+        return replace(record, sent_ms=port.now_ms())
 
-    record = await change_record(port, own, begun, None if own.name else ABSENT)
-    found = [
-        Enqueued(it, False)
-        for it in await jobs_in(port, record, range(record.size if _is_closed(record) else record.sent))
-    ]
+    known = None if own.name else ABSENT  # a generated id cannot have a record yet
+    record = await change_record(port, own, begun, known)
+    sent = record.size if _is_closed(record) else record.sent
+    earlier = [Enqueued(job, is_new=False) for job in await jobs_in(port, record, range(sent))]
     if _is_closed(record):
-        return record, found
+        return record, earlier
     _check_resumable(record, own)
     try:
-        return replace(record, is_sent=True), found + await _send_rest(jobs, record, planned)
+        return replace(record, is_sent=True), earlier + await _send_rest(jobs, record, planned)
     except MillpondError as error:
-        if not (own.name or isinstance(error, TimeoutError)):  # a cluster that is away must not delay it
-            with suppress(MillpondError):  # nobody can send the rest; the owner would find that out later
+        # Nobody can send the rest of a batch without a name, so its continuation is cancelled. After a
+        # timeout that would only delay the error, and the owner gives the batch up later anyway.
+        if not (own.name or isinstance(error, TimeoutError)):
+            with suppress(MillpondError):
                 await jobs.cancel(own.id)
         raise
 
 
 async def _send_rest(jobs: Jobs, record: Record, planned: Planned) -> list[Enqueued]:
     """Enqueue the members that the record does not count as sent, and note the progress after each part."""
-    found: list[Enqueued] = []
-    await _hold(jobs, record, planned.then, 0 if record.is_unique else record.sent, is_first=True)
+    enqueued: list[Enqueued] = []
+    # The members of a unique batch are sent again below, and count as sent only after that.
+    sent_before = 0 if record.is_unique else record.sent
+    await _hold(jobs, record, planned.then, sent_before, is_first=True)
 
     def advanced(sent: int, latest: Record) -> Record:
         sent = max(sent, latest.sent)
@@ -282,16 +314,19 @@ async def _send_rest(jobs: Jobs, record: Record, planned: Planned) -> list[Enque
         return replace(latest, is_sent=True, digest=planned.record.digest)
 
     if record.is_unique and record.sent:  # no owner knows which jobs a released SDK has found for it
-        repeated = [replace(it, enqueued_ms=record.enqueued_ms) for it in planned.calls[: record.sent]]
+        repeated = [replace(call, enqueued_ms=record.enqueued_ms) for call in planned.calls[: record.sent]]
         await jobs.enqueue_many(repeated, is_stored=True, noted_ms=2 * FAILED_MS)
-    for start in range(record.sent, record.size or 1, TOGETHER):
-        part = [replace(it, enqueued_ms=record.enqueued_ms) for it in planned.calls[start : start + TOGETHER]]
-        found += await jobs.enqueue_many(part, is_stored=bool(record.name), noted_ms=2 * FAILED_MS)
+    for start in range(record.sent, record.size or 1, TOGETHER):  # an empty batch needs one round too
+        part = [
+            replace(call, enqueued_ms=record.enqueued_ms) for call in planned.calls[start : start + TOGETHER]
+        ]
+        enqueued += await jobs.enqueue_many(part, is_stored=bool(record.name), noted_ms=2 * FAILED_MS)
         await _hold(jobs, record, planned.then, start + len(part))
-        if (await change_record(jobs.port, record, partial(advanced, start + len(part)))).is_cancelled:
-            await _cancel_all(jobs, record, [it.id for it in part])
+        changed = await change_record(jobs.port, record, partial(advanced, start + len(part)))
+        if changed.is_cancelled:
+            await _cancel_all(jobs, record, [call.id for call in part])
             break
-    return found
+    return enqueued
 
 
 async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
@@ -299,26 +334,38 @@ async def relay_part(jobs: Jobs, part: Planned) -> list[Enqueued]:
     own = replace(part.record, is_relayed=True)
     port = jobs.port
     record = await change_record(port, own, replace)
-    if record.is_cancelled or (
-        record.token != own.token and _is_closed(record) and not record.has_same_jobs(own)
-    ):
-        return [Enqueued(it.id, is_new=False) for it in part.calls]
-    if record.token != own.token:
-        if record.is_sent or (record.is_relayed and own.enqueued_ms - record.enqueued_ms >= FAILED_MS):
-            return [Enqueued(it.id, is_new=False) for it in part.calls]
+    if _is_superseded(record, own):
+        return [Enqueued(call.id, is_new=False) for call in part.calls]
+    if record.token != own.token:  # the outbox takes over the batch of another call with the same name
         _check_resumable(record, own)
         record = await change_record(port, record, partial(replace, is_relayed=True))
+
     await _hold(jobs, record, part.then, 0, is_first=True)
-    calls = [
-        replace(
-            call, enqueued_ms=record.enqueued_ms, member=call.member and replace(call.member, is_watched=True)
-        )
-        for call in part.calls
-    ]
-    found = await jobs.enqueue_many(calls, is_stored=True, noted_ms=2 * FAILED_MS)
-    if (await read_record(port, record.id) or record).is_cancelled:
-        await _cancel_all(jobs, record, [it.id for it in calls])
-    return found
+    calls = []
+    for call in part.calls:
+        member = call.member and replace(call.member, is_watched=True)
+        calls.append(replace(call, enqueued_ms=record.enqueued_ms, member=member))
+    enqueued = await jobs.enqueue_many(calls, is_stored=True, noted_ms=2 * FAILED_MS)
+    latest = await read_record(port, record.id) or record
+    if latest.is_cancelled:
+        await _cancel_all(jobs, record, [call.id for call in calls])
+    return enqueued
+
+
+def _is_superseded(record: Record, own: Record) -> bool:
+    """Whether an outbox is not to send the batch `own`: it is cancelled, or another call has
+    taken its name.
+    """
+    if record.is_cancelled:
+        return True
+    if record.token == own.token:
+        return False
+    if record.is_sent:
+        return True
+    if not record.is_relayed:  # the other call has sent only a part
+        return False
+    is_too_old = own.enqueued_ms - record.enqueued_ms >= FAILED_MS
+    return is_too_old or not record.has_same_jobs(own)
 
 
 def _is_closed(record: Record) -> bool:
@@ -338,13 +385,13 @@ async def _hold(
     jobs: Jobs, record: Record, then: TaskCall | None, sent: int, *, is_first: bool = False
 ) -> None:
     """Store a batch's continuation, if it has one. That has to happen before any of its members is sent."""
-    if then is not None:
-        request = jobs.request()
-        enqueued_ms = record.enqueued_ms
-        await ask(
-            jobs.port,
-            Hold(then.id, then, request, enqueued_ms, record.collects, sent, is_first, record.is_relayed),
-        )
+    if then is None:
+        return
+    request = jobs.request()
+    hold = Hold(
+        then.id, then, request, record.enqueued_ms, record.collects, sent, is_first, record.is_relayed
+    )
+    await ask(jobs.port, hold)
 
 
 # --- cancelling and counting ----------------------------------------------------------------------------
@@ -366,9 +413,10 @@ async def _cancel_all(jobs: Jobs, record: Record, ids: Sequence[str]) -> None:
     if record.has_then:
         await cancel(record.id)
     left = await _without_ended(jobs.port, ids)
-    if record.due_ms <= jobs.port.now_ms():  # or they are not in their queue yet
+    if record.due_ms <= jobs.port.now_ms():  # otherwise they are not in their queue yet
         left = await _without_ended(jobs.port, await _cancel_waiting(jobs, record.lane, left))
-    for start in reversed(range(0, len(left), AT_ONCE)):  # from the front, it would only follow the workers
+    # Begin at the back. From the front, the cancellations would only run after the workers.
+    for start in reversed(range(0, len(left), AT_ONCE)):
         await jobs.port.together([cancel(job) for job in left[start : start + AT_ONCE]])
 
 
@@ -379,7 +427,7 @@ async def _without_ended(port: Port, ids: Sequence[str]) -> list[str]:
         part = ids[start : start + TOGETHER]
         for job, stored in zip(part, await port.get([JOB + job for job in part]), strict=True):
             status = status_in(stored)
-            if status is None or not status.is_final or status.phase == "failed":
+            if status is None or status.depends_on_message:
                 left.append(job)
     return left
 
@@ -411,23 +459,28 @@ async def count_states(jobs: Jobs, record: Record, ids: Sequence[str]) -> dict[s
         try:
             status = (await jobs.inspect(job, record.lane)).status
         except UnknownJob:
-            is_coming = not (record.is_sent or record.is_cancelled) and jobs.port.now_ms() < record.kept_ms
-            return "unfinished" if is_coming else "unknown"
-        return status.phase if status.is_final else "unfinished"
+            is_being_sent = not (record.is_sent or record.is_cancelled)
+            if is_being_sent and jobs.port.now_ms() < record.kept_ms:
+                return "unfinished"
+            return "unknown"
+        if not status.is_final:
+            return "unfinished"
+        return status.phase
 
     counts = Counter(dict.fromkeys(("unfinished", *FINAL, "unknown"), 0))
-    others = list[str]()
+    undecided = list[str]()
     for start in range(0, len(ids), TOGETHER):
         part = ids[start : start + TOGETHER]
         for job, stored in zip(part, await jobs.port.get([JOB + job for job in part]), strict=True):
-            if (status := status_in(stored)) is not None and status.is_final:
+            status = status_in(stored)
+            if status is not None and status.is_final:
                 counts[status.phase] += 1
             else:
-                others.append(job)
+                undecided.append(job)
     # Only the queue knows of a purge. Asking it costs much more, so that ends at the first unfinished job.
-    while others and not counts["unfinished"]:
-        step = min(AT_ONCE, 1 + counts["expired"] + counts["unknown"])
-        counts.update(await jobs.port.together([state_of(job) for job in others[:step]]))
-        del others[:step]
-    counts["unfinished"] += len(others)
+    while undecided and not counts["unfinished"]:
+        at_once = min(AT_ONCE, 1 + counts["expired"] + counts["unknown"])
+        counts.update(await jobs.port.together([state_of(job) for job in undecided[:at_once]]))
+        del undecided[:at_once]
+    counts["unfinished"] += len(undecided)
     return dict(counts)

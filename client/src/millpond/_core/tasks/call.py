@@ -188,7 +188,26 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     @property
     def first_due_ms(self) -> int | None:
         """When the job was planned to begin."""
-        return self.planned_ms if self.is_resumed else self.due_ms
+        if self.is_resumed:
+            return self.planned_ms
+        return self.due_ms
+
+    @property
+    def runnable_ms(self) -> int:
+        """From when this message may run: when it is due, but not before it was enqueued."""
+        return max(self.enqueued_ms, self.due_ms or 0)
+
+    @property
+    def has_relative_delay(self) -> bool:
+        """Whether `due_ms`, if there is one, is the end of a duration, and not a date that the caller has
+        named.
+        """
+        return self.is_resumed or not self.is_for_date
+
+    @property
+    def is_continuation(self) -> bool:
+        """Whether the job runs after the members of a batch."""
+        return self.batch_size is not None
 
     @property
     def queue(self) -> str:
@@ -224,8 +243,8 @@ class TaskInfo(Struct, frozen=True, kw_only=True):
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        found: dict[str, Any] = json.decode(encode(self))
-        return found
+        fields: dict[str, Any] = json.decode(encode(self))
+        return fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +260,7 @@ class Options:
     debounce: Duration | None = None
 
     def __post_init__(self) -> None:
-        if sum(each is not None for each in (self.delay, self.at, self.debounce)) > 1:
+        if sum(option is not None for option in (self.delay, self.at, self.debounce)) > 1:
             raise TypeError("give only one of delay=, at= and debounce=")
         if self.debounce is not None:
             checked_ms(self.debounce, "debounce")
@@ -259,8 +278,11 @@ class Options:
         """When the job is due; None for at once."""
         if self.at is not None:
             return milliseconds(self.at, "at")
-        delay = self.debounce if self.delay is None else self.delay
-        return None if delay is None else now_ms + delay_ms(delay)
+        if self.delay is not None:
+            return now_ms + delay_ms(self.delay)
+        if self.debounce is not None:
+            return now_ms + delay_ms(self.debounce)
+        return None
 
 
 encode: Final = json.Encoder().encode
@@ -270,7 +292,9 @@ _decode_call: Final = json.Decoder(TaskCall).decode
 def decode_call(value: bytes) -> TaskCall:
     """Decode a message. Raises ValueError."""
     call = _decode_call(value)
-    return replace(call, token=call.token.removeprefix(_OWNED)) if call.claim is not None else call
+    if call.claim is None:
+        return call
+    return replace(call, token=call.token.removeprefix(_OWNED))
 
 
 def message_of(call: TaskCall, token: str) -> bytes:
@@ -292,7 +316,9 @@ def check_call(call: TaskCall) -> None:
 
 def is_id(text: object) -> bool:
     """Whether a job can have this id."""
-    return isinstance(text, str) and 0 < len(text) <= ID_CHARACTERS_MAX and text.isprintable()
+    if not isinstance(text, str):
+        return False
+    return 0 < len(text) <= ID_CHARACTERS_MAX and text.isprintable()
 
 
 def check_name(what: str, text: object) -> None:
@@ -321,7 +347,10 @@ def check_queue_name(name: str) -> None:
 def lane_of(task: TaskInfo, queue: str | None = None) -> str:
     """Return where a task's jobs wait. A rate holds for a whole topic, so a task with one has its own."""
     queue = queue or task.queue
-    return queue if task.rate is None else f"{queue}.task-{re.sub(r'[^A-Za-z0-9_-]', '-', task.name)}"
+    if task.rate is None:
+        return queue
+    task_name = re.sub(r"[^A-Za-z0-9_-]", "-", task.name)
+    return f"{queue}.task-{task_name}"
 
 
 def queue_of(lane: str) -> str:
@@ -338,9 +367,24 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
     is_debounced = options.debounce is not None
     if due_ms is not None and due_ms > now_ms + AHEAD_MS_MAX:
         raise ValueError("a job cannot be due more than ten years ahead")
-    template = task.unique or (ALL_ARGUMENTS if is_debounced and options.id is None else None)
-    names = () if template is None else (task.name, *task.aliases)
-    keys = [key_of(task, template or "", arguments, name) for name in names]
+
+    # The template names the arguments by which two calls count as the same.
+    template = task.unique or None
+    is_debounced_by_arguments = is_debounced and options.id is None
+    if template is None and is_debounced_by_arguments:
+        template = ALL_ARGUMENTS
+    key = ""
+    former_keys: tuple[str, ...] = ()
+    if template is not None:
+        key = key_of(task, template, arguments, task.name)
+        former_keys = tuple(key_of(task, template, arguments, alias) for alias in task.aliases)
+
+    expires_ms = None
+    if options.ttl is not None:
+        expires_ms = max(due_ms or 0, now_ms) + ttl_ms(options.ttl)
+    fair = ""
+    if task.fair is not None:
+        fair = key_of(task, task.fair, arguments, FAIR)[:16]
     return TaskCall(
         options.id or new_id,
         task.name,
@@ -350,20 +394,22 @@ def call_of(task: TaskInfo, arguments: bytes, options: Options, new_id: str, now
         round(task.keep * 1000),
         due_ms=due_ms,
         is_for_date=options.at is not None,
-        expires_ms=None if options.ttl is None else max(due_ms or 0, now_ms) + ttl_ms(options.ttl),
+        expires_ms=expires_ms,
         priority=options.priority or task.priority,
-        key=keys[0] if keys else "",
-        former_keys=tuple(keys[1:]),
+        key=key,
+        former_keys=former_keys,
         is_strict=arguments != b"{}",
         is_unique=task.unique is not None,
         is_debounced=is_debounced,
-        fair="" if task.fair is None else key_of(task, task.fair, arguments, FAIR)[:16],
+        fair=fair,
     )
 
 
 def headers_of(call: bytes) -> dict[str, bytes] | None:
     """Return the headers of the message with this encoded call."""
-    if b'"fair":' in call and (fair := _decode_call(call).fair):
+    if b'"fair":' not in call:  # this spares most messages the decoding
+        return None
+    if fair := _decode_call(call).fair:
         return {FAIR: fair.encode()}
     return None
 
@@ -381,10 +427,10 @@ def checked_arguments(task: TaskInfo, given: Mapping[str, Any]) -> bytes:
 
 def check_names(task: TaskInfo, given: Mapping[str, Any]) -> None:
     """Raise InvalidArguments if an argument is missing, or the task has no such parameter."""
-    for each in task.parameters:
-        if each.is_required and each.name not in given:
-            raise InvalidArguments(task=task.name, argument=each.name, reason="it is missing")
-    for name in given.keys() - {each.name for each in task.parameters}:
+    for parameter in task.parameters:
+        if parameter.is_required and parameter.name not in given:
+            raise InvalidArguments(task=task.name, argument=parameter.name, reason="it is missing")
+    for name in given.keys() - {parameter.name for parameter in task.parameters}:
         raise InvalidArguments(task=task.name, argument=str(name), reason="there is no such parameter")
 
 
@@ -396,7 +442,8 @@ def fields_of(template: str) -> list[list[str]]:
     paths = []
     for _, field, form, conversion in Formatter().parse(template):
         if field is not None:
-            if form or conversion or not _FIELD.fullmatch(field):
+            is_formatted = form or conversion
+            if is_formatted or not _FIELD.fullmatch(field):
                 raise ValueError("a field is a parameter, or an attribute of one such as {order.customer}")
             paths.append(field.split("."))
     return paths
@@ -408,9 +455,12 @@ def key_of(task: TaskInfo, template: str, arguments: bytes, alias: str = "") -> 
 
     The digest is made from JSON, so that a caller without the task's code gets the same one.
     """
-    values = {each.name: each.default for each in task.parameters} | json.decode(arguments)
+    values = {parameter.name: parameter.default for parameter in task.parameters} | json.decode(arguments)
     parts: list[Any] = [alias or task.name]
-    for path in [[]] if template == ALL_ARGUMENTS else fields_of(template):
+    paths: list[list[str]] = [[]]  # the empty path names the whole object
+    if template != ALL_ARGUMENTS:
+        paths = fields_of(template)
+    for path in paths:
         value: Any = values
         for name in path:
             if not isinstance(value, dict) or name not in value:

@@ -56,7 +56,10 @@ def indexes_of(stored: Sequence[str], calls: Sequence[Sequence[str]]) -> list[in
     children: dict[str, deque[int]] = defaultdict(deque)
     for index, digest in enumerate(stored):
         children[digest].append(index)
-    return [next((children[it].popleft() for it in digests if children[it]), None) for digests in calls]
+    return [
+        next((children[wanted].popleft() for wanted in digests if children[wanted]), None)
+        for digests in calls
+    ]
 
 
 def unfinished(history: JobHistory, entry: Entry) -> list[int]:
@@ -82,12 +85,15 @@ def outcome_of(done: Entry, ended: Mapping[int, Entry], *, is_overdue: bool) -> 
         has_late_failure = any(child.at_ms >= done.until_ms for child in failed)
         # The clock of a child's owner may be behind the one by which the child was cancelled.
         has_cancelled_child = any(child.error is not None and not child.error.type for child in failed)
-        if has_late_failure or (is_overdue and has_cancelled_child):
+        is_cancelled_by_timeout = is_overdue and has_cancelled_child
+        if has_late_failure or is_cancelled_by_timeout:
             message = f"the jobs of step {done.name!r} have not ended in time"
             timeout = Raised("TimeoutError", message, "", _TIMEOUT, Raw(encode([message])), Raw(b"{}"))
             return replace(done, state="held", at_ms=done.until_ms, error=timeout)
     done = replace(done, at_ms=max([done.at_ms, *(child.at_ms for child in ended.values())]))
-    return replace(done, state="held", error=failed[0].error) if failed else done
+    if failed:
+        return replace(done, state="held", error=failed[0].error)
+    return done
 
 
 async def enqueue(
@@ -102,17 +108,19 @@ async def enqueue(
         part = indexes[start : start + TOGETHER]
         statuses: list[Status | None] = [None] * len(part)
         if not is_new:
-            statuses = [
-                status_in(it) for it in await jobs.port.get([JOB + id_of_member(batch, at) for at in part])
-            ]
+            keys = [JOB + id_of_member(batch, at) for at in part]
+            statuses = [status_in(stored) for stored in await jobs.port.get(keys)]
 
         commands = []
         for at, status in zip(part, statuses, strict=True):
             member = Member(batch, at, entry.index, True, is_watched=True)
             watcher = Watcher(parent, member, entry.name, entry.tries)
-            if status is not None and status.owned is not None and watcher in status.owned.watchers:
+            if status is None:
+                call = _new_child(entry, calls, member)
+            elif status.owned is not None and watcher in status.owned.watchers:
                 continue
-            call = _new_child(entry, calls, member) if status is None else status.call
+            else:
+                call = status.call
             commands.append(Enqueue(call.id, call, as_worker.request(is_stored=True, watcher=watcher)))
         await as_worker.enqueue_owned(commands)
 
@@ -120,4 +128,5 @@ async def enqueue(
 def _new_child(entry: Entry, calls: Sequence[TaskCall], member: Member) -> TaskCall:
     if len(calls) != entry.index:
         raise InvalidRequest(reason=f"the step {entry.name!r} had {entry.index} jobs, and now {len(calls)}")
-    return members_of([calls[member.index]], member, entry.started_ms, is_named=True)[0]
+    (child,) = members_of([calls[member.index]], member, entry.started_ms, is_named=True)
+    return child

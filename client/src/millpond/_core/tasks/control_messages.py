@@ -23,18 +23,16 @@ def schedule_tick(token: str, job: TaskCall, content: object) -> TaskCall:
     """Return a tick that has `content` as its arguments. It waits in the queue of `job`, with the same
     priority and fairness, but under no rate.
     """
-    task = f"{_PREFIX}schedule:{token}"
-    arguments = Raw(encode(content))
     return TaskCall(
-        token,
-        task,
-        job.queue,
-        arguments,
-        job.enqueued_ms,
-        0,
-        "tick",
-        token,
-        job.due_ms,
+        id=token,
+        task=f"{_PREFIX}schedule:{token}",
+        lane=job.queue,
+        arguments=Raw(encode(content)),
+        enqueued_ms=job.enqueued_ms,
+        keep_ms=0,
+        kind="tick",
+        token=token,
+        due_ms=job.due_ms,
         priority=job.priority,
         fair=job.fair,
     )
@@ -42,5 +40,8 @@ def schedule_tick(token: str, job: TaskCall, content: object) -> TaskCall:
 
 def purpose_of(call: TaskCall) -> str:
     """Return what a control message is for: `schedule`, `edit` or `wake`. It is empty for other messages."""
-    has_purpose = not call.keep_ms and call.task.startswith(_PREFIX) and call.kind != "reminder"
-    return call.task.split(":")[1] if has_purpose else ""
+    if call.keep_ms or not call.task.startswith(_PREFIX):
+        return ""
+    if call.kind == "reminder":
+        return ""
+    return call.task.split(":")[1]

@@ -16,8 +16,9 @@ def is_delayed_by_clock_ahead(call: TaskCall, due_ms: int, now_ms: int) -> bool:
     `due_ms` is when the job is due by the clock that has stored it. `call.due_ms` is the same by the
     caller's.
     """
-    has_delay = call.is_resumed or not call.is_for_date
-    return (has_delay and is_ahead(call.enqueued_ms, now_ms)) or is_ahead(due_ms, call.due_ms or due_ms)
+    if call.has_relative_delay and is_ahead(call.enqueued_ms, now_ms):
+        return True
+    return is_ahead(due_ms, call.due_ms or due_ms)
 
 
 def wait_left_ms(
@@ -30,14 +31,16 @@ def wait_left_ms(
     """
     if delayed_at_ms and not is_ahead(delayed_at_ms, now_ms):
         return None
-    rest_of_delay_ms = due_ms - delayed_at_ms - waited_ms if delayed_at_ms else None
+    rest_of_delay_ms = None
+    if delayed_at_ms:
+        rest_of_delay_ms = due_ms - delayed_at_ms - waited_ms
     try:
         call = decode_call(value or b"")
-    except (ValueError, RecursionError):
+    except (ValueError, RecursionError):  # the message is not a job
         return rest_of_delay_ms
 
     # A job has the times of its caller too, and says whether it waits for a date.
-    has_delay = call.is_resumed or not call.is_for_date
+    has_delay = call.has_relative_delay
     callers_due_ms = call.due_ms or due_ms
     if has_delay and delayed_at_ms:
         return rest_of_delay_ms

@@ -14,7 +14,7 @@ condition that it is unchanged.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -62,6 +62,13 @@ class Ticks(Struct, frozen=True):
         return f"{self.queue}/{key_of_ticks(self.task)}"
 
 
+class FormerTicks(NamedTuple):
+    """The ticks that a task has had, and up to when their runs have jobs. It is stored as an array."""
+
+    ticks: Ticks
+    checked_ms: int
+
+
 class Plan(Struct, omit_defaults=True):
     """When one task runs, or ran until its schedule was removed."""
 
@@ -75,13 +82,17 @@ class Plan(Struct, omit_defaults=True):
     changed_ms: int = 0
     unchecked_ms: int | None = None
     """The runs after this time may lack their jobs."""
-    before: tuple[Ticks, int] | None = None
+    before: FormerTicks | None = None
     """The previous ticks. If they come back, as in a rollback, their missed runs are made up."""
 
     def doubt(self, since_ms: int, now_ms: int) -> None:
         """Note that the runs after `since_ms` have to be checked."""
         self.unchecked_ms = min(self.unchecked_ms or since_ms, since_ms)
         self.changed_ms = now_ms
+
+    def is_decided_by(self, release: str) -> bool:
+        """Whether this is the newest living release that serves the task."""
+        return self.releases[-1:] == [release]
 
 
 class Deploys(Struct, omit_defaults=True):
@@ -132,8 +143,10 @@ class Deploys(Struct, omit_defaults=True):
         for plan in self.plans.values():
             plan.since_ms = corrected(plan.since_ms)
             plan.changed_ms = corrected(plan.changed_ms)
-            plan.unchecked_ms = plan.unchecked_ms and corrected(plan.unchecked_ms)
-            plan.before = plan.before and (plan.before[0], corrected(plan.before[1]))
+            if plan.unchecked_ms:
+                plan.unchecked_ms = corrected(plan.unchecked_ms)
+            if plan.before is not None:
+                plan.before = FormerTicks(plan.before.ticks, corrected(plan.before.checked_ms))
         self.removed = {name: corrected(at_ms) for name, at_ms in self.removed.items()}
         if wrong:
             self.revision += 1
@@ -145,10 +158,8 @@ class Deploys(Struct, omit_defaults=True):
         """
         self.unstored_starts_ms = self.last_unstored_start_ms
         speakers = self.releases.setdefault(name, Release(queues)).speakers
-        heard = [at_ms for each in self.releases.values() for at_ms in each.speakers.values()]
-        if not is_start and now_ms - max(heard, default=0) > GONE_MS - 2 * BEAT_MS:  # the cluster was away
-            for each in self.releases.values():
-                each.speakers |= dict.fromkeys(each.speakers, now_ms - GONE_MS + 2 * BEAT_MS)
+        if not is_start:
+            self._excuse_outage(now_ms)
         if worker not in speakers and len(speakers) >= SPEAKERS:
             quietest = min(speakers, key=speakers.__getitem__)
             if not is_start and now_ms - speakers[quietest] < 2 * BEAT_MS:
@@ -156,20 +167,47 @@ class Deploys(Struct, omit_defaults=True):
             del speakers[quietest]
         if now_ms - speakers.get(worker, 0) >= BEAT_MS:
             speakers[worker] = now_ms
-        for each in self.releases.values():
-            each.speakers = {it: at_ms for it, at_ms in each.speakers.items() if now_ms - at_ms < GONE_MS}
-        if (living := [it for it, each in self.releases.items() if each.speakers]) != self.living:
-            self.living, self.revision = living, self.revision + 1
-        for gone in [it for it, each in self.releases.items() if not each.speakers][:-RELEASES_MAX]:
-            del self.releases[gone]
+        self._forget_silent(now_ms)
         return True
+
+    def _excuse_outage(self, now_ms: int) -> None:
+        """If no worker at all was heard for long, the cluster was away. Give each speaker two more
+        heartbeats.
+        """
+        heard = [at_ms for release in self.releases.values() for at_ms in release.speakers.values()]
+        excused_ms = now_ms - GONE_MS + 2 * BEAT_MS
+        if max(heard, default=0) < excused_ms:
+            for release in self.releases.values():
+                release.speakers |= dict.fromkeys(release.speakers, excused_ms)
+
+    def _forget_silent(self, now_ms: int) -> None:
+        """Drop the speakers that count as dead, and the oldest releases without a speaker."""
+        for release in self.releases.values():
+            release.speakers = {
+                worker: at_ms for worker, at_ms in release.speakers.items() if now_ms - at_ms < GONE_MS
+            }
+        living = [name for name, release in self.releases.items() if release.speakers]
+        if living != self.living:
+            self.living = living
+            self.revision += 1
+        gone = [name for name, release in self.releases.items() if not release.speakers]
+        for name in gone[:-RELEASES_MAX]:
+            del self.releases[name]
 
     def leave(self, name: str, worker: str, now_ms: int) -> None:
         """Note that a worker has stopped. Others of its release, who were no speakers, get time to take its
         place.
         """
-        if name in self.releases and worker in (speakers := self.releases[name].speakers):
-            speakers[worker] = now_ms - GONE_MS + (BEAT_MS if len(speakers) >= SPEAKERS else -BEAT_MS)
+        if name not in self.releases:
+            return
+        speakers = self.releases[name].speakers
+        if worker not in speakers:
+            return
+        may_have_others = len(speakers) >= SPEAKERS
+        if may_have_others:
+            speakers[worker] = now_ms - GONE_MS + BEAT_MS  # it counts as alive for one more heartbeat
+        else:
+            speakers[worker] = now_ms - GONE_MS - BEAT_MS  # it counts as dead at once
 
     def decide(self, release: str, served: Sequence[TaskInfo], now_ms: int) -> None:
         """Make the changes that are up to this release."""
@@ -179,35 +217,47 @@ class Deploys(Struct, omit_defaults=True):
                 self.plans[name] = Plan(ticks, now_ms, unchecked_ms=now_ms)
                 self.revision += 1
         for name, plan in list(self.plans.items()):
-            plan.releases = [
-                it for it in self.living if it in plan.releases or (it == release and name in own)
-            ]
-            if plan.releases[-1:] == [release]:
+            serving = set(plan.releases)
+            if name in own:
+                serving.add(release)
+            plan.releases = [living for living in self.living if living in serving]
+            if plan.is_decided_by(release):
                 self._change(plan, _ticks_of(own[name]), now_ms)
             elif not plan.releases and self.releases[release].serves(plan.ticks.queue):
                 self._change(plan, None, now_ms)
-            if not (plan.is_on or plan.releases) and now_ms - plan.changed_ms > MISSED_MS:
+            is_needed = plan.is_on or plan.releases
+            if not is_needed and now_ms - plan.changed_ms > MISSED_MS:
                 del self.plans[name]
         wanted = set(self.wanted)
         self.removed = {
-            it: at for it, at in self.removed.items() if it not in wanted and now_ms - at < MISSED_MS
+            name: at_ms
+            for name, at_ms in self.removed.items()
+            if name not in wanted and now_ms - at_ms < MISSED_MS
         }
 
     def _change(self, plan: Plan, ticks: Ticks | None, now_ms: int) -> None:
         """Give a plan other ticks, or switch it off with None."""
-        if ticks == (plan.ticks if plan.is_on else None):
+        current = plan.ticks if plan.is_on else None
+        if ticks == current:
             return
         self.revision += 1
         self.removed[plan.ticks.name] = now_ms  # unless it is still wanted
         plan.doubt(max(plan.since_ms, now_ms - BEAT_MS), now_ms)  # a run may be due and not sent yet
         plan.is_on = ticks is not None
-        if ticks is not None and ticks != plan.ticks:
-            before = plan.before
-            plan.before = (plan.ticks, plan.unchecked_ms or now_ms)
-            has_run = next_run(plan.ticks.when, plan.since_ms) <= now_ms  # in place of the earlier ticks
-            plan.unchecked_ms = before[1] if before and before[0] == ticks and not has_run else now_ms
-            plan.ticks = ticks
-            plan.since_ms = now_ms
+        if ticks is None or ticks == plan.ticks:
+            return
+
+        former = plan.before
+        plan.before = FormerTicks(plan.ticks, plan.unchecked_ms or now_ms)
+        has_run = next_run(plan.ticks.when, plan.since_ms) <= now_ms
+        plan.unchecked_ms = now_ms
+        # If the former ticks come back before their replacement has had a run, they go on where they stopped.
+        if former is not None and not has_run:
+            former_ticks, checked_ms = former
+            if former_ticks == ticks:
+                plan.unchecked_ms = checked_ms
+        plan.ticks = ticks
+        plan.since_ms = now_ms
 
     def doubt(self, since_ms: int, now_ms: int) -> None:
         """Note that somebody may have removed any schedule since this time."""
@@ -218,13 +268,17 @@ class Deploys(Struct, omit_defaults=True):
 
     def decided_by(self, release: str) -> dict[str, Plan]:
         """Return the plans that this release has to keep running."""
-        return {it: plan for it, plan in self.plans.items() if plan.is_on and plan.releases[-1:] == [release]}
+        return {name: plan for name, plan in self.plans.items() if plan.is_on and plan.is_decided_by(release)}
 
     def note_applied(self, release: str, at_ms: int) -> None:
         """Note that a release has declared this revision, and that its runs up to a time have jobs."""
-        self.releases[release].applied, self.releases[release].applied_ms = self.revision, at_ms
+        self.releases[release].applied = self.revision
+        self.releases[release].applied_ms = at_ms
         for plan in self.decided_by(release).values():
-            plan.unchecked_ms = at_ms if at_ms - plan.changed_ms < SETTLE_MS else None
+            if at_ms - plan.changed_ms < SETTLE_MS:
+                plan.unchecked_ms = at_ms
+            else:
+                plan.unchecked_ms = None
 
 
 def first_name(task: TaskInfo) -> str:

@@ -55,8 +55,9 @@ async def with_reason(port: Port, view: View, *, all_results: bool = False) -> J
         except MillpondError as error:  # the rest of the answer still holds
             return dataclasses.replace(info, why=f"It waits in its queue, which cannot be read: {error}.")
         reason = queue_reason(view, conditions, port.now_ms())
-    is_undoing = view.status.owned is not None and bool(view.status.owned.undoing)
-    why = f"It is cancelled, and undoes its steps. {reason.why}" if is_undoing else reason.why
+    why = reason.why
+    if view.status.is_undoing:
+        why = f"It is cancelled, and undoes its steps. {why}"
     return dataclasses.replace(info, waits_for=reason.waits_for, why=why)
 
 
@@ -65,7 +66,9 @@ async def _released_workers_reason(port: Port, view: View) -> Reason | None:
     and cannot store why (rule J9).
     """
     status, found = view
-    if status.owned is None or found is None or found.place != "waiting" or found.failures:
+    if status.owned is None or found is None:
+        return None
+    if found.place != "waiting" or found.failures:
         return None
     workers = await running_workers(port)
     if workers.has_todays or not workers.has_released:
@@ -76,7 +79,9 @@ async def _released_workers_reason(port: Port, view: View) -> Reason | None:
 async def with_steps(port: Port, view: View, *, all_results: bool = False) -> JobInfo:
     """Describe one job with its steps."""
     (info,) = await described(port, [view])
-    if view.status.has_steps or (info.attempts and info.state != "done"):
+    # A released worker may have stored steps although the status does not say so.
+    may_have_unflagged_steps = info.attempts and info.state != "done"
+    if view.status.has_steps or may_have_unflagged_steps:
         history = await whole_history(port, view.status, all_results=all_results)
         return dataclasses.replace(info, steps=steps_of(history), unread_messages=history.unread_messages)
     return info
@@ -90,14 +95,20 @@ async def whole_history(
     """
     call = status.call
     owned = status.owned
-    is_released = owned is None or owned.has_released_steps or status.has_released_message
-    if is_released and imports:
-        await import_history(port, call, is_last=True)
+    has_unimported_steps = owned is None or owned.has_released_steps
+    may_have_released_steps = has_unimported_steps or status.has_released_message
+    value_bytes_max = None if all_results else SHOWN_BYTES_MAX
+    if imports:
+        if may_have_released_steps:
+            await import_history(port, call, is_last=True)
+        return await read_history(port, call, value_bytes_max)
+
     history = JobHistory(call)
-    if owned is not None or imports:
-        history = await read_history(port, call, None if all_results else SHOWN_BYTES_MAX)
-    for entry in await entries_of_released(port, call) if is_released and not imports else ():
-        history.apply(entry)
+    if owned is not None:
+        history = await read_history(port, call, value_bytes_max)
+    if may_have_released_steps:
+        for entry in await entries_of_released(port, call):
+            history.apply(entry)
     return history
 
 
@@ -108,13 +119,18 @@ async def described(port: Port, views: Sequence[View]) -> list[JobInfo]:
         if status.awaits_batch and (size := status.call.batch_size):
             counts = Progress(await _finished_members(port, status), size, "jobs of its batch have finished")
             infos[index] = dataclasses.replace(infos[index], progress=counts)
+
     running = [index for index, info in enumerate(infos) if info.state == "running"]
+    if not running:
+        return infos
     keys = [key(infos[at].id, infos[at].attempts) for at in running for key in (progress_key, start_key)]
-    found = [stored.value for stored in await port.get(keys)] if keys else []
-    for index, reported, start in zip(running, found[::2], found[1::2], strict=True):
-        is_resumed = views[index].status.call.is_resumed
-        earlier = infos[index].progress if is_resumed else None
-        progress = earlier if reported is None else _decode_progress(reported)
+    values = [stored.value for stored in await port.get(keys)]
+    for index, reported, start in zip(running, values[::2], values[1::2], strict=True):
+        progress: Progress | None = None
+        if reported is not None:
+            progress = _decode_progress(reported)
+        elif views[index].status.call.is_resumed:  # the progress of an earlier pass still holds
+            progress = infos[index].progress
         started_at = None if start is None else time_of(int(start))
         infos[index] = dataclasses.replace(infos[index], progress=progress, started_at=started_at)
     return infos
@@ -123,18 +139,20 @@ async def described(port: Port, views: Sequence[View]) -> list[JobInfo]:
 async def _finished_members(port: Port, status: Status) -> int:
     """Return how many members of a continuation's batch have finished, whoever counts them."""
     call = status.call
-    if status.owned is not None and isinstance(members := await ask(port, ReadMembers(call.id)), Members):
-        return members.count
+    if status.owned is not None:
+        answer = await ask(port, ReadMembers(call.id))
+        if isinstance(answer, Members):
+            return answer.count
     return len(await released_members.member_ids(port, call.id, call.batch_size or 0))
 
 
 async def member_ids(port: Port, then: TaskCall) -> list[str]:
     """Return the jobs of a continuation's batch that have finished, in the order of their arguments."""
     size = then.batch_size or 0
-    chunks = await ask_all(
-        port, [ReadMembers(then.id, number) for number in range(-(-size // MEMBERS_PER_CHUNK))]
-    )
+    chunk_count = -(-size // MEMBERS_PER_CHUNK)
+    chunks = await ask_all(port, [ReadMembers(then.id, number) for number in range(chunk_count)])
     ids = [job for chunk in chunks if isinstance(chunk, Members) for job in chunk.ids]
     if len(ids) == size:
         return ids
+    # A released SDK may have counted the batch instead of the owner.
     return max(ids, await released_members.member_ids(port, then.id, size), key=len)

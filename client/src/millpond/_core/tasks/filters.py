@@ -16,7 +16,7 @@ from millpond.wire.errors import InvalidConfig
 
 _DEFAULTS: Final[dict[str, tuple[State, ...]]] = {
     "retry": ("failed",),
-    "cancel": ("scheduled", "retrying", "queued"),  # as jobs move, so that none slips through
+    "cancel": ("scheduled", "retrying", "queued"),  # in the order that jobs move, so that none is missed
 }
 """For each action: the states of the jobs that it changes if the caller names none."""
 _OTHERS: Final[dict[str, tuple[State, ...]]] = {"retry": ("cancelled", "expired"), "cancel": ("running",)}
@@ -54,15 +54,17 @@ class JobFilter:
             return False
         if self.task not in (None, info.task, info.task.rpartition(".")[2]):
             return False
-        if self.failure is not None and ((kind := failure_kind(info)) is None or kind.id != self.failure):
-            return False
+        if self.failure is not None:
+            kind = failure_kind(info)
+            if kind is None or kind.id != self.failure:
+                return False
         if not (self.text or self.field):
             return True
         arguments = encode(info.arguments)
-        errors = (f"{each.type}: {each.message}" for each in info.errors)
-        return has_field(self.field, arguments) and has_text(
-            self.text, info.id, info.task, arguments, *errors
-        )
+        if not has_field(self.field, arguments):
+            return False
+        errors = (f"{error.type}: {error.message}" for error in info.errors)
+        return has_text(self.text, info.id, info.task, arguments, *errors)
 
 
 def is_chosen(info: JobInfo, wanted: JobFilter, action: str) -> bool:
@@ -78,6 +80,9 @@ def states_for(action: str, state: State | None) -> tuple[State, ...]:
     """Return the states of the jobs that an action is to change. Raises InvalidConfig."""
     if action not in _DEFAULTS:
         raise InvalidConfig(key="action", reason=f"{action!r} is not retry or cancel")
-    if state not in (None, *(possible := (*_DEFAULTS[action], *_OTHERS[action]))):
+    if state is None:
+        return _DEFAULTS[action]
+    possible = (*_DEFAULTS[action], *_OTHERS[action])
+    if state not in possible:
         raise InvalidConfig(key="state", reason=f"to {action} jobs, it must be {' or '.join(possible)}")
-    return _DEFAULTS[action] if state is None else (state,)
+    return (state,)

@@ -240,20 +240,25 @@ class JobHistory:
             case "drop":
                 return entry.index >= self.generation
             case "sent":
-                return entry.name not in self.signals and (known is None or known.state != "timed_out")
+                has_timed_out = known is not None and known.state == "timed_out"
+                return entry.name not in self.signals and not has_timed_out
             case "child":
                 return entry.index not in self.children.get(entry.name, ())
             case "calls":
                 return entry.name not in self.waits
             case "expired":
-                return all(it.index != entry.index for it in self.expiries.get(entry.name, ()))
+                return all(expiry.index != entry.index for expiry in self.expiries.get(entry.name, ()))
             case "timed_out" if entry.kind == "signal" and entry.name in self.signals:
-                return entry.is_released and not (known is not None and known.is_outcome)
-        if known is not None and known.is_outcome:
+                # The signal came first, but a released pass may have gone on from the timeout (rule J9).
+                has_outcome = known is not None and known.is_outcome
+                return entry.is_released and not has_outcome
+        if known is not None and known.is_outcome:  # only a cancellation can replace an outcome
             return entry.cancellation is not None and known.state != "failed"
         if entry.state == "waiting":
             begun = self.waits.get(entry.name)
-            return begun is None or entry.tries > begun.tries or is_ahead(begun.at_ms, entry.at_ms)
+            if begun is None or entry.tries > begun.tries:
+                return True
+            return is_ahead(begun.at_ms, entry.at_ms)  # it corrects a wrong clock's start (rule S5)
         return known != entry
 
     def apply(self, entry: Entry) -> None:
@@ -299,12 +304,15 @@ class JobHistory:
         self.dropped_ms = entry.at_ms
 
     def _note_failed_try(self, entry: Entry) -> None:
-        if entry.error is not None and entry not in (tries := self.failed_tries.get(entry.name, [])):
+        tries = self.failed_tries.get(entry.name, [])
+        if entry.error is not None and entry not in tries:
             self.failed_tries[entry.name] = [*tries, entry][-FAILED_TRIES_MAX:]
 
     def names_from(self, first: str) -> list[str]:
         """Return the name of a step and of all later ones. A name that no step has, such as a signal's, comes
         alone.
         """
-        names = list(self.steps) if first in self.steps else [first]
+        if first not in self.steps:
+            return [first]
+        names = list(self.steps)
         return names[names.index(first) :]

@@ -22,15 +22,15 @@ NEIGHBOURS: Final = 1000
 UNIQUE: Final = "unique:"
 """The prefix of unique keys in the state topic."""
 
-_ENDS: Final = tuple(b"%02x" % number for number in range(256))
+_SUFFIXES: Final = tuple(b"%02x" % number for number in range(256))
 
 
 def placed(start: str, partition: int, prefix: str = JOB) -> str:
     """Append two hexadecimal digits to `start`, chosen so that the key `prefix + id` lies in `partition`."""
     key = (prefix + start).encode()
-    for end in _ENDS:
-        if partition_for(key + end, STATE_PARTITIONS) == partition:
-            return start + end.decode()
+    for suffix in _SUFFIXES:
+        if partition_for(key + suffix, STATE_PARTITIONS) == partition:
+            return start + suffix.decode()
     return f"{start}00"
 
 

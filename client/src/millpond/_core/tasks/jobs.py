@@ -44,7 +44,7 @@ from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, too_man
 from millpond._core.tasks.released.histories import close_signal, copy_signal, import_history
 from millpond._core.tasks.released.notes import after_released_edit, found_by_released, note_waiting_edit
 from millpond._core.tasks.released.workers import running_workers
-from millpond._core.tasks.status import JobInfo, State, Status, View, concluded, remembered_ms
+from millpond._core.tasks.status import JobInfo, State, Status, View, concluded, remembered_ms, stamp_of
 from millpond.wire.errors import (
     Forbidden,
     InvalidRequest,
@@ -87,10 +87,12 @@ class Jobs:
         """Send messages that no owner knows of."""
         now_ms = self.port.now_ms()
         if self._is_worker:
-            calls = [replace(it, is_follow_up=True) for it in calls]
+            calls = [replace(call, is_follow_up=True) for call in calls]
         messages = [
-            Outgoing(it.lane, it.message_key, encode(it), it.priority, max(0, (it.due_ms or 0) - now_ms))
-            for it in calls
+            Outgoing(
+                call.lane, call.message_key, encode(call), call.priority, max(0, (call.due_ms or 0) - now_ms)
+            )
+            for call in calls
         ]
         try:
             await self.port.append(messages)
@@ -98,7 +100,7 @@ class Jobs:
             if not self._is_worker:
                 raise
             # The messages that fill the queue may be waiting for this one. A full queue takes scheduled ones.
-            await self.port.append([each._replace(delay_ms=1) for each in messages])
+            await self.port.append([message._replace(delay_ms=1) for message in messages])
 
     def request(self, **options: object) -> Request:
         """Return a new request of this caller. `options` are further fields of `Request`."""
@@ -117,13 +119,15 @@ class Jobs:
         - `is_stored`: the same call may come twice, and after later calls.
         - `skips_overlap`: make no job if another job had the unique key when this call was due.
         """
-        if not (is_named or is_stored or call.key):
+        may_be_known = is_named or is_stored
+        if not (may_be_known or call.key):  # a plain job needs no owner
             await self.send([call])
             return Enqueued(call.id, is_new=True)
         if call.is_debounced and not is_stored:
             call = await after_released_edit(self.port, call)
         request = self.request(is_named=is_named, is_stored=is_stored, skips_overlap=skips_overlap)
-        return (await self.enqueue_owned([Enqueue(call.id, call, request)]))[0]
+        (enqueued,) = await self.enqueue_owned([Enqueue(call.id, call, request)])
+        return enqueued
 
     async def enqueue_many(
         self,
@@ -140,19 +144,22 @@ class Jobs:
         def command_for(call: TaskCall) -> Enqueue:
             is_noted = is_stored or noted_ms > 0
             member = call.member
-            watcher = Watcher(member.batch, member) if member is not None and member.is_watched else None
+            watcher = None
+            if member is not None and member.is_watched:
+                watcher = Watcher(member.batch, member)
             options = {"is_named": call.id in named, "is_stored": is_noted, "noted_ms": noted_ms}
             return Enqueue(call.id, call, self.request(watcher=watcher, **options))
 
-        found: list[Enqueued] = []
+        enqueued: list[Enqueued] = []
         for start in range(0, len(calls), TOGETHER):
             part = calls[start : start + TOGETHER]
-            if is_stored or any(call.key or call.member or call.id in named for call in part):
-                found += await self.enqueue_owned([command_for(call) for call in part])
+            needs_owners = any(call.key or call.member or call.id in named for call in part)
+            if is_stored or needs_owners:
+                enqueued += await self.enqueue_owned([command_for(call) for call in part])
             else:
                 await self.send(part)
-                found += [Enqueued(call.id, is_new=True) for call in part]
-        return found
+                enqueued += [Enqueued(call.id, is_new=True) for call in part]
+        return enqueued
 
     async def enqueue_owned(self, commands: Sequence[Enqueue]) -> list[Enqueued]:
         """Enqueue jobs through their owners.
@@ -160,27 +167,37 @@ class Jobs:
         No command is sent for a call whose job its owner cannot know: a job that a released SDK has found for
         the same call, or a plain job that has the chosen id.
         """
-        known = await found_by_released(self.port, commands)
+        known_jobs = await found_by_released(self.port, commands)  # by the position of their command
         commands = list(commands)
         for at, command in enumerate(commands):
-            if at in known and command.request.watcher is not None:
-                commands[at] = replace(command, request=replace(command.request, found=known.pop(at)))
-            elif at not in known and await self._is_plain_job(command):
-                known[at] = command.job
-        answers = iter(await ask_all(self.port, [it for at, it in enumerate(commands) if at not in known]))
-        found = []
-        for at in range(len(commands)):
-            answer = Accepted(known[at]) if at in known else next(answers)
+            if at not in known_jobs:
+                if await self._is_plain_job(command):
+                    known_jobs[at] = command.job
+            elif command.request.watcher is not None:
+                # The owner has to note which job stands for this member, so the command is sent after all.
+                commands[at] = replace(command, request=replace(command.request, found=known_jobs.pop(at)))
+
+        to_send = [command for at, command in enumerate(commands) if at not in known_jobs]
+        answers = iter(await ask_all(self.port, to_send))
+        enqueued = []
+        for at, command in enumerate(commands):
+            answer: Answer
+            if at in known_jobs:
+                answer = Accepted(known_jobs[at])
+            else:
+                answer = next(answers)
             assert isinstance(answer, Accepted), "any other answer is a refusal"
-            found.append(Enqueued(answer.job, answer.is_new))
-            if answer.edit_ms and not commands[at].request.is_stored:
-                await note_waiting_edit(self.port, commands[at].call, answer)
-        return found
+            enqueued.append(Enqueued(answer.job, answer.is_new))
+            if answer.edit_ms and not command.request.is_stored:
+                await note_waiting_edit(self.port, command.call, answer)
+        return enqueued
 
     async def _is_plain_job(self, command: Enqueue) -> bool:
         """Whether a chosen id is that of a plain job, which its owner does not know yet."""
         call = command.call
-        if not (command.request.is_named and _GENERATED.fullmatch(call.id)) or await self.read(call.id):
+        # A plain job has a generated id, so no other id is worth a search of the queues.
+        may_be_generated = command.request.is_named and _GENERATED.fullmatch(call.id)
+        if not may_be_generated or await self.read(call.id):
             return False
         try:
             view = await self.inspect(call.id)
@@ -192,7 +209,7 @@ class Jobs:
             )
         return not call.is_debounced
 
-    # --- looking ----------------------------------------------------------------------------------------
+    # --- inspecting -------------------------------------------------------------------------------------
 
     async def inspect(self, job: str, lane: str | None = None) -> View:
         """Return a job as it is now. `lane`: where its message is, if that is known. Raises UnknownJob."""
@@ -204,7 +221,7 @@ class Jobs:
                 view = await self._find_in_queues(job, lane)
             elif status.is_forgotten(self.port.now_ms()):
                 raise UnknownJob(id=job)
-            elif status.has_message and (status.phase == "failed" or not status.is_final):
+            elif status.has_message and status.depends_on_message:
                 found = await self.port.find(status.call.lane, status.call.message_key)
                 view = await self._joined(status, found, is_stored=True)
             else:
@@ -218,11 +235,19 @@ class Jobs:
         status meanwhile.
         """
         now_ms = self.port.now_ms()
-        lanes = await self.port.lanes() if lane is None else [lane]
-        for found in await self.port.together([self.port.find(each, job) for each in lanes]):
-            call = None if found is None else call_in(found)
-            if found is None or call is None or call.id != job or call.token:
+        if lane is None:
+            lanes = await self.port.lanes()
+        else:
+            lanes = [lane]
+        for found in await self.port.together([self.port.find(name, job) for name in lanes]):
+            if found is None:
                 continue
+            call = call_in(found)
+            if call is None or call.id != job:
+                continue
+            if call.token:  # such a message counts only if a status names it
+                continue
+            # A settled message without a status has expired, unless the status of its end is gone already.
             if found.place != "settled" or now_ms < remembered_ms(call):
                 return await self._joined(Status(call), found, is_stored=False)
         if await self.read(job) is None:
@@ -237,30 +262,37 @@ class Jobs:
         """
         job = status.call.id
         stamp = status.stamp if is_stored else ""
-        if status.phase != "failed":
-            if (final := concluded(status, found, self.port.now_ms())) is None:
+        # `expected` is what the job will be once the owner has got the report.
+        if status.phase == "failed":
+            if found is None or found.place in ("dead", "settled"):
+                # A redriven job may have run to its end since its status was read.
+                return await self._unless_changed(View(status), job, stamp)
+            expected = View(replace(status, phase="open"), found)  # its dead letter was redriven
+        else:
+            final = concluded(status, found, self.port.now_ms())
+            if final is None:
                 return View(status, found)
-            is_sent_again = found is None and status.has_owned_message and status.phase == "open"
-            expected = View(status, Found("ready", b"")) if is_sent_again else View(final)
-        elif found is not None and found.place not in ("dead", "settled"):
-            expected = View(replace(status, phase="open"), found)
-        else:  # a redriven job may have run to its end since its status was read
-            return View(status) if await self._has_stamp(job, stamp) else None
+            expected = View(final)
+            is_lost = found is None and status.has_owned_message
+            if is_lost and status.phase == "open":  # the owner produces the message again
+                expected = View(status, Found("ready", b""))
 
+        plain_call = None if is_stored else status.call
         try:
-            await ask(self.port, Report(job, stamp, sighting_of(found), None if is_stored else status.call))
+            await ask(self.port, Report(job, stamp, sighting_of(found), plain_call))
         except InvalidRequest:
             if status.phase != "failed":
                 raise
             return View(status)  # another job has the unique key, so the redrive will be rejected
-        except (Forbidden, TooManyKeys, UnsupportedFormat):  # the owner cannot be told, or cannot store it
-            return expected if await self._has_stamp(job, stamp) else None
-        return expected if await self._has_stamp(job, stamp) else None
+        except (Forbidden, TooManyKeys, UnsupportedFormat):
+            pass  # the owner cannot be told, or cannot store the change, but the view is right
+        return await self._unless_changed(expected, job, stamp)
 
-    async def _has_stamp(self, job: str, stamp: str) -> bool:
-        """Whether a job's status still has this stamp. The empty stamp stands for no status."""
-        status = await self.read(job)
-        return stamp == ("" if status is None else status.stamp)
+    async def _unless_changed(self, view: View, job: str, stamp: str) -> View | None:
+        """Return a view if the job's status still has this stamp, and otherwise None."""
+        if stamp_of(await self.read(job)) != stamp:
+            return None
+        return view
 
     async def info(self, job: str, lane: str | None = None, *, all_results: bool = False) -> JobInfo:
         """Describe one job, and say why it waits if it does."""
@@ -275,7 +307,9 @@ class Jobs:
         """Return `sent`, a call that this process has sent, if the owner may take it for an unfinished job
         when it has no status. That holds only while the status of an ended job would still be stored.
         """
-        return sent if sent is not None and self.port.now_ms() < remembered_ms(sent) else None
+        if sent is None or self.port.now_ms() >= remembered_ms(sent):
+            return None
+        return sent
 
     async def _ask_about(self, command: Cancel | Signal | Message, lane: str | None) -> Answer:
         """Send a command about one job. If the owner lacks the job's message, or the steps that a released
@@ -287,9 +321,11 @@ class Jobs:
         if isinstance(answer, Unknown):
             command = replace(command, call=await self._plain_call(command.job, lane))
             answer = await ask(self.port, command)
-        if isinstance(answer, Unconverted) and (status := await self.read(command.job)) is not None:
-            await import_history(self.port, status.call, is_last=False)
-            answer = await ask(self.port, replace(command, has_imported=True))
+        if isinstance(answer, Unconverted):
+            status = await self.read(command.job)
+            if status is not None:
+                await import_history(self.port, status.call, is_last=False)
+                answer = await ask(self.port, replace(command, has_imported=True))
         if isinstance(answer, Unknown | Unconverted):
             raise UnknownJob(id=command.job)
         return answer
@@ -300,8 +336,9 @@ class Jobs:
         self, job: str, lane: str | None = None, *, sent: TaskCall | None = None, force: bool = False
     ) -> State:
         """Cancel a job, and return its state. `sent`: the job's message, if this process has sent it."""
-        is_timed = sent is not None and sent.expires_ms is not None  # it may have expired in its queue
-        command = Cancel(job, None if is_timed else self._unfinished_unless_stored(sent), force=force)
+        if sent is not None and sent.expires_ms is not None:
+            sent = None  # the job may have expired in its queue, so the queue has to be asked
+        command = Cancel(job, self._unfinished_unless_stored(sent), force=force)
         answer = await self._ask_about(command, lane)
         assert isinstance(answer, Described), "the job is known"
         if answer.status.phase == "failed" and not (await self.inspect(job, lane)).status.is_final:
@@ -310,7 +347,8 @@ class Jobs:
         status = answer.status
         if not status.is_final:
             return (await self.inspect(job, status.call.lane)).state
-        if status.phase == "cancelled" and status.call.due_ms is not None and status.is_plain:
+        has_scheduled_message = status.call.due_ms is not None and status.is_plain
+        if status.phase == "cancelled" and has_scheduled_message:
             with suppress(MillpondError):  # a worker drops the message otherwise
                 await self.port.unschedule(status.call.lane, job)
         return View(status).state
@@ -323,20 +361,25 @@ class Jobs:
 
         `withdraw` takes back the messages that it can, and returns by key whether each may have run.
         """
-        commands = [Cancel(call.id, None if call.token else call, withdraws=True) for call in calls]
-        statuses = [
-            answer.status
-            for call, answer in zip(calls, await ask_all(self.port, commands), strict=True)
-            if isinstance(answer, Described) and answer.status.call.token == call.token
-            if answer.status.phase == "cancelled" or answer.status.is_being_withdrawn
-        ]
+        commands = []
+        for call in calls:
+            plain_call = None if call.token else call  # the owner may have no record of a plain job
+            commands.append(Cancel(call.id, plain_call, withdraws=True))
+        statuses = []
+        for call, answer in zip(calls, await ask_all(self.port, commands), strict=True):
+            if not isinstance(answer, Described) or answer.status.call.token != call.token:
+                continue  # the message that was seen does not count
+            if answer.status.phase == "cancelled" or answer.status.is_being_withdrawn:
+                statuses.append(answer.status)
+
         withdrawn = await withdraw([status.call.message_key for status in statuses])
-        reports = [
-            Withdrawn(status.call.id, key, withdrawn[key])
-            for status in statuses
-            if (key := status.call.message_key) in withdrawn and not status.is_final
-        ]
-        statuses += [it.status for it in await ask_each(self.port, reports) if isinstance(it, Described)]
+        reports = []
+        for status in statuses:
+            key = status.call.message_key
+            if key in withdrawn and not status.is_final:
+                reports.append(Withdrawn(status.call.id, key, withdrawn[key]))
+        answers = await ask_each(self.port, reports)
+        statuses += [answer.status for answer in answers if isinstance(answer, Described)]
         return {status.call.id for status in statuses if status.phase == "cancelled"}
 
     async def unschedule(self, call: TaskCall) -> bool:
@@ -356,7 +399,9 @@ class Jobs:
         later ones are dropped first. Raises InvalidRequest.
         """
         view = await self.inspect(job, lane)
-        drop = None if step is None else await self._drop_of(view, step)
+        drop = None
+        if step is not None:
+            drop = await self._drop_of(view, step)
         if not view.status.is_final:
             return view
         if isinstance(await ask(self.port, Retry(job, self.request(), drop)), Unknown):
@@ -389,7 +434,8 @@ class Jobs:
         try:
             answer = await self._ask_about(command, lane)
         except InvalidRequest as error:
-            if error.reason != late_signal(name).reason or not await self._finds_released_signal(job, name):
+            is_past_deadline = error.reason == late_signal(name).reason
+            if not is_past_deadline or not await self._finds_released_signal(job, name):
                 raise
             answer = await self._ask_about(command, lane)
         assert isinstance(answer, Signalled), "any other answer is a refusal"
@@ -437,12 +483,13 @@ class Jobs:
         """Copy a signal to where released workers look, and import what released SDKs have stored (rule J9).
         Returns whether the owner has learnt anything, such as that a released pass has had a timeout.
         """
-        if (call := answer.released_call) is None:
+        call = answer.released_call
+        if call is None:
             return False
         workers = await running_workers(self.port)
-        may_have_released = workers.released_until_ms >= call.enqueued_ms or not workers.has_todays
-        if may_have_released and answer.counts:
+        may_have_released_pass = workers.released_until_ms >= call.enqueued_ms or not workers.has_todays
+        if may_have_released_pass and answer.counts:
             await copy_signal(self.port, call, name, value, sent_ms)
-        if answer.is_new and not may_have_released:
+        if answer.is_new and not may_have_released_pass:
             return False
         return await import_history(self.port, call, is_last=False)

@@ -68,12 +68,15 @@ async def list_jobs(
         raise InvalidConfig(key="limit", reason=f"must be from 1 to {LIST_MAX}, not {limit!r}")
     state = state_with(waiting, state)
     port = jobs.port
-    position = None if before is None else Position.of((await jobs.inspect(before)).status.call)
-    wanted = Selection(STATES if state is None else (state,), tasks, queue, waiting)
+    position = None
+    if before is not None:
+        position = Position.of((await jobs.inspect(before)).status.call)
+    states = STATES if state is None else (state,)
+    wanted = Selection(states, tasks, queue, waiting)
     lanes = await _lanes_of(port, queue)
 
     places = _PLACES.get(state, ())
-    in_catalog = [each for each in wanted.states if each in WITHOUT_MESSAGE]
+    in_catalog = [wanted_state for wanted_state in wanted.states if wanted_state in WITHOUT_MESSAGE]
     if "failed" in wanted.states:
         if await _do_catalogs_know_failed(port, lanes, queue):
             in_catalog.append("failed")
@@ -142,18 +145,23 @@ def _order_of(view: View) -> tuple[int, str]:
     return Position.of(view.status.call).order
 
 
+def _position_of(message: Message) -> Position:
+    call, _ = message
+    return Position.of(call)
+
+
 async def _add_messages(port: Port, newest: _Newest, wanted: Selection, messages: Sequence[Message]) -> None:
     """Add the wanted jobs among these messages. Only the statuses of jobs that may get into the list are
     read.
     """
     matching = [(call, found) for call, found in messages if wanted.has_task(call.task, call.queue)]
-    left = sorted(matching, key=lambda message: Position.of(message[0]).order, reverse=True)
-    size = min(newest.limit, TOGETHER)
-    while left := [message for message in left if newest.has_room_for(Position.of(message[0]))]:
-        views = await views_of(port, left[:size])
+    left = sorted(matching, key=lambda message: _position_of(message).order, reverse=True)
+    part_size = min(newest.limit, TOGETHER)  # the first part usually fills the list
+    while left := [message for message in left if newest.has_room_for(_position_of(message))]:
+        views = await views_of(port, left[:part_size])
         newest.add(view for view in views if view is not None and wanted.has_view(view))
-        left = left[size:]
-        size = TOGETHER
+        left = left[part_size:]
+        part_size = TOGETHER
 
 
 async def _add_from_catalogs(port: Port, newest: _Newest, wanted: Selection) -> None:
@@ -174,7 +182,8 @@ async def newest_in_catalogs(
     """Return up to `limit` of the newest jobs of all owners, and whether there may be more."""
     answers = await ask_all(port, [ListJobs(owner, wanted, limit, before) for owner in await port.owners()])
     listings = [answer for answer in answers if isinstance(answer, Listing)]
-    # An owner that has more may have a job just before its last one.
+    # An owner that has more may have a job that is just older than its last one. So the merged list is
+    # complete only down to the newest of those last jobs.
     ends = [listing.jobs[-1].order for listing in listings if listing.has_more]
     oldest = max(ends, default=(0, ""))
     positions = [position for listing in listings for position in listing.jobs if position.order >= oldest]
@@ -186,7 +195,9 @@ async def views_in_catalogs(
     port: Port, wanted: Selection, positions: Sequence[Position]
 ) -> list[View | None]:
     """Read the jobs that catalogs have listed. None stands for a job that is no longer in a wanted state."""
-    stored = await port.get([JOB + position.id for position in positions]) if positions else []
+    stored = []
+    if positions:
+        stored = await port.get([JOB + position.id for position in positions])
     now_ms = port.now_ms()
 
     async def with_letter(status: Status) -> View | None:
@@ -198,16 +209,20 @@ async def views_in_catalogs(
     views: list[View | None] = [None] * len(positions)
     failed: list[tuple[int, Status]] = []
     for at, status in enumerate(map(status_in, stored)):
-        if status is None or status.is_forgotten(now_ms) or catalog_state(status) not in wanted.states:
+        if status is None or status.is_forgotten(now_ms):
             continue
-        if catalog_state(status) == "failed":
+        state = catalog_state(status)
+        if state not in wanted.states:
+            continue
+        if state == "failed":  # it counts only while it has its dead letter
             failed.append((at, status))
         elif wanted.has_view(View(status)):
             views[at] = View(status)
 
     for start in range(0, len(failed), FIND_TOGETHER):
         part = failed[start : start + FIND_TOGETHER]
-        for (at, _), view in zip(part, await port.together([with_letter(it) for _, it in part]), strict=True):
+        failed_views = await port.together([with_letter(failed_status) for _, failed_status in part])
+        for (at, _), view in zip(part, failed_views, strict=True):
             views[at] = view
     return views
 
@@ -229,10 +244,10 @@ async def count_jobs(
         sizes = await port.count(lane)
         for place in (*_PLACES[None], "dead"):
             if sizes.get(place) != 0:
-                its_counts, is_exact = await _count_place(
+                place_counts, is_exact = await _count_place(
                     port, lane, place, wanted, size=sizes.get(place, 0), limit=limit
                 )
-                counts.update(its_counts)
+                counts.update(place_counts)
                 is_whole &= is_exact
     counts.update(await _count_in_catalogs(port, wanted))
     return {state: counts[state] for state in STATES}, is_whole
@@ -261,16 +276,21 @@ async def _count_place(
     read = 0
     cursor = None
     while True:
-        found, _, cursor = await port.page(lane, place, cursor)
-        read += len(found)
-        messages = [(call, at) for call, at in with_calls(found) if wanted.has_task(call.task, call.queue)]
+        page, _, cursor = await port.page(lane, place, cursor)
+        read += len(page)
+        messages = [
+            (call, found) for call, found in with_calls(page) if wanted.has_task(call.task, call.queue)
+        ]
         counts.update(view.state for view in await views_of(port, messages) if view is not None)
         if cursor is None:
             return counts, True
         if limit is not None and read >= limit:
             break
     if counts and not wanted.tasks:
-        counts[_USUAL.get(place) or counts.most_common(1)[0][0]] += max(0, size - read)
+        usual_state = _USUAL.get(place)
+        if usual_state is None:
+            ((usual_state, _),) = counts.most_common(1)
+        counts[usual_state] += max(0, size - read)
     return counts, False
 
 
@@ -284,8 +304,8 @@ async def _lanes_of(port: Port, queue: str | None) -> list[str]:
 async def _pages(port: Port, lane: str, place: Place) -> AsyncGenerator[list[Message], None]:
     cursor = None
     while True:
-        found, _, cursor = await port.page(lane, place, cursor)
-        yield with_calls(found)
+        page, _, cursor = await port.page(lane, place, cursor)
+        yield with_calls(page)
         if cursor is None:
             return
 
@@ -303,9 +323,10 @@ async def views_of(port: Port, messages: Sequence[Message]) -> list[View | None]
     views: list[View | None] = []
     for start in range(0, len(messages), TOGETHER):
         part = messages[start : start + TOGETHER]
-        stored = await port.get([JOB + call.id for call, _ in part])
+        records = await port.get([JOB + call.id for call, _ in part])
         now_ms = port.now_ms()
-        views += [_view_of(*message, status_in(it), now_ms) for message, it in zip(part, stored, strict=True)]
+        for (call, found), stored in zip(part, records, strict=True):
+            views.append(_view_of(call, found, status_in(stored), now_ms))
     return views
 
 
@@ -316,5 +337,9 @@ def _view_of(call: TaskCall, found: Found, status: Status | None, now_ms: int) -
         return None
     if status.phase == "failed":
         is_redriven = found.place != "dead"
-        return View(replace(status, phase="open") if is_redriven else status, found)
-    return None if status.is_final else View(concluded(status, found, now_ms) or status, found)
+        if is_redriven:
+            status = replace(status, phase="open")
+        return View(status, found)
+    if status.is_final:
+        return None
+    return View(concluded(status, found, now_ms) or status, found)

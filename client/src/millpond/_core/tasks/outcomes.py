@@ -53,9 +53,14 @@ def after_attempt(status: Status, outcome: ReportedOutcome, attempt: int) -> Sta
     """Return the status of an unfinished job after an attempt, which its queue counts as `attempt`."""
     kind = outcome.kind
     now_ms = outcome.at_ms
-    unrunnable_since_ms = status.unfit_since_ms
     has_run = outcome.started_ms is not None or kind in ("error", "fail")
-    attempts = max(status.attempts, status.earlier_attempts + attempt - (not has_run))
+    if not has_run:  # the queue has counted a delivery whose body never began
+        attempt -= 1
+    attempts = max(status.attempts, status.earlier_attempts + attempt)
+    was_unrunnable = status.unfit_since_ms is not None
+    unrunnable_since_ms = None
+    if kind == "unfit":
+        unrunnable_since_ms = status.unfit_since_ms or now_ms
     status = replace(
         status,
         phase="done" if kind == "done" else status.phase,
@@ -66,22 +71,25 @@ def after_attempt(status: Status, outcome: ReportedOutcome, attempt: int) -> Sta
         finished_ms=now_ms,
         worker=outcome.worker,
         is_repeat=outcome.is_repeat,
-        unfit_since_ms=(unrunnable_since_ms or now_ms) if kind == "unfit" else None,
+        unfit_since_ms=unrunnable_since_ms,
     )
     if kind == "done":
         return status
     if kind == "cancelled":
         return cancelled(status, now_ms, may_have_run=outcome.may_have_run)
 
-    if kind == "unfit" and unrunnable_since_ms is not None:  # its error takes the place of the last try's
+    if kind == "unfit" and was_unrunnable:  # the new error takes the place of the previous try's
         status = replace(status, errors=status.errors[:-1])
     failure = Failure(attempts, *outcome.error, now_ms, outcome.worker, outcome.module, outcome.started_ms)
     status = status.with_error(failure)
-    if status.cancel_ms is not None:
+    if status.is_cancel_requested:
         return cancelled(status, now_ms, may_have_run=has_run)
-    if kind == "unfit":
-        is_last = now_ms - (unrunnable_since_ms or now_ms) >= UNRUNNABLE_MS
-    else:
-        is_last = kind != "error" or not outcome.is_retried
+
     status = replace(status, has_begun=False)  # so a debounced call need not wait for the retries
-    return replace(status, phase="failing") if is_last else status
+    if unrunnable_since_ms is not None:
+        is_tried_again = now_ms - unrunnable_since_ms < UNRUNNABLE_MS
+    else:
+        is_tried_again = kind == "error" and outcome.is_retried
+    if is_tried_again:
+        return status
+    return replace(status, phase="failing")

@@ -21,8 +21,10 @@ TOGETHER: Final = 1000
 
 async def ask_each(port: Port, commands: Sequence[OfClient]) -> list[Answer]:
     """Return the answer to each command. A refusal is returned as `Refused`, and not raised."""
+    if not commands:
+        return []
     encoded = [(command.key, encode(command)) for command in commands]
-    return [decode_answer(answer) for answer in await port.ask(encoded)] if encoded else []
+    return [decode_answer(answer) for answer in await port.ask(encoded)]
 
 
 async def ask_all(port: Port, commands: Sequence[OfClient]) -> list[Answer]:
@@ -36,23 +38,27 @@ async def ask_all(port: Port, commands: Sequence[OfClient]) -> list[Answer]:
 
 async def ask(port: Port, command: OfClient) -> Answer:
     """Return the answer to a command, or raise its refusal."""
-    return (await ask_all(port, [command]))[0]
+    (answer,) = await ask_all(port, [command])
+    return answer
 
 
 async def read_status(port: Port, job: str) -> Status | None:
     """Return what is stored about a job."""
-    return status_in((await port.get([JOB + job]))[0])
+    (stored,) = await port.get([JOB + job])
+    return status_in(stored)
 
 
 async def read_history(port: Port, call: TaskCall, value_bytes_max: int | None = None) -> JobHistory:
     """Return what the owner has stored of a job's steps. `value_bytes_max`: as for `ReadSteps`."""
     history = JobHistory(call)
-    while isinstance(page := await ask(port, ReadSteps(call.id, history.chunks, value_bytes_max)), Page):
+    while True:
+        page = await ask(port, ReadSteps(call.id, history.chunks, value_bytes_max))
+        if not isinstance(page, Page):  # the job has no record
+            return history
         history.unread_messages = page.unread
         history.apply_chunks(page.slots)
         if history.chunks >= page.length:
-            break
-    return history
+            return history
 
 
 def call_in(found: Found) -> TaskCall | None:

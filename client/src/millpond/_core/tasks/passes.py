@@ -84,7 +84,8 @@ class Pass:
         """
         self._is_graceful = is_graceful
         self._delivery = admission.delivery
-        self._call = call = admission.delivery.call
+        call = admission.delivery.call
+        self._call = call
         self.history = JobHistory(call)
         self.is_loaded = False
         self.failures: dict[str, Entry] = {}
@@ -102,13 +103,16 @@ class Pass:
         self._attempt = attempt
         self._is_redelivery = is_redelivery
         ended_attempts = 0 if admission.status is None else admission.status.attempts
-        # The last worker has lost its lease without a word. If that was a released one, no owner stops it.
-        self._may_follow_released_pass = is_redelivery and not call.is_owned and attempt - 1 > ended_attempts
+        has_unended_attempt = attempt - 1 > ended_attempts
+        self._may_follow_released_pass = self._is_released_redelivery and has_unended_attempt
+        """Whether the previous worker has lost its lease without a word, and may be a released one. No owner
+        stops such a worker.
+        """
         self._begun: dict[str, int] = {}
         """The steps that the body has called, each with the latest turn that it had got by then."""
-        self._new = 0
+        self._new_steps = 0
         """How many of the called steps the history did not have."""
-        self._stored_names = 0
+        self._stored_steps = 0
         """How many steps the history had when it was loaded."""
         self._has_undone_steps = False
         """Whether an earlier pass has gone on from a JobCancelled. A retry of such a job only
@@ -116,7 +120,7 @@ class Pass:
         """
         self._waiting: dict[str, Entry] = {}
         """The entry that counts as the start of each wait of this pass."""
-        self._taken: dict[str, int] = {}
+        self._taken_messages: dict[str, int] = {}
         """For each channel, the number of the latest message that this pass has taken."""
         self._unanswered: Sequence[Entry] = ()
         """The entries of a `Store` whose answer has not come. They are sent again as they are."""
@@ -143,9 +147,12 @@ class Pass:
         self._delivery = replace(self._delivery, call=replace(self._call, arguments=NULL))
 
     def _apply(self, timed_page: TimedPage) -> None:
-        page, self._heard_ms, answered_ms = timed_page
+        page, asked_ms, answered_ms = timed_page
         self._page = page
-        self.skew_ms = page.now_ms - min(max(page.now_ms, self._heard_ms), answered_ms)
+        self._heard_ms = asked_ms
+        # The owner has read its clock between the two times. Only what lies outside them is certainly skew.
+        nearest_own_ms = min(max(page.now_ms, asked_ms), answered_ms)
+        self.skew_ms = page.now_ms - nearest_own_ms
         if page.length and not self.history.chunks:
             self._leave_out_arguments()
         self.history.apply_chunks(page.slots)
@@ -155,15 +162,23 @@ class Pass:
         return self._page is not None and self.history.chunks >= self._page.length
 
     @property
+    def _is_released_redelivery(self) -> bool:
+        """Whether a released worker may have had this message before."""
+        return self._is_redelivery and not self._call.is_owned
+
+    @property
     def _may_have_released_steps(self) -> bool:
-        is_flagged = self._page is not None and self._page.has_released_steps
+        if self._page is not None and self._page.has_released_steps:
+            return True
         # A released caller retries a failed job from a step by a redrive, of which no owner hears.
-        return is_flagged or self._delivery.is_redriven or (self._is_redelivery and not self._call.is_owned)
+        return self._delivery.is_redriven or self._is_released_redelivery
 
     @property
     def is_undoing(self) -> bool:
         """Whether the job is known to be cancelled gracefully (rule J13)."""
-        return self._has_undone_steps or (self._page is not None and self._page.is_undoing)
+        if self._has_undone_steps:
+            return True
+        return self._page is not None and self._page.is_undoing
 
     @property
     def _latest(self) -> Page:
@@ -189,18 +204,23 @@ class Pass:
                 self._stores,
                 cancels,
             )
-            if not isinstance(page := await ask(port, command), Page):
+            page = await ask(port, command)
+            if not isinstance(page, Page):
                 raise Overtaken
             self._apply(TimedPage(page, asked_ms, port.now_ms()))
             if self._has_all_chunks:
                 return
+            # The further commands only read the remaining chunks.
             entries = ()
             takes_over = False
             cancels = ""
 
     async def refresh(self, jobs: Jobs) -> None:
         """Store what is pending, and learn of signals, messages and children."""
-        await (self.flush(jobs) if self.unstored else self._store(jobs))
+        if self.unstored:
+            await self.flush(jobs)
+        else:
+            await self._store(jobs)
 
     async def load(self, jobs: Jobs) -> None:
         """Read the whole history, with what released SDKs have stored. Call this before the first step."""
@@ -226,11 +246,13 @@ class Pass:
     def _note_loaded(self) -> None:
         steps = self.history.steps
         self.failures = {name: entry for name, entry in steps.items() if entry.state == "held"}
-        self._stored_names = len(steps)
-        final_errors = (it.error for it in steps.values() if it.state == "failed" and it.error is not None)
-        self._has_undone_steps = any(_JOB_CANCELLED in error.classes for error in final_errors)
+        self._stored_steps = len(steps)
+        final_errors = (entry.error for entry in steps.values() if entry.state == "failed")
+        self._has_undone_steps = any(
+            error is not None and _JOB_CANCELLED in error.classes for error in final_errors
+        )
         expiries = self.history.expiries.values()
-        self._latest_expiry = max((it.index for entries in expiries for it in entries), default=0)
+        self._latest_expiry = max((entry.index for entries in expiries for entry in entries), default=0)
         self.is_loaded = True
 
     def may_have_concurrent_pass(self, now_ms: int) -> bool:
@@ -244,9 +266,12 @@ class Pass:
         runs, since nobody tells a paused worker that it has a successor (rule J4).
         """
         answers = 0
-        while jobs.port.now_ms() - self._heard_ms > FRESH_MS << answers // SLOW_ANSWERS_PER_DOUBLING:
+        allowed_ms = FRESH_MS
+        while jobs.port.now_ms() - self._heard_ms > allowed_ms:  # an answer that took long is outdated itself
             await self._store(jobs)
             answers += 1
+            if answers % SLOW_ANSWERS_PER_DOUBLING == 0:
+                allowed_ms *= 2
 
     # --- steps ------------------------------------------------------------------------------------------
 
@@ -266,10 +291,11 @@ class Pass:
         self._begun[name] = after
 
         known = self.history.steps.get(name)
-        self._new += known is None
-        if self._stored_names + self._new > STEPS_MAX:
+        if known is None:
+            self._new_steps += 1
+        if self._stored_steps + self._new_steps > STEPS_MAX:
             raise InvalidRequest(reason=f"a job has at most {STEPS_MAX} steps; go on with `continue_as`")
-        if known is not None and (known.state == "tried" or self._runs_children_again(known)):
+        if known is not None and self._runs_again(known):
             self.failures.pop(name, None)
             known = self.history.waits.get(name)
         if known is not None and known.kind != kind:
@@ -277,9 +303,13 @@ class Pass:
             raise InvalidArguments(task=self._call.task, reason=reason)
         return known
 
-    def _runs_children_again(self, known: Entry) -> bool:
-        """Whether a step's children have failed before the job's latest retry by hand (rule J6)."""
-        return known.kind == "jobs" and known.state == "held" and known.tries < self._latest.retries
+    def _runs_again(self, known: Entry) -> bool:
+        """Whether a step's stored failure no longer counts. Children run again after a retry by hand (rule
+        J6).
+        """
+        if known.kind == "jobs" and known.state == "held":
+            return known.tries < self._latest.retries
+        return known.state == "tried"
 
     def step_id(self, name: str) -> str:
         """Return an id that is the same in each pass, and differs after a retry from a step and
@@ -294,7 +324,7 @@ class Pass:
         else:
             self.failures.pop(entry.name, None)
         if entry.kind == "message" and entry.state == "done":
-            self._taken[entry.channel] = entry.index
+            self._taken_messages[entry.channel] = entry.index
         self.pending.append(entry)
 
     def add_expiry(self, entry: Entry) -> None:
@@ -312,7 +342,8 @@ class Pass:
     def bind(self, names: Iterable[str]) -> None:
         """Make the held failures of these steps final, since the body has gone on from them."""
         for name in names:
-            if (held := self.failures.get(name)) is not None:
+            held = self.failures.get(name)
+            if held is not None:
                 self.add(final_of(held))
 
     def end_failures(self) -> None:
@@ -335,9 +366,12 @@ class Pass:
         """
         # A later pass finds the end of a lone wait again, unless it raises JobCancelled in its place.
         harmless = ("waiting",) if self._is_graceful else ("waiting", "done")
-        return not all(
-            entry.kind != "step" and entry.state in harmless and not entry.overlaps for entry in self.unstored
-        )
+        for entry in self.unstored:
+            if entry.kind == "step" or entry.overlaps:
+                return True
+            if entry.state not in harmless:
+                return True
+        return False
 
     async def flush(self, jobs: Jobs) -> None:
         """Store what is pending. Steps that have ended side by side share a command."""
@@ -374,25 +408,27 @@ class Pass:
         all.
         """
         waits = list(self.waits.values())
-        wakes = [it.wake_ms for it in waits if it.wake_ms]
+        wake_times = [wait.wake_ms for wait in waits if wait.wake_ms]
         if self._call.batch_size:  # each pass keeps the results of its batch from expiring
-            wakes.append(now_ms + RENEWED_MS)
+            wake_times.append(now_ms + RENEWED_MS)
         return replace(
             waits[0],
-            wake_ms=min(wakes, default=0),
-            seen=min(it.seen for it in waits),
-            channels=tuple(dict.fromkeys(channel for it in waits for channel in it.channels)),
-            timers=shortest_by_start(timer for it in waits for timer in it.timers),
+            wake_ms=min(wake_times, default=0),
+            seen=min(wait.seen for wait in waits),
+            channels=tuple(dict.fromkeys(channel for wait in waits for channel in wait.channels)),
+            timers=shortest_by_start(timer for wait in waits for timer in wait.timers),
         )
 
     def waits_for_children(self, name: str) -> bool:
         """Let a step wait if any step still has unfinished children, and return whether it does."""
-        open_steps = (it for it in list(self.history.steps.values()) if it.state == "waiting")
+        open_steps = (entry for entry in list(self.history.steps.values()) if entry.state == "waiting")
         wakes = self._latest.wakes  # another thread may learn of their end meanwhile
-        found = any(it.kind == "jobs" and children.unfinished(self.history, it) for it in open_steps)
-        if found:
+        has_children = any(
+            entry.kind == "jobs" and children.unfinished(self.history, entry) for entry in open_steps
+        )
+        if has_children:
             self.waits[name] = Pause("jobs", name, None, 0, wakes, "")
-        return found
+        return has_children
 
     def has_begun_wait(self, name: str) -> bool:
         return name in self._waiting or name in self.history.waits
@@ -420,7 +456,8 @@ class Pass:
             known = replace(entry, after=self._begun[name])
             self.pending.append(known)
         elif (corrected := self._by_right_clock(known, entry.at_ms)) is not None:
-            self.pending.append(known := corrected)
+            known = corrected
+            self.pending.append(known)
         self._waiting[name] = known
         return known
 
@@ -428,7 +465,9 @@ class Pass:
         """Return a wait that began while the clock was ahead as one that ends now, if the job's message shows
         that the wait has lasted its time (rule S5). Otherwise return None.
         """
-        if wait.until_ms is None or wait.name in self.dates or not is_ahead(wait.at_ms, now_ms):
+        if wait.until_ms is None or wait.name in self.dates:
+            return None
+        if not is_ahead(wait.at_ms, now_ms):
             return None
         waited_ms = self._call.waited_ms
         has_lasted = waited_ms is not None and waited_ms >= wait.until_ms - wait.at_ms
@@ -438,9 +477,17 @@ class Pass:
 
     def _wait(self, entry: Entry) -> None:
         """Note that the wait with this start is not over, so that the job can be suspended in it."""
-        channels = (entry.channel,) if entry.channel else ()
         until_ms = entry.until_ms
-        pause = Pause(entry.kind, entry.name, until_ms, until_ms or 0, self._latest.wakes, "", channels)
+        channels = (entry.channel,) if entry.channel else ()
+        pause = Pause(
+            entry.kind,
+            entry.name,
+            until_ms,
+            wake_ms=until_ms or 0,
+            seen=self._latest.wakes,
+            writer="",
+            channels=channels,
+        )
         if until_ms is not None and entry.name not in self.dates:
             pause = replace(pause, timers=((entry.at_ms, until_ms - entry.at_ms),))
         self.waits[entry.name] = pause
@@ -470,7 +517,7 @@ class Pass:
             await self._store(jobs)  # a signal that came during the pass then needs no further one
         now_ms = self._now_ms(jobs)
         entry = Entry(name, "waiting", now_ms, "signal", now_ms, until_ms)
-        if name not in signals or name in self.history.waits or name in self._waiting:
+        if name not in signals or self.has_begun_wait(name):  # a signal that came early needs no wait
             entry = self._begin_wait(entry)
         if name in signals:
             return self._ended(entry, signals[name].at_ms)
@@ -491,7 +538,9 @@ class Pass:
             self.pending.append(earlier)
         self.pending.append(timeout)
         await self.flush(jobs)
-        return replace(timeout, state="done") if timeout.name in self.history.signals else timeout
+        if timeout.name in self.history.signals:
+            return replace(timeout, state="done")
+        return timeout
 
     async def receive(self, jobs: Jobs, name: str, channel: str, until_ms: int | None) -> Entry | None:
         """The rule of a message. The message stays in its channel until the caller adds the outcome, which it
@@ -500,15 +549,17 @@ class Pass:
         now_ms = self._now_ms(jobs)
         known = self._waiting.get(name) or self.history.waits.get(name)
         entry = known or Entry(name, "waiting", now_ms, "message", now_ms, until_ms, channel=channel)
-        peeked = await ask(jobs.port, Peek(self._call.id, channel, self._taken.get(channel, 0)))
+        peeked = await ask(jobs.port, Peek(self._call.id, channel, self._taken_messages.get(channel, 0)))
         assert isinstance(peeked, Peeked), "any other answer is a refusal"
 
         message = peeked.message
         until_ms = entry.until_ms
-        is_late = known is not None and message is not None and message.at_ms > (until_ms or message.at_ms)
-        if message is not None and not is_late:
-            ended = self._ended(entry, message.at_ms)
-            return replace(ended, value=message.value, index=message.index, channel=channel)
+        if message is not None:
+            # Only a wait that began earlier can have a deadline that the message has missed.
+            is_late = known is not None and message.at_ms > (until_ms or message.at_ms)
+            if not is_late:
+                ended = self._ended(entry, message.at_ms)
+                return replace(ended, value=message.value, index=message.index, channel=channel)
         if until_ms is not None and max(now_ms, peeked.now_ms) >= until_ms:
             return replace(self._ended(entry, until_ms), state="timed_out")
         self._wait(replace(self._begin_wait(entry), channel=channel))
@@ -516,7 +567,7 @@ class Pass:
 
     def is_unread(self, received: Entry) -> bool:
         """Whether no other branch has taken a message since `receive` has found it."""
-        return received.index > self._taken.get(received.channel, 0)
+        return received.index > self._taken_messages.get(received.channel, 0)
 
     async def call(
         self,
@@ -538,23 +589,27 @@ class Pass:
         else:
             entry = self._begin_wait(replace(entry, at_ms=self._now_ms(jobs)))  # for rule S5
         self._waiting[name] = entry
-        if entry.index and self.history.takes(entry):  # before any child, so that a cancellation finds all
+        # The owner has to know the step before any child is enqueued, so that a cancellation finds them all.
+        if entry.index and self.history.takes(entry):
             await self.flush(jobs)
 
         is_overdue = entry.until_ms is not None and self._now_ms(jobs) >= entry.until_ms
         if is_overdue and children.unfinished(self.history, entry):
             await self.cancel_children(jobs, name)
         is_retried = entry.tries < self._latest.retries
-        left = children.unfinished(self.history, entry)
-        if left:  # also after the timeout, so that no fallback runs beside a child
+        unfinished = children.unfinished(self.history, entry)
+        if unfinished:  # also after the timeout, so that no fallback runs beside a child
             if self._latest.is_overfull:
                 raise history_too_large()
-            await children.enqueue(jobs, self._call.id, entry, calls, left, is_new=is_new)
-            self._wait(replace(entry, until_ms=None) if is_overdue else entry)
+            await children.enqueue(jobs, self._call.id, entry, calls, unfinished, is_new=is_new)
+            if is_overdue:  # only the ends of the cancelled children wake the job now
+                entry = replace(entry, until_ms=None)
+            self._wait(entry)
             return None
 
         ended = self.history.children.get(name, {})
-        if is_retried and (failed := [at for at, child in ended.items() if child.error is not None]):
+        failed = [index for index, child in ended.items() if child.error is not None]
+        if is_retried and failed:
             self._begin_round(jobs, replace(entry, again=children.to_run_again(name, failed)), timeout_ms)
             return await self.call(jobs, name, calls, digests, timeout_ms)
         return children.outcome_of(self._ended(entry, 0), ended, is_overdue=is_overdue)
@@ -577,4 +632,8 @@ def _without_replaced(entries: Sequence[Entry]) -> list[Entry]:
     """Leave out each held failure that a later one of these entries turns into `failed` or `tried`."""
     settled = {entry.name for entry in entries if entry.state in ("failed", "tried")}
     last = {entry.name: entry for entry in entries if entry.name in settled and entry.state != "expired"}
-    return [it for it in entries if it.state != "held" or it.name not in settled or last[it.name] is it]
+
+    def is_replaced(entry: Entry) -> bool:
+        return entry.name in settled and last[entry.name] is not entry
+
+    return [entry for entry in entries if entry.state != "held" or not is_replaced(entry)]

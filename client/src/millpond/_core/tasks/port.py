@@ -62,6 +62,11 @@ class Found(NamedTuple):
     has_begun: bool = False
     """False for a leased message that its worker has only prefetched."""
 
+    @property
+    def is_put_off(self) -> bool:
+        """Whether the message waits in its queue until `due_ms`, as for a retry."""
+        return self.place == "waiting" and bool(self.due_ms)
+
 
 class QueueConditions(NamedTuple):
     """The state of a queue, as far as it explains why one of its messages still waits for a worker."""
@@ -214,21 +219,34 @@ def page_of(port: Port, lane: str, found: list[Found], cursor: Any = None) -> Pa
     """Make a `Page` for a backend in which it is cheap to withdraw messages one by one, by their keys."""
 
     async def withdraw(keys: list[str]) -> dict[str, bool]:
-        ends = await port.together([port.withdraw(lane, key) for key in keys])
-        return {key: it.may_have_run for key, it in zip(keys, ends, strict=True) if it.is_cancelled}
+        withdrawals = await port.together([port.withdraw(lane, key) for key in keys])
+        return {
+            key: withdrawal.may_have_run
+            for key, withdrawal in zip(keys, withdrawals, strict=True)
+            if withdrawal.is_cancelled
+        }
 
     return Page(found, withdraw, cursor)
 
 
 async def peeked_queue_conditions(port: Port, lane: str, key: str) -> QueueConditions:
     """Return the conditions in a backend that does not list its workers: only their leases show them."""
-    counts = {each: await port.count(each) for each in {lane, *await port.lanes()}}
-    is_busy = any(its["leased"] for each, its in counts.items() if queue_of(each) == queue_of(lane))
+    queue = queue_of(lane)
+    counts_by_lane = {name: await port.count(name) for name in {lane, *await port.lanes()}}
+    is_busy = any(counts["leased"] for name, counts in counts_by_lane.items() if queue_of(name) == queue)
     own = await port.find(lane, key)
-    first = await port.peek(lane, "ready", AHEAD_MAX)
-    ahead = next((at for at, each in enumerate(first) if own and each.value == own.value), None)
-    may_be_held = is_busy or lane != queue_of(lane)  # by its task's rate
-    return QueueConditions(False, None if may_be_held else 0, is_busy, None, counts[lane]["ready"], ahead)
+    first_ready = [found.value for found in await port.peek(lane, "ready", AHEAD_MAX)]
+    ahead = None
+    if own is not None and own.value in first_ready:
+        ahead = first_ready.index(own.value)
+    # In the lane of a task with a rate, that rate may keep all messages from workers that do exist.
+    may_have_workers = is_busy or lane != queue
+    return QueueConditions(
+        workers=None if may_have_workers else 0,
+        is_busy=is_busy,
+        ready=counts_by_lane[lane]["ready"],
+        ahead=ahead,
+    )
 
 
 async def update(
@@ -241,9 +259,11 @@ async def update(
     """Change a key, whose last known value is `stored`, and return what it has then. `change` is called again
     after each conflict, and returns None to leave the key alone.
     """
-    stored = stored or (await port.get([key]))[0]
+    if stored is None:
+        (stored,) = await port.get([key])
     for _ in range(ROUNDS_MAX):
-        if (value := change(stored.value)) is None or value == stored.value:
+        value = change(stored.value)
+        if value is None or value == stored.value:
             return stored.value
         (stored,) = await port.put([Put(key, value, stored.version, ttl_ms)])
         if stored.value == value:

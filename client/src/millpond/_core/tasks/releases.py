@@ -73,6 +73,8 @@ class Declarer:
         self._worker = port.new_id()
         self._tasks = tasks
         self._served = [task for task in tasks if queues is None or task.queue in queues]
+        self._tick_keys = {key_of_ticks(name) for task in self._served for name in (task.name, *task.aliases)}
+        """The ids that the ticks of the served tasks have, or had under earlier names."""
         self._warn = warn
         self._has_declared = False
         self._has_listed_earlier = False
@@ -86,17 +88,19 @@ class Declarer:
         is_start = not self._has_declared
         stored, by_earlier = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
         earlier = _decode_earlier(by_earlier.value or b"{}")
-        name = self._release or self._name_release(
-            [*_decode_deploys(stored.value or b"{}").wanted, *earlier.current]
-        )
-        if is_start:  # others read it as soon as they see this release
+        if not self._release:
+            wanted = _decode_deploys(stored.value or b"{}").wanted
+            self._name_release([*wanted, *earlier.current])
+        name = self._release
+        if is_start:  # others read this worker's tasks as soon as they see its release
             await self._store_own_tasks()
 
         def decide(value: bytes | None) -> bytes | None:
             known = _decode_deploys(value or b"{}")
             now_ms = port.now_ms()
             was_corrected = known.correct_times(now_ms)
-            if not known.hear(name, self._queues, self._worker, now_ms, is_start=is_start):
+            is_speaker = known.hear(name, self._queues, self._worker, now_ms, is_start=is_start)
+            if not is_speaker:
                 return encode(known) if was_corrected else None
             known.decide(name, self._served, now_ms)
             self._follow_earlier(known, earlier, now_ms)
@@ -105,8 +109,10 @@ class Declarer:
         known = _decode_deploys(await update(port, DEPLOYS_KEY, decide, stored) or b"{}")
         release = known.releases[name]
         is_checking = any(plan.unchecked_ms for plan in known.decided_by(name).values())
-        is_due = port.now_ms() - release.applied_ms >= (BEAT_MS if is_checking else AGAIN_MS)
-        is_outdated = is_start or is_due or release.applied != known.revision
+        interval_ms = BEAT_MS if is_checking else AGAIN_MS
+        is_due = port.now_ms() - release.applied_ms >= interval_ms
+        has_news = is_start or release.applied != known.revision
+        is_outdated = has_news or is_due
         has_earlier = earlier.has_workers(port.now_ms())
         if self._worker in release.speakers:
             if is_outdated or has_earlier != self._has_listed_earlier:
@@ -116,15 +122,16 @@ class Declarer:
                 await self._apply(known)
         self._has_declared = True
 
-    def _name_release(self, schedules: list[str]) -> str:
+    def _name_release(self, schedules: list[str]) -> None:
         """Choose the name of this worker's release, from its code and its queues. Queues without tasks or
         schedules do not count, since each host may have one of its own.
         """
-        if self._queues is not None:
-            used = {task.queue for task in self._tasks} | {name.partition("/")[0] for name in schedules}
-            self._queues = [queue for queue in self._queues if queue in used]
-        self._release = self._code if self._queues is None else f"{self._code}:{','.join(self._queues)}"
-        return self._release
+        if self._queues is None:
+            self._release = self._code
+            return
+        used = {task.queue for task in self._tasks} | {name.partition("/")[0] for name in schedules}
+        self._queues = [queue for queue in self._queues if queue in used]
+        self._release = f"{self._code}:{','.join(self._queues)}"
 
     async def leave(self) -> None:
         """Say that this worker stops, so that the others need not wait for its silence."""
@@ -141,11 +148,11 @@ class Declarer:
         if earlier.declared_ms > known.earlier_ms:
             known.earlier_ms = earlier.declared_ms
             known.doubt(earlier.declared_ms - BEAT_MS, now_ms)
-        own = {key_of_ticks(name) for task in self._served for name in (task.name, *task.aliases)}
         for name in sorted(set(earlier.current) - set(known.wanted)):
             queue, key = name.split("/", 1)
-            is_left = not earlier.has_workers(now_ms) and known.releases[self._release].serves(queue)
-            if (key in own or is_left) and known.removed.get(name, 0) < earlier.declared_ms:
+            is_left_behind = not earlier.has_workers(now_ms) and known.releases[self._release].serves(queue)
+            is_ours_to_remove = key in self._tick_keys or is_left_behind
+            if is_ours_to_remove and known.removed.get(name, 0) < earlier.declared_ms:
                 known.removed[name] = max(now_ms, earlier.declared_ms)
                 known.revision += 1
             elif known.removed.get(name, now_ms) < earlier.declared_ms:  # they have brought it back
@@ -161,9 +168,12 @@ class Declarer:
         periodic = [task for task in self._served if first_name(task) in plans]
 
         def with_wanted(value: bytes | None) -> bytes | None:
-            earlier = _decode_earlier(value or b"{}")  # after a rollback to them, they remove these
+            if value is None:
+                return None
+            # After a rollback to feature level 10, those workers remove the schedules that are named here.
+            earlier = _decode_earlier(value or b"{}")
             earlier.schedules |= dict.fromkeys(known.wanted, began_ms)
-            return None if value is None else encode(earlier)
+            return encode(earlier)
 
         await update(port, LEVEL_10_KEY, with_wanted)
         await port.together([repeat(port, task) for task in periodic])
@@ -187,10 +197,13 @@ class Declarer:
 
     async def _remove(self, known: Deploys, queue: str, key: str) -> None:
         """Cancel a repeated message that is no longer wanted, if this worker answers for it."""
-        has_moved = any(key == key_of_ticks(it) for task in self._served for it in (task.name, *task.aliases))
+        has_moved = key in self._tick_keys
         if not (has_moved or known.releases[self._release].serves(queue)):
             return
-        why = "the newest release has changed the task" if has_moved else "no worker has the task any more"
+        if has_moved:
+            why = "the newest release has changed the task"
+        else:
+            why = "no worker has the task any more"
         try:
             if await self._port.unschedule(queue, key):
                 self._warn(f"the schedule {key} of queue {queue} was removed, because {why}")
@@ -207,9 +220,15 @@ class Declarer:
         names = too_large_schemas(tasks)
         if new := sorted(names - self._unchecked):
             self._unchecked |= names
-            which = ", ".join(new[:NAMED_MAX]) + (", …" if len(new) > NAMED_MAX else "")
+            which = ", ".join(new[:NAMED_MAX])
+            if len(new) > NAMED_MAX:
+                which += ", …"
             self._warn(f"the list of tasks is too large for all schemas; only workers check types of {which}")
-        return encode([structs.replace(task, schemas=()) if task.name in names else task for task in tasks])
+        listed = list(tasks)
+        for at, task in enumerate(listed):
+            if task.name in names:
+                listed[at] = structs.replace(task, schemas=())
+        return encode(listed)
 
     async def _publish_tasks(self) -> None:
         """List the tasks of all living releases.
@@ -257,7 +276,9 @@ def _united_tasks(
     tasks |= newest
     former_names = {alias for task in tasks.values() for alias in task.aliases}
     current = [task for task in tasks.values() if task.name not in former_names]
-    return [structs.replace(task, schemas=()) for task in current] if keeps_all else current
+    if keeps_all:
+        return [structs.replace(task, schemas=()) for task in current]
+    return current
 
 
 def _ticks_in(known: Deploys) -> list[object]:
@@ -273,7 +294,9 @@ async def declare_alone(port: Port, tasks: Sequence[Declaration]) -> None:
 async def declared_tasks(port: Port) -> list[TaskInfo]:
     """Return the tasks that workers have declared. There are none before the first worker."""
     (stored,) = await port.get([_TASKS])
-    return [] if stored.value is None else _decode_infos(stored.value)
+    if stored.value is None:
+        return []
+    return _decode_infos(stored.value)
 
 
 async def declarations(port: Port) -> list[Declaration]:
@@ -285,8 +308,8 @@ async def declarations(port: Port) -> list[Declaration]:
 async def declared_task(port: Port, name: str) -> Declaration:
     """Find a task by its name, an alias, or the last part of its name. Raises UnknownTask."""
     tasks = await declarations(port)
-    found = [task for task in tasks if name in (task.name, *task.aliases)]
-    found = found or [task for task in tasks if task.name.rpartition(".")[2] == name]
-    if len(found) != 1:
+    matching = [task for task in tasks if name in (task.name, *task.aliases)]
+    matching = matching or [task for task in tasks if task.name.rpartition(".")[2] == name]
+    if len(matching) != 1:
         raise UnknownTask(task=name)
-    return found[0]
+    return matching[0]

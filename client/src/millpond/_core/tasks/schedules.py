@@ -75,15 +75,27 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
         is_planned = due_ms <= self.changed_ms or next_run(self.when, due_ms - 1) == due_ms
         return is_planned and self.active_ms < due_ms
 
+    def runs_at(self, due_ms: int, *, is_own_tick: bool) -> bool:
+        """Whether a tick that was due at this time makes a job."""
+        if self.is_paused:
+            return False
+        return is_own_tick or self.inherits(due_ms)
+
+    def has_run_near(self, now_ms: int) -> bool:
+        """Whether a run may be due, and its tick not sent yet."""
+        return not self.is_paused and next_run(self.when, now_ms - LATE_MS) < now_ms + LATE_MS
+
     def call_for(self, task: TaskInfo | None) -> TaskCall:
         """Return the call with the options that its task has now, such as a rate that a deploy has added."""
         call = self.call
-        if task is not None:
-            with suppress(InvalidArguments):  # the job will say so
-                options = Options(queue=self.queue, priority=self.priority)
-                made = call_of(task, bytes(call.arguments), options, call.id, call.enqueued_ms)
-                return replace(made, expires_ms=call.expires_ms, notes=call.notes, is_strict=call.is_strict)
-        return call
+        if task is None:
+            return call
+        try:
+            options = Options(queue=self.queue, priority=self.priority)
+            made = call_of(task, bytes(call.arguments), options, call.id, call.enqueued_ms)
+        except InvalidArguments:  # the job will report that
+            return call
+        return replace(made, expires_ms=call.expires_ms, notes=call.notes, is_strict=call.is_strict)
 
     @property
     def ticks(self) -> object:
@@ -125,8 +137,12 @@ _decode_index: Final = json.Decoder(dict[str, str]).decode
 async def set_schedule(port: Port, name: str, new: Schedule) -> ScheduleInfo:
     """Make or replace a schedule. A paused one stays paused. Raises InvalidConfig and InvalidRequest."""
     next_run(new.when, port.now_ms())  # no broker checks the times of a paused one
-    old = await _change(port, name, lambda old: replace(new, is_paused=old is not None and old.is_paused))
-    return _info_of(name, replace(new, is_paused=old is not None and old.is_paused), port.now_ms())
+
+    def in_place_of(old: Schedule | None) -> Schedule:
+        return replace(new, is_paused=old is not None and old.is_paused)
+
+    old = await _change(port, name, in_place_of)
+    return _info_of(name, in_place_of(old), port.now_ms())
 
 
 async def pause_schedule(port: Port, name: str, *, is_paused: bool) -> bool:
@@ -141,8 +157,9 @@ async def remove_schedule(port: Port, name: str) -> bool:
 
 async def find_schedules(port: Port, names: list[str]) -> list[ScheduleInfo]:
     """Describe those of these schedules that exist."""
-    found = zip(names, map(_schedule_in, await port.get(list(map(_key_of, names)))), strict=True)
-    return [_info_of(name, each, port.now_ms()) for name, each in found if each is not None]
+    stored = await port.get([_key_of(name) for name in names])
+    schedules = zip(names, map(_schedule_in, stored), strict=True)
+    return [_info_of(name, schedule, port.now_ms()) for name, schedule in schedules if schedule is not None]
 
 
 async def list_schedules(port: Port, *, prefix: str, after: str | None, limit: int) -> list[ScheduleInfo]:
@@ -152,11 +169,11 @@ async def list_schedules(port: Port, *, prefix: str, after: str | None, limit: i
     index = await port.get([f"schedules:{number}" for number in range(INDEX_KEYS)])
     listed = (name for value, _ in index for name in _decode_index(value or b"{}").values())
     names = sorted({name for name in listed if name.startswith(prefix) and name > (after or "")})
-    found: list[ScheduleInfo] = []
-    while names and (room := limit - len(found)):
-        found += await find_schedules(port, names[:room])
+    infos: list[ScheduleInfo] = []
+    while names and (room := limit - len(infos)):
+        infos += await find_schedules(port, names[:room])
         del names[:room]
-    return found
+    return infos
 
 
 async def run_schedule(
@@ -167,16 +184,17 @@ async def run_schedule(
     """
     port = jobs.port
     tick = _decode_tick(call.arguments)
-    (stored,) = await port.get([key := _key_of(tick.schedule)])
-    if stored.version == tick.version:
+    key = _key_of(tick.schedule)
+    (stored,) = await port.get([key])
+    if stored.version == tick.version:  # the caller that has scheduled this tick has not written the key yet
         if port.now_ms() - tick.made_ms < CALLER_MS and not is_ahead(tick.made_ms, port.now_ms()):
             return False
-        (stored,) = await port.put(
-            [_put_of(key, _schedule_in(stored), stored.version)]
-        )  # it stops that caller
+        # Give the key a new version, so that the write of that caller fails if it still comes.
+        (stored,) = await port.put([_put_of(key, _schedule_in(stored), stored.version)])
+
     schedule = _schedule_in(stored)
     is_named = schedule is not None and schedule.token == tick.token
-    if schedule and not schedule.is_paused and (is_named or schedule.inherits(due_ms)):
+    if schedule is not None and schedule.runs_at(due_ms, is_own_tick=is_named):
         job = schedule.call_for(find(schedule.call.task))
         if schedule.skips_overlap and not job.is_unique:
             job = replace(job, key=hashlib.blake2b(key.encode(), digest_size=16).hexdigest(), is_unique=True)
@@ -190,31 +208,36 @@ async def _change(
     port: Port, name: str, change: Callable[[Schedule | None], Schedule | None]
 ) -> Schedule | None:
     """Change a schedule, and return what it was before."""
-    (stored,) = await port.get([key := _key_of(name)])
+    key = _key_of(name)
+    (stored,) = await port.get([key])
     for _ in range(ROUNDS_MAX):
-        new = change(old := _schedule_in(stored))
+        old = _schedule_in(stored)
+        new = change(old)
         if new is None and old is None:
             return None
         if new is not None:
             new = await _prepared(port, name, old, new, stored.version)
         write = _put_of(key, new, stored.version)
         (stored,) = await port.put([write])
-        current = _schedule_in(stored)
-        goes_on = current is not None and not current.is_paused
-        now_ms = port.now_ms()
-        for each in (old, new):
-            if (
-                each
-                and goes_on
-                and not each.is_paused
-                and next_run(each.when, now_ms - LATE_MS) < now_ms + LATE_MS
-            ):
-                continue  # its run may be due and not sent yet. It removes itself
-            if each is not None and (current is None or current.token != each.token):
-                await _drop(port, name, each.call.queue, each.token)
+        await _drop_unnamed_ticks(port, name, _schedule_in(stored), (old, new))
         if stored.value == write.value:
             return old
     raise too_many_conflicts()
+
+
+async def _drop_unnamed_ticks(
+    port: Port, name: str, current: Schedule | None, versions: tuple[Schedule | None, ...]
+) -> None:
+    """Remove the ticks of these versions of a schedule, except the tick that its key names now."""
+    goes_on = current is not None and not current.is_paused
+    now_ms = port.now_ms()
+    for version in versions:
+        if version is None:
+            continue
+        if goes_on and version.has_run_near(now_ms):
+            continue  # that run must not get lost. The tick removes itself when it comes
+        if current is None or current.token != version.token:
+            await _drop(port, name, version.call.queue, version.token)
 
 
 async def _prepared(port: Port, name: str, old: Schedule | None, new: Schedule, version: int) -> Schedule:
@@ -236,9 +259,10 @@ async def _prepared(port: Port, name: str, old: Schedule | None, new: Schedule, 
 
     await update(port, _index_key(name), added)
     now_ms = port.now_ms()
-    return replace(
-        new, active_ms=now_ms if old is None or old.is_paused else old.active_ms, changed_ms=now_ms
-    )
+    active_ms = now_ms
+    if old is not None and not old.is_paused:
+        active_ms = old.active_ms
+    return replace(new, active_ms=active_ms, changed_ms=now_ms)
 
 
 async def _repeat(port: Port, name: str, schedule: Schedule, version: int) -> None:
@@ -258,10 +282,12 @@ async def _drop(port: Port, name: str, queue: str, token: str) -> None:
 
     def without(value: bytes | None) -> bytes | None:
         entries = _decode_index(value or b"{}")
-        return None if entries.pop(token, None) is None else encode(entries)
+        if entries.pop(token, None) is None:
+            return None
+        return encode(entries)
 
     await update(port, _index_key(name), without)
-    with suppress(Forbidden):  # that of another principal goes on, and makes no jobs
+    with suppress(Forbidden):  # the tick of another principal goes on, and makes no jobs
         await port.unschedule(queue, f"schedule-{token}")
 
 
@@ -285,10 +311,14 @@ def _put_of(key: str, schedule: Schedule | None, version: int) -> Put:
     """Return the write of a schedule. A removed one stays as null for a while, so that its key keeps a
     version.
     """
-    return Put(key, encode(schedule), version, FAILED_MS if schedule is None else None)
+    ttl_ms = FAILED_MS if schedule is None else None
+    return Put(key, encode(schedule), version, ttl_ms)
 
 
 def _info_of(name: str, schedule: Schedule, now_ms: int) -> ScheduleInfo:
+    next_at = None
+    if not schedule.is_paused:
+        next_at = time_of(next_run(schedule.when, now_ms))
     return ScheduleInfo(
         id=name,
         task=schedule.call.task,
@@ -296,6 +326,6 @@ def _info_of(name: str, schedule: Schedule, now_ms: int) -> ScheduleInfo:
         arguments=json.decode(schedule.call.arguments),
         overlap="skip" if schedule.skips_overlap else "allow",
         is_paused=schedule.is_paused,
-        next_at=None if schedule.is_paused else time_of(next_run(schedule.when, now_ms)),
+        next_at=next_at,
         **schedule.when._asdict(),
     )

@@ -113,16 +113,28 @@ def check_types(task: Declaration, arguments: bytes) -> None:
     except (ValueError, RecursionError):  # a later form of schema, or very deep values: the worker decides
         return
     path, expected, found = mismatches[0]
-    place = "".join(f"[{part}]" if isinstance(part, int) else f".{part:.100}" for part in path[1:])
-    reason = f"expected {' or '.join(expected)}, got {found}" + (f" - at `${place}`" if place else "")
+    reason = f"expected {' or '.join(expected)}, got {found}"
+    if place := "".join(map(_text_of_part, path[1:])):
+        reason += f" - at `${place}`"
     raise InvalidArguments(task=task.name, argument=str(path[0]), reason=reason)
 
 
+def _text_of_part(part: str | int) -> str:
+    if isinstance(part, int):
+        return f"[{part}]"
+    return f".{part:.100}"
+
+
+def _takes_type(schema: Schema, type_name: str) -> bool:
+    if not schema.type or type_name in schema.type:
+        return True
+    return type_name == "integer" and "number" in schema.type
+
+
 def _first_mismatch(value: Any, schema: Schema, definitions: Mapping[str, Schema]) -> _Mismatch | None:
-    found = _TYPE_NAMES[type(value)]
-    is_taken = not schema.type or found in schema.type or (found == "integer" and "number" in schema.type)
-    if not is_taken:
-        return _Mismatch((), schema.type, found)
+    type_name = _TYPE_NAMES[type(value)]
+    if not _takes_type(schema, type_name):
+        return _Mismatch((), schema.type, type_name)
     for name, part_schema in _part_schemas(value, schema, definitions):
         mismatch = _first_mismatch(value[name], part_schema, definitions)
         if mismatch is not None:
@@ -135,11 +147,14 @@ def _part_schemas(
 ) -> Iterable[tuple[str | int, Schema]]:
     """Return the index or name of each part of a value about which the schema says something."""
     if isinstance(value, list):
-        of_items = schema.prefix_items if schema.items is None else repeat(schema.items)
-        return zip(range(len(value)), of_items, strict=False)
+        if schema.items is not None:
+            return zip(range(len(value)), repeat(schema.items))
+        return zip(range(len(value)), schema.prefix_items, strict=False)
     if not isinstance(value, dict):
         return ()
     if schema.additional_properties is not None:
         return zip(value, repeat(schema.additional_properties))
-    model = definitions.get(schema.ref.removeprefix(DEFINITIONS), ANY) if schema.ref else schema
+    model = schema
+    if schema.ref:
+        model = definitions.get(schema.ref.removeprefix(DEFINITIONS), ANY)
     return [(name, model.properties[name]) for name in value if name in model.properties]

@@ -35,8 +35,11 @@ class Selection(Struct, frozen=True, omit_defaults=True):
         return self.has_state(view.state, is_waiting=view.is_waiting)
 
     def has_task(self, task: str, queue: str) -> bool:
-        is_named = task in self.tasks or task.rpartition(".")[2] in self.tasks
-        return (is_named or not self.tasks) and self.queue in (None, queue)
+        if self.queue not in (None, queue):
+            return False
+        if not self.tasks:
+            return True
+        return task in self.tasks or task.rpartition(".")[2] in self.tasks
 
 
 class Position(NamedTuple):
@@ -59,10 +62,10 @@ class Position(NamedTuple):
         """The position in a catalog: the time, followed by the first bytes of the id. Jobs of one millisecond
         share a number if their chosen ids begin alike.
         """
-        is_generated = _GENERATED.fullmatch(self.id) is not None
-        start = (
-            bytes.fromhex(self.id) if is_generated else self.id.encode()[:_ID_BYTES].ljust(_ID_BYTES, b"\0")
-        )
+        if _GENERATED.fullmatch(self.id):
+            start = bytes.fromhex(self.id)
+        else:
+            start = self.id.encode()[:_ID_BYTES].ljust(_ID_BYTES, b"\0")
         enqueued_ms = min(max(0, self.enqueued_ms), _ENQUEUED_MS_MAX)
         return enqueued_ms << 8 * _ID_BYTES | int.from_bytes(start)
 
@@ -86,4 +89,6 @@ def catalog_state(status: Status) -> State | None:
         return None
     if status.phase == "failing":
         return "failed"
-    return View(status).state if status.is_final or status.phase == "held" else None
+    if status.is_final or status.phase == "held":
+        return View(status).state
+    return None

@@ -52,6 +52,9 @@ WaitsFor: TypeAlias = Literal[
     "jobs",
     "message",
 ]
+Rank: TypeAlias = tuple[bool, int]
+"""Orders the deliveries of one message: by whether they were redriven, and then by their attempt."""
+
 STATES: Final[tuple[State, ...]] = get_args(State)
 FINAL: Final[dict[str, State]] = {state: state for state in STATES[4:]}
 """The final phases, each with the state of the same name."""
@@ -144,11 +147,31 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.phase in FINAL
 
     @property
+    def may_still_run(self) -> bool:
+        """Whether the job has neither ended nor used up its attempts."""
+        return self.phase in ("held", "open")
+
+    @property
+    def is_cancel_requested(self) -> bool:
+        """Whether a caller has asked to cancel the job while its message was in a queue."""
+        return self.cancel_ms is not None
+
+    @property
+    def last_error(self) -> Failure | None:
+        """The error of the latest attempt that has failed."""
+        return self.errors[-1] if self.errors else None
+
+    @property
     def is_plain(self) -> bool:
         """Whether the job is no more than its first message, so that any worker may store its end."""
         call = self.call
-        is_alone = call.member is None and call.batch_size is None
-        return self.owned is None and is_alone and not (call.token or call.key or self.has_steps)
+        if self.owned is not None or self.has_steps:
+            return False
+        if call.member is not None or call.batch_size is not None:
+            return False
+        return not (call.token or call.key)
+
+    # --- its message ------------------------------------------------------------------------------------
 
     @property
     def has_message(self) -> bool:
@@ -160,12 +183,73 @@ class Status(Struct, frozen=True, omit_defaults=True):
         """Whether the owner has produced the job's message. No worker begins such a message
         without asking.
         """
-        return self.owned is not None and bool(self.owned.token) and self.owned.token == self.call.token
+        if self.owned is None or not self.owned.token:
+            return False
+        return self.owned.token == self.call.token
 
     @property
     def has_released_message(self) -> bool:
         """Whether the job's latest message is one that released workers run without asking the owner."""
         return self.has_message and not self.has_owned_message
+
+    @property
+    def has_unbegun_owned_message(self) -> bool:
+        """Whether the job waits in its queue, and no worker can begin it without the owner's consent."""
+        if self.phase != "open" or self.has_begun:
+            return False
+        return self.has_owned_message
+
+    @property
+    def is_to_be_produced(self) -> bool:
+        """Whether the owner has made a token, and does not know yet that its message is in the queue."""
+        return self.owned is not None and self.owned.stage == "posting"
+
+    @property
+    def depends_on_message(self) -> bool:
+        """Whether the job's state can change with its message: it is unfinished, or its dead letter may be
+        redriven.
+        """
+        return self.phase == "failed" or not self.is_final
+
+    # --- the delivery that has it (rule J4) -------------------------------------------------------------
+
+    @property
+    def holder_id(self) -> str | None:
+        """The id of the latest delivery that has begun."""
+        if self.holder is None:
+            return None
+        _, _, delivery_id = self.holder
+        return delivery_id
+
+    @property
+    def holder_rank(self) -> Rank | None:
+        """The rank of the latest delivery that has begun."""
+        if self.holder is None:
+            return None
+        is_redriven, attempt, _ = self.holder
+        return is_redriven, attempt
+
+    def has_later_attempt_than(self, rank: Rank) -> bool:
+        """Whether a delivery that comes after this rank has begun."""
+        holder_rank = self.holder_rank
+        return holder_rank is not None and holder_rank > rank
+
+    # --- what it waits for ------------------------------------------------------------------------------
+
+    @property
+    def has_waiting_edit(self) -> bool:
+        """Whether a debounced call waits for the end of this job."""
+        return self.owned is not None and self.owned.edit_ms is not None
+
+    @property
+    def has_groups(self) -> bool:
+        """Whether the owner counts other jobs for this one: children, or the members of its batch."""
+        return self.owned is not None and self.owned.has_groups
+
+    @property
+    def is_undoing(self) -> bool:
+        """Whether the job is cancelled gracefully, and runs only to undo its steps (rule J13)."""
+        return self.owned is not None and bool(self.owned.undoing)
 
     @property
     def is_tentative(self) -> bool:
@@ -177,23 +261,34 @@ class Status(Struct, frozen=True, omit_defaults=True):
     @property
     def is_suspended(self) -> bool:
         """Whether the job waits in a step."""
-        is_open = self.phase in ("held", "open") and self.cancel_ms is None
-        return is_open and self.call.pause is not None and self.holder is None
+        if self.call.pause is None or self.holder is not None:
+            return False
+        return self.may_still_run and not self.is_cancel_requested
 
     @property
     def is_being_withdrawn(self) -> bool:
         """Whether the job is cancelled as soon as its message is taken out of its queue."""
-        return self.phase == "open" and self.cancel_ms is not None
+        return self.phase == "open" and self.is_cancel_requested
 
     @property
     def awaits_batch(self) -> bool:
         """Whether the job is a continuation that waits for its batch."""
-        return self.phase == "held" and (self.owned is None or self.owned.awaits_batch)
+        if self.phase != "held":
+            return False
+        # A released SDK stores the phase `held` only for a continuation.
+        return self.owned is None or self.owned.awaits_batch
+
+    # --- its record -------------------------------------------------------------------------------------
+
+    @property
+    def has_history_inside(self) -> bool:
+        """Whether the record has the job's history, and not only a key of its own (see `owner.steps`)."""
+        return self.owned is not None and self.owned.journal != NULL
 
     @property
     def stamp(self) -> str:
         """A text that changes whenever what a queue has said about the job's message may be outdated."""
-        holder = "" if self.holder is None else self.holder[2]
+        holder = self.holder_id or ""
         return f"{self.call.token}/{self.phase}/{self.attempts}/{self.earlier_attempts}/{holder}"
 
     def is_forgotten(self, now_ms: int) -> bool:
@@ -207,11 +302,15 @@ class Status(Struct, frozen=True, omit_defaults=True):
         """When the job's `keep` has passed. A failed job stays as long as its dead letter, and so does a job
         whose batch waits for its retry.
         """
-        if self.finished_ms is None or not self.is_final or self.phase == "failed":
+        if self.finished_ms is None or not self.is_final:
             return NEVER_MS
-        is_awaited = self.is_adopted or (self.call.member is not None and not self.call.member.collects)
-        if self.phase != "done" and is_awaited:
+        if self.phase == "failed":
             return NEVER_MS
+        if self.phase != "done":
+            member = self.call.member
+            batch_needs_result = member is not None and not member.collects
+            if self.is_adopted or batch_needs_result:
+                return NEVER_MS
         return self.finished_ms + self.call.keep_ms
 
     def ended(self, phase: Phase, now_ms: int) -> Status:
@@ -232,6 +331,11 @@ def status_in(stored: Stored) -> Status | None:
     return None if stored.value is None else decode_status(stored.value)
 
 
+def stamp_of(status: Status | None) -> str:
+    """Return a job's `Status.stamp`, or the empty text if the job has no status."""
+    return "" if status is None else status.stamp
+
+
 def put_of(status: Status, version: int, now_ms: int) -> Put:
     """Return the write of a status. A status that is too large loses its older errors, and then its
     arguments.
@@ -239,7 +343,8 @@ def put_of(status: Status, version: int, now_ms: int) -> Put:
     value = encode(status)
     call = status.call
     while len(value) > STATUS_BYTES_MAX and len(status.errors) > 1:
-        value = encode(status := replace(status, errors=status.errors[1:]))
+        status = replace(status, errors=status.errors[1:])
+        value = encode(status)
     if len(value) > STATUS_BYTES_MAX:
         value = encode(replace(status, call=replace(call, arguments=NULL)))
     return Put(JOB + call.id, value, version, kept_ms(status, now_ms))
@@ -249,17 +354,21 @@ def kept_ms(status: Status, now_ms: int) -> int | None:
     """Return for how long a status is stored from now on. None: the job is unfinished."""
     call = status.call
     if status.phase == "done":
-        is_member = call.member is not None or status.is_adopted  # its continuation may run much later
         least_ms = max(call.keep_ms, DONE_MS_MIN) + max(0, call.former_due_ms - now_ms)
-        return max(least_ms, FAILED_MS if is_member else 0)
-    return max(call.keep_ms, FAILED_MS + max(0, call.last_due_ms - now_ms)) if status.is_final else None
+        is_member = call.member is not None or status.is_adopted
+        if is_member:  # its continuation may run much later, and read the result
+            return max(least_ms, FAILED_MS)
+        return least_ms
+    if not status.is_final:
+        return None
+    return max(call.keep_ms, FAILED_MS + max(0, call.last_due_ms - now_ms))
 
 
 def remembered_ms(call: TaskCall) -> int:
     """Return until when a missing status proves that a job is not done. Later, the status may
     have expired.
     """
-    return max(call.enqueued_ms, call.due_ms or 0) + max(call.keep_ms, DONE_MS_MIN)
+    return call.runnable_ms + max(call.keep_ms, DONE_MS_MIN)
 
 
 def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None:
@@ -267,21 +376,29 @@ def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None
 
     `found` is where the job's message is, or None if its queue does not have it.
     """
-    if found is not None and found.place == "dead":
+    if found is None or found.place == "settled":
+        return _concluded_without_message(status, now_ms)
+    if found.place == "dead":
         if status.phase == "failing":
             return replace(status, phase="failed")
+        # The queue has given the message up by itself, so no worker has stored an error.
         attempts = max(status.attempts, status.earlier_attempts + found.failures)
         status = status.with_error(Failure(attempts, "DeadLetter", found.reason, "", now_ms))
         return replace(status, attempts=attempts).ended("failed", now_ms)
-    if found is None or found.place == "settled":
-        if status.cancel_ms is None:
-            return status.ended("failed" if status.phase == "failing" else "expired", now_ms)
+    waits_in_queue = found.place in ("ready", "waiting") and status.phase == "open"
+    if waits_in_queue and has_expired(status.call, now_ms):
+        return status.ended("expired", now_ms)
+    return None
+
+
+def _concluded_without_message(status: Status, now_ms: int) -> Status | None:
+    if status.cancel_ms is not None:
         if now_ms < status.cancel_ms + CANCEL_MS:
             return None
         return cancelled(status, now_ms, may_have_run=True)
-    if found.place in ("ready", "waiting") and status.phase == "open" and has_expired(status.call, now_ms):
-        return status.ended("expired", now_ms)
-    return None
+    if status.phase == "failing":
+        return status.ended("failed", now_ms)
+    return status.ended("expired", now_ms)
 
 
 def cancelled(status: Status, now_ms: int, *, may_have_run: bool) -> Status:
@@ -307,7 +424,7 @@ class View(NamedTuple):
         status, found = self
         if status.is_final:
             return FINAL[status.phase]
-        if status.owned is not None and status.owned.stage == "posting":
+        if status.is_to_be_produced:
             return "queued"
         if found is None or found.place == "scheduled":
             return "scheduled"
@@ -315,12 +432,16 @@ class View(NamedTuple):
             return "running"
         if found.failures or status.unfit_since_ms is not None:
             return "retrying"
-        return "scheduled" if found.place == "waiting" and found.due_ms else "queued"
+        if found.is_put_off:
+            return "scheduled"
+        return "queued"
 
     @property
     def is_waiting(self) -> bool:
         """Whether the job is scheduled because it waits in a step, or for its batch."""
-        return self.state == "scheduled" and (self.status.call.pause is not None or self.status.awaits_batch)
+        if self.state != "scheduled":
+            return False
+        return self.status.call.pause is not None or self.status.awaits_batch
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -428,31 +549,24 @@ class JobInfo(AsDict):
         """What has happened to the job and what is planned, in the order of time."""
         events = [JobEvent(self.enqueued_at, "enqueued")]
         for error in self.errors:
-            if error.started_at is not None:
-                events.append(JobEvent(error.started_at, f"attempt {error.attempt} began on {error.worker}"))
-            what = (
-                f"attempt {error.attempt} failed" if error.started_at or error.attempt else "could not begin"
-            )
-            events.append(JobEvent(error.at, f"{what}: {error.type}"))
-        if self.started_at is not None and all(self.started_at != each.started_at for each in self.errors):
-            where = "" if self.state == "running" else f" on {self.worker}"
-            events.append(JobEvent(self.started_at, f"attempt {self.attempts} began{where}"))
-        if self.due_at is not None and (self.finished_at is None or self.due_at <= self.finished_at):
-            is_retry = bool(self.errors) and self.due_at > self.errors[-1].at
-            events.insert(1, JobEvent(self.due_at, "next attempt due" if is_retry else "due"))
+            events += _events_of_error(error)
+        starts_of_failed = [error.started_at for error in self.errors]
+        if self.started_at is not None and self.started_at not in starts_of_failed:
+            what = f"attempt {self.attempts} began"
+            if self.state != "running":
+                what += f" on {self.worker}"
+            events.append(JobEvent(self.started_at, what))
+        if self.due_at is not None:
+            has_ended_earlier = self.finished_at is not None and self.finished_at < self.due_at
+            if not has_ended_earlier:
+                is_retry = bool(self.errors) and self.due_at > self.errors[-1].at
+                # The sort is stable, so this comes before an attempt that began at the same time.
+                events.insert(1, JobEvent(self.due_at, "next attempt due" if is_retry else "due"))
         for step in self.steps:
-            what = f"{'signal' if step.kind == 'signal' else 'step'} '{step.name}'"
-            events += [
-                JobEvent(it.finished_at, f"{what} failed, and is tried again") for it in step.failed_tries
-            ]
-            if step.kind != "step" and step.finished_at != step.started_at:
-                events.append(JobEvent(step.started_at, f"began to wait for {what}"))
-            if step.finished_at is not None:
-                events.append(JobEvent(step.finished_at, f"{what} {step.state.replace('_', ' ')}"))
+            events += _events_of_step(step)
         if self.finished_at is not None:
-            events.append(
-                JobEvent(self.finished_at, "failed for good" if self.state == "failed" else self.state)
-            )
+            end = "failed for good" if self.state == "failed" else self.state
+            events.append(JobEvent(self.finished_at, end))
         return tuple(sorted(events, key=lambda event: event.at))
 
     def as_dict(self) -> dict[str, Any]:
@@ -460,19 +574,53 @@ class JobInfo(AsDict):
         return dict_of(self) | {"timeline": [dict_of(event) for event in self.timeline]}
 
 
+def _events_of_error(error: JobError) -> list[JobEvent]:
+    events = []
+    if error.started_at is not None:
+        events.append(JobEvent(error.started_at, f"attempt {error.attempt} began on {error.worker}"))
+    if error.started_at or error.attempt:
+        events.append(JobEvent(error.at, f"attempt {error.attempt} failed: {error.type}"))
+    else:
+        events.append(JobEvent(error.at, f"could not begin: {error.type}"))
+    return events
+
+
+def _events_of_step(step: StepInfo) -> list[JobEvent]:
+    noun = "signal" if step.kind == "signal" else "step"
+    what = f"{noun} '{step.name}'"
+    events = [
+        JobEvent(failed.finished_at, f"{what} failed, and is tried again") for failed in step.failed_tries
+    ]
+    if step.kind != "step" and step.finished_at != step.started_at:
+        events.append(JobEvent(step.started_at, f"began to wait for {what}"))
+    if step.finished_at is not None:
+        events.append(JobEvent(step.finished_at, f"{what} {step.state.replace('_', ' ')}"))
+    return events
+
+
 def info_of(view: View) -> JobInfo:
     """Describe a job, with the progress that its last attempt ended with."""
-    (status, found), state = view, view.state
+    status, found = view
+    state = view.state
     call = status.call
     attempts = status.attempts
     worker = status.worker
-    due_ms = status.call.first_due_ms
+    due_ms = call.first_due_ms
+    step = None
     if call.pause is not None and state == "scheduled":
         due_ms = call.pause.until_ms
-    if found is not None and not status.is_final:
-        attempts = max(attempts, status.earlier_attempts + found.failures + (state == "running"))
-        worker = found.worker if state == "running" else worker
-        due_ms = found.due_ms if found.place == "waiting" and found.due_ms else due_ms
+        step = call.pause.name
+    if found is not None and not status.is_final:  # the queue knows more than the status
+        begun_attempts = status.earlier_attempts + found.failures
+        if state == "running":
+            begun_attempts += 1
+            worker = found.worker
+        attempts = max(attempts, begun_attempts)
+        if found.is_put_off:
+            due_ms = found.due_ms
+    finished_ms = None
+    if status.is_final and status.finished_ms:  # in other phases, that field means nothing
+        finished_ms = status.finished_ms
     return JobInfo(
         id=call.id,
         task=call.task,
@@ -482,23 +630,25 @@ def info_of(view: View) -> JobInfo:
         arguments=json.decode(call.arguments),
         result=json.decode(status.result),
         attempts=attempts,
-        errors=tuple(_error_of(each) for each in status.errors),
+        errors=tuple(_error_of(failure) for failure in status.errors),
         progress=status.progress,
         enqueued_at=time_of(call.enqueued_ms),
-        due_at=None if due_ms is None else time_of(due_ms),
-        started_at=None if status.started_ms is None else time_of(status.started_ms),
-        finished_at=time_of(status.finished_ms) if status.is_final and status.finished_ms else None,
+        due_at=optional_time_of(due_ms),
+        started_at=optional_time_of(status.started_ms),
+        finished_at=optional_time_of(finished_ms),
         worker=worker,
         batch=None if call.member is None else call.member.batch,
         is_waiting=view.is_waiting,
-        step=call.pause.name if call.pause is not None and view.is_waiting else None,
+        step=step,
         waited=first_wait(call, status.started_ms, attempts, is_repeat=status.is_repeat),
     )
 
 
 def first_wait(call: TaskCall, started_ms: int | None, attempt: int, *, is_repeat: bool) -> float | None:
     """Return the seconds that a job has waited for a worker, or None unless this start was its first."""
-    if started_ms is None or attempt > 1 or is_repeat or call.is_resumed:
+    if started_ms is None or attempt > 1:
+        return None
+    if is_repeat or call.is_resumed:
         return None
     return max(0, started_ms - max(call.enqueued_ms, call.due_ms or 0)) / 1000
 
@@ -512,7 +662,7 @@ def _error_of(failure: Failure) -> JobError:
         traceback=failure.traceback,
         at=time_of(failure.at_ms),
         worker=failure.worker,
-        started_at=None if failure.started_ms is None else time_of(failure.started_ms),
+        started_at=optional_time_of(failure.started_ms),
     )
 
 
@@ -520,9 +670,9 @@ def failure_of(status: Status) -> JobFailed:
     """Return the error for those who wait for the result of a job that has ended without one."""
     call = status.call
     state = status.phase
-    if state != "failed" or not status.errors:
+    last = status.last_error
+    if state != "failed" or last is None:
         return JobFailed(id=call.id, task=call.task, state=state)
-    last = status.errors[-1]
     return JobFailed(
         id=call.id,
         task=call.task,
@@ -536,3 +686,8 @@ def failure_of(status: Status) -> JobFailed:
 def time_of(time_ms: int) -> datetime:
     """Convert ms since 1970 to an aware datetime."""
     return _EPOCH + timedelta(milliseconds=time_ms)
+
+
+def optional_time_of(time_ms: int | None) -> datetime | None:
+    """As `time_of`, for a time that may be missing."""
+    return None if time_ms is None else time_of(time_ms)

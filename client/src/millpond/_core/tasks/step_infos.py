@@ -8,7 +8,7 @@ from msgspec import json
 
 from millpond._core.tasks.history import Entry, JobHistory, Raised
 from millpond._core.tasks.owner.commands import CUT
-from millpond._core.tasks.status import StepInfo, StepTry, time_of
+from millpond._core.tasks.status import StepInfo, StepTry, optional_time_of, time_of
 
 _STATES: Final = {"held": "failed", "tried": "failed", "sent": "received"}
 """The states that users see, where they differ from those of entries."""
@@ -24,20 +24,28 @@ def _info_of(history: JobHistory, entry: Entry) -> StepInfo:
     result, result_bytes = _result_of(history, entry)
     is_waiting = entry.state == "waiting"
     # The latest try is the step itself, unless the step waits for the next one.
-    tries = [it for it in history.failed_tries.get(entry.name, ()) if is_waiting or it is not entry]
+    tries = [tried for tried in history.failed_tries.get(entry.name, ()) if is_waiting or tried is not entry]
+    state = _STATES.get(entry.state, entry.state)
+    if entry.cancellation is not None:
+        state = "cancelled"
+    if entry.error is None:
+        error = _what_is_missing(history, entry)
+    else:
+        error = _text_of(entry.error)
+    batch = entry.batch or history.waits.get(entry.name, entry).batch
     return StepInfo(
         name=entry.name,
         kind=entry.kind,
-        state="cancelled" if entry.cancellation is not None else _STATES.get(entry.state, entry.state),
+        state=state,
         started_at=time_of(entry.started_ms or entry.at_ms),
         finished_at=None if is_waiting else time_of(entry.at_ms),
-        until=None if entry.until_ms is None else time_of(entry.until_ms),
+        until=optional_time_of(entry.until_ms),
         result=result,
-        error=_what_is_missing(history, entry) if entry.error is None else _text_of(entry.error),
-        batch=entry.batch or history.waits.get(entry.name, entry).batch or None,
+        error=error,
+        batch=batch or None,
         channel=entry.channel or None,
         result_bytes=result_bytes,
-        failed_tries=tuple(_try_of(it) for it in tries),
+        failed_tries=tuple(_try_of(tried) for tried in tries),
     )
 
 
@@ -54,9 +62,20 @@ def _result_of(history: JobHistory, entry: Entry) -> tuple[Any, int | None]:
         return None, None
 
     if any(part.shape == CUT for part in parts):
-        return None, sum(int(bytes(it.value)) if it.shape == CUT else len(it.value) for it in parts)
+        return None, sum(_size_of(part) for part in parts)
     values = [json.decode(part.value) for part in parts]
-    return values if entry.kind == "jobs" else values[0], None
+    if entry.kind == "jobs":
+        return values, None
+    return values[0], None
+
+
+def _size_of(entry: Entry) -> int:
+    """Return the bytes of an entry's value. An entry whose value was left out has that number
+    in its place.
+    """
+    if entry.shape == CUT:
+        return int(bytes(entry.value))
+    return len(entry.value)
 
 
 def _what_is_missing(history: JobHistory, entry: Entry) -> str | None:
@@ -66,9 +85,12 @@ def _what_is_missing(history: JobHistory, entry: Entry) -> str | None:
         errors = [child.error for _, child in sorted(children.items()) if child.error is not None]
         if errors:
             return f"{len(errors)} of {len(children)} jobs have no result; the first: {_text_of(errors[0])}"
-    shape = None if entry.shape == CUT else json.decode(entry.shape)
-    reason = shape.get("lost") if isinstance(shape, dict) else None
-    return f"its result is not stored: {reason}" if reason else None
+    if entry.shape == CUT:
+        return None
+    shape = json.decode(entry.shape)
+    if isinstance(shape, dict) and (reason := shape.get("lost")):
+        return f"its result is not stored: {reason}"
+    return None
 
 
 def _try_of(entry: Entry) -> StepTry:
@@ -80,4 +102,6 @@ def _try_of(entry: Entry) -> StepTry:
 
 
 def _text_of(error: Raised) -> str:
-    return f"{error.type}: {error.message}" if error.type else "it did not end"
+    if not error.type:  # as for a child that was cancelled or has expired
+        return "it did not end"
+    return f"{error.type}: {error.message}"

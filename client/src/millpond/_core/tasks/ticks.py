@@ -30,7 +30,9 @@ def key_of_ticks(task: str) -> str:
 
 def times_of(task: TaskInfo) -> Repeated | None:
     """Return when a task runs, if it is periodic."""
-    return Repeated(task.cron, task.every, task.timezone) if task.cron or task.every else None
+    if not (task.cron or task.every):
+        return None
+    return Repeated(task.cron, task.every, task.timezone)
 
 
 def next_run(when: Repeated, after_ms: int) -> int:
@@ -43,7 +45,8 @@ def next_run(when: Repeated, after_ms: int) -> int:
 
 async def repeat(port: Port, task: TaskInfo) -> None:
     """Schedule the ticks of a task, if it is periodic."""
-    if (when := times_of(task)) is not None:
+    when = times_of(task)
+    if when is not None:
         tick = _tick_of(task)
         await port.repeat(Outgoing(task.queue, tick.id, encode(tick), task.priority), when)
 
@@ -52,9 +55,13 @@ async def enqueue_run(jobs: Jobs, call: TaskCall, name: str, due_ms: int) -> Non
     """Make the job for one run of the schedule with this name."""
     job_id = f"{name}-{due_ms}"
     now_ms = jobs.port.now_ms()
-    if is_ahead(due_ms, now_ms):  # the job must not wait for that time, and keep later runs from their key
+    if is_ahead(due_ms, now_ms):
+        # A wrong clock has sent the tick. A job that waited for that time would keep its unique key from all
+        # later runs.
         due_ms = now_ms
-    expires_ms = call.expires_ms and due_ms + call.expires_ms - call.enqueued_ms
+    expires_ms = call.expires_ms
+    if expires_ms:  # the time to live counts from this run
+        expires_ms += due_ms - call.enqueued_ms
     job = replace(call, kind="job", id=job_id, token="", due_ms=due_ms, expires_ms=expires_ms)
     job = replace(job, enqueued_ms=min(due_ms, now_ms))
     await jobs.enqueue(job, is_named=False, is_stored=True, skips_overlap=call.is_unique)
@@ -66,20 +73,32 @@ async def make_up(jobs: Jobs, task: TaskInfo, after_ms: int, until_ms: int) -> N
     """
     tick = _tick_of(task)
     when = times_of(task)
-    runs = list[int]()
     assert when is not None, "only a periodic task has runs"
-    # An earlier run may lack a status because that has expired.
-    after_ms = max(after_ms, until_ms - min(MISSED_MS, max(tick.keep_ms, DONE_MS_MIN)) + RECENT_MS)
-    for due_ms in (max(after_ms, until_ms - RECENT_MS), after_ms):
-        while (due_ms := next_run(when, due_ms)) <= until_ms:
-            runs = [*runs, due_ms] if due_ms > until_ms - RECENT_MS else [due_ms]
-        if runs:
-            break
+    # Go back no further than a done job's status is stored, or a run that has happened would happen again.
+    remembered_ms = min(MISSED_MS, max(tick.keep_ms, DONE_MS_MIN))
+    after_ms = max(after_ms, until_ms - remembered_ms + RECENT_MS)
+    runs = _runs_to_make_up(when, max(after_ms, until_ms - RECENT_MS), until_ms)
+    if not runs:  # only then is it worth going through the whole time
+        runs = _runs_to_make_up(when, after_ms, until_ms)
     for due_ms in runs:
         await enqueue_run(jobs, tick, task.name, due_ms)
 
 
+def _runs_to_make_up(when: Repeated, after_ms: int, until_ms: int) -> list[int]:
+    """Return the times of the recent runs in a span, and that of the latest older one."""
+    runs: list[int] = []
+    due_ms = next_run(when, after_ms)
+    while due_ms <= until_ms:
+        if due_ms <= until_ms - RECENT_MS:
+            runs.clear()
+        runs.append(due_ms)
+        due_ms = next_run(when, due_ms)
+    return runs
+
+
 def _tick_of(task: TaskInfo) -> TaskCall:
-    unique = task.unique or (None if task.overlap == "allow" else "periodic")
+    unique = task.unique or None
+    if unique is None and task.overlap != "allow":
+        unique = "periodic"  # a template without fields, so all runs have the same key
     call = call_of(replace(task, unique=unique), b"{}", Options(), key_of_ticks(task.name), 0)
     return replace(call, kind="tick")

@@ -29,43 +29,69 @@ async def wait(
     """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, the job is known to exist,
     unless it `is_coming` from an outbox.
     """
-    view = await jobs.inspect(job) if lane is None else None
+    view: View | None = None
+    if lane is None:
+        view = await jobs.inspect(job)
     version = 0
-    turn = 0
+    polls = 0
     answered_ms = jobs.port.now_ms()
-    is_outdated = False
+    is_outdated = False  # whether the job has changed since `view` was made
     while view is None or not view.status.is_final:
-        lane = lane if view is None else view.status.call.lane
-        seconds = POLL_SECONDS[min(turn, len(POLL_SECONDS) - 1)]
-        left = seconds if until_ms is None else max(0.0, (until_ms - jobs.port.now_ms()) / 1000)
-        if left == 0 and view is not None and not is_outdated:
+        if view is not None:
+            lane = view.status.call.lane
+        poll_s = POLL_SECONDS[min(polls, len(POLL_SECONDS) - 1)]
+        left_s = poll_s
+        if until_ms is not None:
+            left_s = max(0.0, (until_ms - jobs.port.now_ms()) / 1000)
+        has_current_view = view is not None and not is_outdated
+        if left_s == 0 and has_current_view:
             break
         try:
-            stored = await jobs.port.wait(JOB + job, version, min(seconds, left)) if left else None
-            turn += stored is None
-            status, version = (None, version) if stored is None else (status_in(stored), stored.version)
-            if status is not None and status.phase == "done":
-                if status.is_forgotten(answered_ms):
-                    raise UnknownJob(id=job)
-                return View(status)
-            if status is not None and status.owned is not None and not status.is_final:
-                is_outdated, answered_ms = True, jobs.port.now_ms()  # its owner will write its end
-                continue
+            stored = await jobs.port.wait(JOB + job, version, min(poll_s, left_s)) if left_s else None
+            if stored is None:
+                polls += 1
+            else:
+                status = status_in(stored)
+                version = stored.version
+                if status is not None and status.phase == "done":
+                    if status.is_forgotten(answered_ms):
+                        raise UnknownJob(id=job)
+                    return View(status)
+                if status is not None and _ends_by_owner(status):  # so the queue need not be asked
+                    is_outdated = True
+                    answered_ms = jobs.port.now_ms()
+                    continue
             view = await jobs.inspect(job, lane)
             is_outdated = False
             answered_ms = jobs.port.now_ms()
         except MillpondError as error:  # a fail-over must not end a long wait
+            was_never_seen = view is None and not version
+            may_be_unsent = is_coming and was_never_seen
             limit_ms = answered_ms + OUTAGE_MS if until_ms is None else until_ms
-            is_unsent = is_coming and view is None and not version and isinstance(error, UnknownJob)
-            if not (error.retriable or is_unsent) or jobs.port.now_ms() >= limit_ms:
+            if not _is_transient(error, may_be_unsent=may_be_unsent) or jobs.port.now_ms() >= limit_ms:
                 raise
+    assert view is not None, "the loop ends only with a view"
     return view
+
+
+def _ends_by_owner(status: Status) -> bool:
+    """Whether a job is unfinished, and has an owner that will write its end whatever its queue does."""
+    return status.owned is not None and not status.is_final
+
+
+def _is_transient(error: MillpondError, *, may_be_unsent: bool) -> bool:
+    """Whether an error may go away. A job is unknown until its outbox has sent it."""
+    if error.retriable:
+        return True
+    return may_be_unsent and isinstance(error, UnknownJob)
 
 
 def view_if_done(stored: Stored, now_ms: int) -> View | None:
     """Return what `wait` would return for this stored status, or None if `wait` would have to ask further."""
     status = status_in(stored)
-    if status is None or status.phase != "done" or status.is_forgotten(now_ms):
+    if status is None or status.phase != "done":
+        return None
+    if status.is_forgotten(now_ms):
         return None
     return View(status)
 
@@ -92,23 +118,31 @@ async def wait_for_all(
     for start in range(0, len(ids), TOGETHER):
         left = list(ids[start : start + TOGETHER])
         while left:
-            doubtful = left[-1]
+            # Each round reads all that are left, and then waits for one: a job that may have ended without a
+            # result, or else the last, which probably ends last.
+            awaited = left[-1]
             for job, stored in zip(left, await _get_or_nothing(jobs, left), strict=False):
                 status = status_in(stored)
                 if status is None or not status.is_final:
                     continue
                 is_past_keep = collects and status.is_forgotten(jobs.port.now_ms())
-                if (status.phase == "done" or is_past_keep) and not status.is_forgotten(since_ms):
+                stays_ended = status.phase == "done" or is_past_keep  # any other may have been redriven
+                if stays_ended and not status.is_forgotten(since_ms):
                     ended[job] = status
                 else:
-                    doubtful = job
-            if left := [job for job in left if job not in ended]:
-                doubtful = left[-1] if doubtful in ended else doubtful
-                view = await wait(jobs, doubtful, lane, until_ms, is_coming=is_coming)
-                status = ended[doubtful] = view.status
-                if status.phase != "done" and not (collects and status.is_final):
-                    return [status]
-                left = [job for job in left if job != doubtful]
+                    awaited = job
+            left = [job for job in left if job not in ended]
+            if not left:
+                break
+
+            if awaited in ended:
+                awaited = left[-1]
+            status = (await wait(jobs, awaited, lane, until_ms, is_coming=is_coming)).status
+            ended[awaited] = status
+            is_collected = collects and status.is_final
+            if status.phase != "done" and not is_collected:
+                return [status]
+            left = [job for job in left if job != awaited]
     return [ended[job] for job in ids]
 
 
@@ -118,7 +152,7 @@ async def _get_or_nothing(jobs: Jobs, ids: Sequence[str]) -> list[Stored]:
     except MillpondError as error:
         if not error.retriable:
             raise
-        return []  # `wait` decides how long to bear with it
+        return []  # `wait` decides how long to keep trying
 
 
 async def job_of_edit(jobs: Jobs, job: str, until_ms: int | None) -> str | None:
@@ -130,14 +164,19 @@ async def job_of_edit(jobs: Jobs, job: str, until_ms: int | None) -> str | None:
     while True:
         try:
             (stored,) = await port.get([JOB + job])
-            status, answered_ms = status_in(stored), port.now_ms()
-            owned = None if status is None else status.owned
-            if owned is None or owned.edit_ms is None:
-                return job if owned is None else owned.successor or job
-            if until_ms is not None and answered_ms >= until_ms:
-                return None
-            left = POLL_SECONDS[-1] if until_ms is None else (until_ms - answered_ms) / 1000
-            await port.wait(JOB + job, stored.version, min(left, POLL_SECONDS[-1]))
+            status = status_in(stored)
+            answered_ms = port.now_ms()
+            if status is None or status.owned is None:
+                return job
+            if not status.has_waiting_edit:
+                return status.owned.successor or job
+            seconds = POLL_SECONDS[-1]
+            if until_ms is not None:
+                if answered_ms >= until_ms:
+                    return None
+                seconds = min((until_ms - answered_ms) / 1000, seconds)
+            await port.wait(JOB + job, stored.version, seconds)
         except MillpondError as error:
-            if not error.retriable or port.now_ms() >= (until_ms or answered_ms + OUTAGE_MS):
+            limit_ms = until_ms or answered_ms + OUTAGE_MS
+            if not error.retriable or port.now_ms() >= limit_ms:
                 raise

@@ -42,7 +42,7 @@ from millpond._core.tasks.owner.records import (
     without_message,
     woken,
 )
-from millpond._core.tasks.owner.steps import Group, Steps
+from millpond._core.tasks.owner.steps import BATCH, Group, Steps
 from millpond._core.tasks.ownership import Owned, Watcher
 from millpond._core.tasks.status import BATCH_INCOMPLETE, FAILED_MS, Failure, Status
 from millpond.wire.errors import OperationTimeout
@@ -59,66 +59,84 @@ UNSENT: Final = "not all jobs of its batch were enqueued"
 
 def hold(change: Change, command: Hold) -> Answer:
     """Store a continuation, or note how far its caller has got."""
-    call = command.call
-    size = command.call.batch_size or 0
-    change.require("start", call)
-    if (stored := load(change, command.job)) is None:
+    change.require("start", command.call)
+    stored = load(change, command.job)
+    if stored is None:
         change.partition.check_room()
-    is_given_up = stored is not None and stored.phase == "expired" and owned_of(stored).awaits_batch
-    if is_given_up and not command.is_first:
-        raise OperationTimeout(what=f"enqueueing batch {command.job}", timeout=SILENT_MS / 1000)
-    status = stored
-    if status is None or is_given_up:
-        request = command.request
-        home = change.partition.home
-        owned = Owned(
-            "asleep", request.id, home=home, trace=request.trace, baggage=request.baggage, awaits_batch=True
-        )
-        if stored is not None:  # it keeps its run, and the members that are counted
-            call = stored.call
-            owned = replace(owned, journal=owned_of(stored).journal)
-        status = Status(replace(call, token=NO_MESSAGE), "held", owned=owned)
+        status = _new_continuation(change, command, None)
+    elif stored.phase == "expired" and owned_of(stored).awaits_batch:  # its caller was taken for dead
+        if not command.is_first:
+            raise OperationTimeout(what=f"enqueueing batch {command.job}", timeout=SILENT_MS / 1000)
+        status = _new_continuation(change, command, stored)
+    else:
+        status = stored
     if status.is_final or not owned_of(status).awaits_batch:
         return Done()
 
     steps = Steps.of(change, status)
-    group = steps.group("") or Group(size, command.collects, enqueued_ms=command.enqueued_ms)
+    size = command.call.batch_size or 0
+    group = steps.group(BATCH) or Group(size, command.collects, enqueued_ms=command.enqueued_ms)
     group.sent = max(group.sent, command.sent)
-    group.give_up_ms = max(group.give_up_ms, change.now_ms + (FAILED_MS if command.is_relayed else SILENT_MS))
-    steps.set_group("", command.job, group)
+    silent_ms_max = FAILED_MS if command.is_relayed else SILENT_MS
+    group.give_up_ms = max(group.give_up_ms, change.now_ms + silent_ms_max)
+    steps.set_group(BATCH, command.job, group)
     steps.save()
     status = with_owned(status, has_groups=True)
-    status = continued(change, status) if group.counted == group.size else status
+    if group.counted == group.size:
+        status = continued(change, status)
     if status != stored:
         save(change, status)
     return Done()
+
+
+def _new_continuation(change: Change, command: Hold, given_up: Status | None) -> Status:
+    """Return the status of a continuation that begins to wait, for the first time or after it
+    was given up.
+    """
+    call = command.call
+    request = command.request
+    home = change.partition.home
+    owned = Owned(
+        "asleep", request.id, home=home, trace=request.trace, baggage=request.baggage, awaits_batch=True
+    )
+    if given_up is not None:  # it keeps its history, and so the members that are counted
+        call = given_up.call
+        owned = replace(owned, journal=owned_of(given_up).journal)
+    return Status(replace(call, token=NO_MESSAGE), "held", owned=owned)
 
 
 def waiting_again(change: Change, status: Status) -> Status:
     """Let a continuation wait for its batch again, after it had ended while it waited."""
     steps = Steps.of(change, status)
     size = status.call.batch_size or 0
-    if (group := steps.group("")) is None:  # a released SDK has counted the members
+    group = steps.group(BATCH)
+    if group is None:  # so far, a released SDK has counted the members
         group = Group(size, collects=False, enqueued_ms=status.call.enqueued_ms, sent=size)
-        steps.set_group("", status.call.id, group)
+        steps.set_group(BATCH, status.call.id, group)
         steps.save()
     status = with_owned(status, has_groups=True)
-    return continued(change, status) if group.counted == group.size else status
+    if group.counted == group.size:
+        return continued(change, status)
+    return status
 
 
 def continued(change: Change, status: Status) -> Status:
     """Start a continuation. Its delay and its time to live begin now."""
     call = status.call
-    held_ms = change.now_ms - status.call.enqueued_ms
-    due_ms, expires_ms = (each and each + held_ms for each in (call.due_ms, call.expires_ms))
-    status = without_message(status, replace(call, due_ms=due_ms, expires_ms=expires_ms), discards=False)
-    return planned(change, with_owned(status, awaits_batch=False, has_groups=False), due_ms)
+    held_ms = change.now_ms - call.enqueued_ms
+    if call.due_ms:
+        call = replace(call, due_ms=call.due_ms + held_ms)
+    if call.expires_ms:
+        call = replace(call, expires_ms=call.expires_ms + held_ms)
+    status = without_message(status, call, discards=False)
+    return planned(change, with_owned(status, awaits_batch=False, has_groups=False), call.due_ms)
 
 
 def member_ended(change: Change, command: MemberEnded) -> Answer:
     """Count a member. The last one starts the continuation, or wakes the parent."""
     watcher = command.watcher
-    if (status := load(change, command.job)) is None:
+    status = load(change, command.job)
+    if status is None:
         return Done()
     steps = Steps.of(change, status)
     if steps.head.groups.get(watcher.step) != watcher.member.batch:
@@ -128,9 +146,10 @@ def member_ended(change: Change, command: MemberEnded) -> Answer:
     if group is None or group.round != watcher.round:
         return Done()
 
-    wakes = steps.head.wakes
-    if (entry := command.entry) is None:
-        steps.count("", watcher.member.index, command.ended)
+    wakes_before = steps.head.wakes
+    entry = command.entry
+    if entry is None:
+        steps.count(BATCH, watcher.member.index, command.ended)
     elif steps.head.size_bytes + len(entry.value) <= HISTORY_BYTES_MAX:
         steps.append([entry])
     elif not steps.head.is_overfull:  # the next pass fails the job
@@ -138,10 +157,11 @@ def member_ended(change: Change, command: MemberEnded) -> Answer:
         steps.head.wakes += 1
     steps.save()
 
-    if steps.head.wakes > wakes and status.is_suspended:
+    awaits_batch = owned_of(status).awaits_batch and not status.is_final
+    if steps.head.wakes > wakes_before and status.is_suspended:
         save(change, woken(change, status))
-    elif not watcher.step and not status.is_final and owned_of(status).awaits_batch:
-        group = steps.group("")
+    elif watcher.step == BATCH and awaits_batch:
+        group = steps.group(BATCH)
         if group is not None and group.counted == group.size:
             save(change, continued(change, status))
     return Done()
@@ -150,25 +170,36 @@ def member_ended(change: Change, command: MemberEnded) -> Answer:
 def read_members(change: Change, command: ReadMembers) -> Answer:
     """Describe the finished members of a continuation's batch."""
     status = load(change, command.job)
-    steps = None if status is None else Steps.of(change, status)
-    if steps is None or (group := steps.group("")) is None:
+    if status is None:
         return Unknown()
-    chunk = {} if command.chunk is None else steps.member_chunk("", command.chunk)
+    steps = Steps.of(change, status)
+    group = steps.group(BATCH)
+    if group is None:
+        return Unknown()
+    if command.chunk is None:
+        return Members(group.counted)
+    chunk = steps.member_chunk(BATCH, command.chunk)
     return Members(group.counted, tuple(job for _, job in sorted(chunk.items())))
 
 
 def wake(change: Change, command: Wake) -> Answer:
     """Go on with a job whose children or members a released SDK has counted."""
-    if (status := load(change, command.job)) is None or status.is_final:
+    status = load(change, command.job)
+    if status is None or status.is_final:
         return Done()
-    owned = owned_of(status)
-    is_checked_already = command.checks and owned.has_groups
-    if command.ends_batch and owned.awaits_batch and not is_checked_already:
+    if not command.ends_batch:
+        if status.is_suspended:
+            change.require("send", status.call)
+            save(change, woken(change, status))
+        return Done()
+
+    is_checked_already = command.checks and status.has_groups
+    if owned_of(status).awaits_batch and not is_checked_already:
         change.require("start", status.call)  # a released caller has not made the topic of its priority
-        save(change, (waiting_again if command.checks else continued)(change, status))
-    elif not command.ends_batch and status.is_suspended:
-        change.require("send", status.call)
-        save(change, woken(change, status))
+        if command.checks:
+            save(change, waiting_again(change, status))
+        else:
+            save(change, continued(change, status))
     return Done()
 
 
@@ -196,9 +227,11 @@ def member_missing(change: Change, status: Status, watch: Watch, *, was_sent: bo
     watcher = watch.watcher
     steps = Steps.of(change, status)
     group = steps.group(watcher.step)
-    if status.is_final or group is None or steps.first_uncounted(watcher.step, group) != watcher.member.index:
+    if status.is_final or group is None:
         return
-    if watcher.step:  # the next pass enqueues the child again
+    if steps.first_uncounted(watcher.step, group) != watcher.member.index:  # it was counted meanwhile
+        return
+    if watcher.step != BATCH:  # the next pass enqueues the child again
         if status.is_suspended:
             save(change, woken(change, status))
     elif was_sent and group.collects:

@@ -31,7 +31,8 @@ _NEWEST: Final = (1 << 8 * POSITION_BYTES) - 1
 
 def count_jobs(change: Change, command: CountJobs) -> Answer:
     """Count the wanted jobs by state."""
-    if (catalog := current_catalog(change)) is None:
+    catalog = current_catalog(change)
+    if catalog is None:
         return Later(is_reading=True)
     counts = Counter[State]()
     for group, count in catalog.counts():
@@ -42,37 +43,46 @@ def count_jobs(change: Change, command: CountJobs) -> Answer:
 
 def list_jobs(change: Change, command: ListJobs) -> Answer:
     """List the newest of the wanted jobs."""
-    if (catalog := current_catalog(change)) is None:
+    catalog = current_catalog(change)
+    if catalog is None:
         return Later(is_reading=True)
     change.size_bytes += STEP_BYTES
     limit = min(max(1, command.limit), LISTED_MAX)
-    before = (_NEWEST, "") if command.before is None else command.before.order
-    newest = catalog.newest(partial(_is_wanted, command.wanted), up_to=before[0])
-    found: list[Position] = []
+    before = (_NEWEST, "")
+    if command.before is not None:
+        before = command.before.order
+    before_number, _ = before
+    newest = catalog.newest(partial(_is_wanted, command.wanted), up_to=before_number)
+
+    jobs: list[Position] = []
+    # Jobs with the same number are ordered by their ids, which only their records have.
     for _, tied in groupby(newest, key=lambda listed: listed.position):
-        if len(found) >= limit:
-            return Listing(tuple(found[:limit]), has_more=True)
+        if len(jobs) >= limit:
+            return Listing(tuple(jobs[:limit]), has_more=True)
         try:
             positions = [_position_at(change, *listed) for listed in tied]
         except Cold:
-            if not found:
+            if not jobs:
                 raise
-            return Listing(tuple(found), has_more=True)
-        found += sorted((it for it in positions if it is not None and it.order < before), reverse=True)
-    return Listing(tuple(found[:limit]), has_more=len(found) > limit)
+            return Listing(tuple(jobs), has_more=True)
+        older = [position for position in positions if position is not None and position.order < before]
+        jobs += sorted(older, reverse=True)
+    return Listing(tuple(jobs[:limit]), has_more=len(jobs) > limit)
 
 
 def _is_wanted(wanted: Selection, group: Group) -> bool:
-    return wanted.has_state(group.state, is_waiting=group.is_waiting) and wanted.has_task(
-        group.task, group.queue
-    )
+    if not wanted.has_state(group.state, is_waiting=group.is_waiting):
+        return False
+    return wanted.has_task(group.task, group.queue)
 
 
 def _position_at(change: Change, number: int, version: int) -> Position | None:
     """Return the position of a listed record. None: a client has stored it under the key of another job."""
     key = change.partition.key_at(version) or ""
     position = Position.with_number(number, key.removeprefix(JOB))
-    return position if position.number == number else None
+    if position.number != number:
+        return None
+    return position
 
 
 def current_catalog(change: Change) -> JobCatalog | None:
@@ -101,6 +111,7 @@ def _add(catalog: JobCatalog, version: int, value: bytes, now_ms: int) -> None:
         return
     call = status.call
     forgotten_ms = min(status.forgotten_ms, NEVER_MS)
-    if (state := catalog_state(status)) is not None and now_ms < forgotten_ms:
+    state = catalog_state(status)
+    if state is not None and now_ms < forgotten_ms:
         group = Group(state, call.task, call.queue, View(status).is_waiting)
         catalog.add(version, group, Position.of(call).number, forgotten_ms)

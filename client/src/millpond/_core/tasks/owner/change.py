@@ -115,22 +115,29 @@ class Change:
         self.tokens: dict[str, str] = {}
         """The tokens that were made, by the key of their job. No earlier leader can have produced them."""
         self._undo: list[tuple[str, Write | None]] = []
+        """For each write in order: its key, and the write of this change that it has replaced."""
 
     def read(self, key: str) -> KeyValue | None:
-        if (write := self.written.get(key)) is not None:
-            is_protected = write.mark is not None and write.mark.is_protected
-            return None if write.value is None else KeyValue(write.value, is_protected)
-        kept = self.partition.read(key)
-        self.size_bytes += 0 if kept is None else len(kept.value)
-        return kept
+        write = self.written.get(key)
+        if write is None:
+            record = self.partition.read(key)
+            if record is not None:
+                self.size_bytes += len(record.value)
+            return record
+        if write.value is None:
+            return None
+        is_protected = write.mark is not None and write.mark.is_protected
+        return KeyValue(write.value, is_protected)
 
     def value(self, key: str) -> bytes | None:
-        kept = self.read(key)
-        return None if kept is None else kept.value
+        record = self.read(key)
+        return None if record is None else record.value
 
     def has(self, key: str) -> bool:
         write = self.written.get(key)
-        return self.partition.has(key) if write is None else write.value is not None
+        if write is None:
+            return self.partition.has(key)
+        return write.value is not None
 
     def write(
         self, key: str, value: bytes | None, ttl_ms: int | None = None, mark: Mark | None = None
@@ -163,4 +170,8 @@ class Change:
 
     def writes(self) -> list[Write]:
         """Return what is to be stored. A key that has come and gone within the change needs no record."""
-        return [it for it in self.written.values() if it.value is not None or self.partition.has(it.key)]
+        return [
+            write
+            for write in self.written.values()
+            if write.value is not None or self.partition.has(write.key)
+        ]

@@ -49,7 +49,6 @@ class _Sent(NamedTuple):
 
     request: str
     value: str
-    """Both are digests."""
     until_ms: int | None
     """When the entry may be forgotten. None for a key that the caller has chosen."""
 
@@ -65,7 +64,9 @@ class Channels:
         self._steps = steps
 
     def _inbox(self) -> list[_Unread]:
-        return _decode_inbox(self._steps.read(_INBOX) or b"[]") if self._steps.head.unread else []
+        if not self._steps.head.unread:
+            return []
+        return _decode_inbox(self._steps.read(_INBOX) or b"[]")
 
     def _save_inbox(self, inbox: list[_Unread]) -> None:
         self._steps.head.unread = len(inbox)
@@ -77,7 +78,8 @@ class Channels:
     def earlier_answer(self, message: Message) -> Delivered | None:
         """Return the answer to a message that the job has got already. Raises InvalidRequest."""
         key = _key_of(message)
-        if (sent := self._keys_beside(key).get(key)) is None:
+        sent = self._keys_beside(key).get(key)
+        if sent is None:
             return None
         if sent.value != _digest(message.value):
             reason = (
@@ -96,7 +98,7 @@ class Channels:
         """
         head = self._steps.head
         inbox = self._inbox()
-        size_bytes = sum(it.size_bytes for it in inbox) + len(message.value)
+        size_bytes = sum(unread.size_bytes for unread in inbox) + len(message.value)
         is_full = len(inbox) >= UNREAD_MAX or size_bytes > UNREAD_BYTES_MAX
         if is_full and not is_awaited:
             bounds = f"{UNREAD_MAX:,} unread messages with {UNREAD_BYTES_MAX >> 20} MiB in all"
@@ -109,31 +111,36 @@ class Channels:
 
         key = _key_of(message)
         known = self._keys_beside(key).items()
-        kept = [(name, it) for name, it in known if it.until_ms is None or it.until_ms > now_ms]
-        until_ms = None if message.idempotency_key else now_ms + RESENT_MS
+        kept = [(name, sent) for name, sent in known if sent.until_ms is None or sent.until_ms > now_ms]
+        until_ms = None
+        if not message.idempotency_key:
+            until_ms = now_ms + RESENT_MS
         kept.append((key, _Sent(_digest(message.request), _digest(message.value), until_ms)))
         self._steps.write(_part_of(key), dict(kept[-KEYS_PER_PART:]))
 
     def peek(self, channel: str, after: int) -> Entry | None:
         """Return the first unread message of a channel whose number is above `after`."""
-        first = next((it for it in self._inbox() if it.channel == channel and it.number > after), None)
-        if first is None:
-            return None
-        value = Raw(self._steps.read(f"message:{first.number}") or b"null")
-        return Entry("", "sent", first.at_ms, "message", value=value, index=first.number, channel=channel)
+        for unread in self._inbox():
+            if unread.channel == channel and unread.number > after:
+                value = Raw(self._steps.read(f"message:{unread.number}") or b"null")
+                return Entry(
+                    "", "sent", unread.at_ms, "message", value=value, index=unread.number, channel=channel
+                )
+        return None
 
     def take(self, number: int) -> None:
         """Remove a message that a step has as its result."""
         self._steps.delete(f"message:{number}")
-        self._save_inbox([it for it in self._inbox() if it.number != number])
+        self._save_inbox([unread for unread in self._inbox() if unread.number != number])
 
     def remove(self) -> None:
         """Delete all messages and idempotency keys."""
         for unread in self._inbox():
             self._steps.delete(f"message:{unread.number}")
         self._save_inbox([])
-        for number in range(KEY_PARTS if self._steps.head.messages else 0):
-            self._steps.delete(f"sent:{number}")
+        if self._steps.head.messages:
+            for number in range(KEY_PARTS):
+                self._steps.delete(f"sent:{number}")
 
 
 def _digest(*parts: object) -> str:

@@ -22,7 +22,7 @@ from millpond._core.tasks.outcomes import ReportedOutcome
 from millpond._core.tasks.ownership import MessageName, Request, Watcher
 from millpond._core.tasks.port import Place
 from millpond._core.tasks.selection import Position, Selection
-from millpond._core.tasks.status import JOB, State, Status
+from millpond._core.tasks.status import JOB, Rank, State, Status
 from millpond.wire.errors import ERRORS, ErrorCode, MillpondError
 
 CUT: Final = Raw(b'"cut"')
@@ -41,7 +41,7 @@ class Delivery(Struct, frozen=True, omit_defaults=True):
     baggage: str = ""
 
     @property
-    def rank(self) -> tuple[bool, int]:
+    def rank(self) -> Rank:
         return self.is_redriven, self.attempt
 
 
@@ -420,7 +420,7 @@ class Refused(_Answer, frozen=True):
 
     @classmethod
     def of(cls, error: MillpondError) -> Refused:
-        facts = {name: it for name, it in error.facts().items() if name != "outcome"}
+        facts = {name: value for name, value in error.facts().items() if name != "outcome"}
         return cls(error.code, facts, str(error))
 
     @property

@@ -105,7 +105,8 @@ def effects_of(change: Change, status: Status) -> tuple[list[Effect], int]:
         due_ms = status.withdraw_ms
         if due_ms <= change.now_ms:
             effects.append(Withdraw(message_name(status), status.stamp))
-    if (owned := status.owned) is None:
+    owned = status.owned
+    if owned is None:
         return effects, due_ms
 
     effects += owed_effects(status, owned)
@@ -113,10 +114,14 @@ def effects_of(change: Change, status: Status) -> tuple[list[Effect], int]:
         if owned.is_doubted and status.has_message:
             effects.append(Find(message_name(status), status.stamp))
         return effects, min(due_ms, timer_of(status, owned))
-    if owned.edit_ms is not None and not effects:
+    # The edit comes last: it needs the unique key that the other effects free, or replaces this record.
+    if status.has_waiting_edit and not effects:
         edit = edit_of(change, status.call.id)
-        due_ms = (status.finished_ms or 0) + EDIT_PAUSE_MS * (edit.call.id == status.call.id)
-        if due_ms <= change.now_ms or edit.call.id != status.call.id:
+        replaces_record = edit.call.id == status.call.id
+        due_ms = status.finished_ms or 0
+        if replaces_record:
+            due_ms += EDIT_PAUSE_MS
+        if due_ms <= change.now_ms or not replaces_record:
             effects.append(Send((Enqueue(edit.call.id, edit.call, edit.request),)))
     return effects, due_ms
 
@@ -125,8 +130,9 @@ def timer_of(status: Status, owned: Owned) -> int:
     """Return when an unfinished job wakes or expires, or NEVER_MS."""
     if owned.stage == "asleep" and owned.wake_ms is not None:
         return owned.wake_ms
-    can_expire = status.has_owned_message and status.phase == "open" and not status.has_begun
-    return status.call.expires_ms or NEVER_MS if can_expire else NEVER_MS
+    if status.has_unbegun_owned_message:
+        return status.call.expires_ms or NEVER_MS
+    return NEVER_MS
 
 
 def owed_effects(status: Status, owned: Owned) -> list[Effect]:
@@ -148,34 +154,44 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
     if status.is_final:
         if owned.grant and owned.application is None:
             debounced_ms = call.enqueued_ms if call.is_debounced else None
-            freeing = Free(call.id, call.key, owned.grant, status.finished_ms or 0, debounced_ms)
-            effects.append(Send((freeing,)))
-        effects += [Send((_end_for(status, it),)) for it in owned.watchers if counts_for(status, it)]
+            free = Free(call.id, call.key, owned.grant, status.finished_ms or 0, debounced_ms)
+            effects.append(Send((free,)))
+        effects += [
+            Send((_end_for(status, watcher),)) for watcher in owned.watchers if counts_for(status, watcher)
+        ]
     return effects
 
 
 def counts_for(status: Status, watcher: Watcher) -> bool:
     """Whether a job has ended in a way that its watcher counts."""
-    return status.phase == "done" or (status.is_final and watcher.member.collects)
+    if watcher.member.collects:
+        return status.is_final
+    return status.phase == "done"
 
 
 def _next_question(call: TaskCall, application: Application) -> Command:
     """Return the command that takes an application for a unique key one step further (rule J5)."""
     request = application.request
-    is_new = application.purpose == "enqueue"
-    key = application.former_keys[0] if application.former_keys else call.key
-    is_debounced = is_new and call.is_debounced
+    key = call.key
+    if application.former_keys:
+        key = application.former_keys[0]
+    is_debounced = application.purpose == "enqueue" and call.is_debounced  # a retry replaces no other job
     if application.holder:
-        return Offer(application.holder, key, request, call if is_debounced else None)
+        debounced_call = call if is_debounced else None
+        return Offer(application.holder, key, request, debounced_call)
     if application.former_keys:
         return Take(call.id, key, only_looks=True)
+
+    due_ms = None
+    if request.skips_overlap:
+        due_ms = call.due_ms or 0
     return Take(
         call.id,
         key,
         application.grant,
         debounced_ms=call.enqueued_ms if is_debounced else None,
         is_edit=request.is_edit,
-        unless_freed_after_ms=call.due_ms or 0 if request.skips_overlap else None,
+        unless_freed_after_ms=due_ms,
     )
 
 
@@ -186,14 +202,25 @@ def _end_for(status: Status, watcher: Watcher) -> MemberEnded:
     call = status.call
     if not watcher.step:
         return MemberEnded(watcher.job, watcher, call.id)
-    value = status.result
-    error = None
-    if status.phase != "done":
-        facts = Raw(encode({"id": call.id, "task": call.task, "state": status.phase}))
-        last = status.errors[-1] if status.phase == "failed" and status.errors else None
-        described = ("", "", "") if last is None else (last.type, last.message, last.traceback)
-        error = Raised(*described, attributes=facts)
-    at_ms = status.finished_ms or 0
-    index = watcher.member.index
-    entry = Entry(watcher.step, "child", at_ms, "jobs", value=value, error=error, index=index, task=call.task)
+    entry = Entry(
+        watcher.step,
+        "child",
+        status.finished_ms or 0,
+        "jobs",
+        value=status.result,
+        error=_error_for_parent(status),
+        index=watcher.member.index,
+        task=call.task,
+    )
     return MemberEnded(watcher.job, watcher, call.id, entry)
+
+
+def _error_for_parent(child: Status) -> Raised | None:
+    """Return why an ended child has no result. The error of a cancelled or expired child has no type."""
+    if child.phase == "done":
+        return None
+    facts = Raw(encode({"id": child.call.id, "task": child.call.task, "state": child.phase}))
+    last = child.last_error
+    if child.phase != "failed" or last is None:
+        return Raised("", "", "", attributes=facts)
+    return Raised(last.type, last.message, last.traceback, attributes=facts)

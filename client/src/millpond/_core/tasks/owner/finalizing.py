@@ -39,7 +39,7 @@ from millpond._core.tasks.owner.records import (
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.ownership import Children, Watcher
 from millpond._core.tasks.port import Found
-from millpond._core.tasks.status import FAILED_MS, Status, cancelled, concluded, kept_ms
+from millpond._core.tasks.status import FAILED_MS, Status, cancelled, concluded, kept_ms, stamp_of
 
 BULK_MS: Final = 60_000
 """How long a caller that cancels many jobs has to take their messages back. Then the owner does."""
@@ -55,7 +55,10 @@ def void_key(job: str) -> str:
 def is_void(change: Change, job: str, watcher: Watcher) -> bool:
     """Whether the parent has cancelled the round in which it enqueues this child."""
     value = change.value(void_key(job))
-    return value is not None and watcher.round <= (int(value) if value.isdigit() else 0)
+    if value is None:
+        return False
+    cancelled_round = int(value) if value.isdigit() else 0
+    return watcher.round <= cancelled_round
 
 
 def end(change: Change, status: Status) -> Status:
@@ -67,9 +70,11 @@ def end(change: Change, status: Status) -> Status:
     if status.is_plain:
         return save(change, status)
     status = with_owned(status, wake_ms=None, stage="sent", is_refusable=False)
-    if owned_of(status).edit_ms is not None:  # the edit must not wait for a worker's clock
+    if status.has_waiting_edit:  # the edit must not wait for a worker's clock
         status = replace(status, finished_ms=min(status.finished_ms or 0, change.now_ms))
-    if (steps := Steps.of(change, status)).exists:
+    steps = Steps.of(change, status)
+    if steps.exists:
+        # The history is due a second after the record has expired.
         steps.head.remove_ms = change.now_ms + (kept_ms(status, change.now_ms) or 0) + 1000
         steps.save()
         status = steps.moved_into(status)
@@ -81,10 +86,9 @@ def end(change: Change, status: Status) -> Status:
 def with_uncancelled(status: Status, children: tuple[Children, ...]) -> Status:
     """Make a job's owner cancel these children."""
     known = owned_of(status).uncancelled
-    rounds = {(it.batch, it.round) for it in known}
-    return with_owned(
-        status, uncancelled=(*known, *(it for it in children if (it.batch, it.round) not in rounds))
-    )
+    rounds = {(group.batch, group.round) for group in known}
+    new = [group for group in children if (group.batch, group.round) not in rounds]
+    return with_owned(status, uncancelled=(*known, *new))
 
 
 def end_unbegun(change: Change, status: Status) -> Status:
@@ -96,7 +100,10 @@ def end_unbegun(change: Change, status: Status) -> Status:
 
 def is_undecided(status: Status) -> bool:
     """Whether the owner does not know yet if this job will stay or run. Other commands wait for that."""
-    return status.owned is not None and (status.owned.application is not None or status.owned.is_refusable)
+    owned = status.owned
+    if owned is None:
+        return False
+    return owned.application is not None or owned.is_refusable
 
 
 def lacks_import(change: Change, status: Status) -> bool:
@@ -105,7 +112,8 @@ def lacks_import(change: Change, status: Status) -> bool:
     """
     if not owned_of(status).has_released_steps:
         return False
-    if (awake := woken(change, status)) is not status:
+    awake = woken(change, status)
+    if awake is not status:
         save(change, awake)
     return True
 
@@ -130,30 +138,46 @@ def cancel(change: Change, command: Cancel) -> Answer:
         return Done()
     if command.round > owned_of(status).round:  # so that this round does not start it any more
         status = save(change, with_owned(status, round=command.round))
-    if status.owned is not None and status.owned.edit_ms is not None:
+    if status.has_waiting_edit:  # the debounced call is cancelled with the job
         change.require("send", status.call)
         change.delete(edit_key(command.job))
         status = save(change, with_owned(status, edit_ms=None))
     if not status.is_final:
-        change.require("consume" if status.has_message else "send", status.call)
-        # A released worker may have started children that the owner does not know of.
-        may_lack_children = status.has_steps and status.has_released_message
-        if not (command.has_imported or command.is_child) and (
-            lacks_import(change, status) or may_lack_children
-        ):
+        if status.has_message:  # the owner is to take that out of its queue
+            change.require("consume", status.call)
+        else:
+            change.require("send", status.call)
+        if _needs_import_first(change, status, command):
             return Unconverted()
         if _undoes_steps(status) and not command.force:
             return described(_undoing(change, status))
         status = _cancelling(change, status, withdraws=command.withdraws)
 
-    is_at_work = bool(owned_of(status).stale) if status.is_final else not status.is_cancel_told
-    waits = not (command.is_child or command.withdraws)
-    return Later() if waits and is_at_work else described(status)
+    caller_waits = not (command.is_child or command.withdraws)
+    if caller_waits and _is_taking_message_back(status):
+        return Later()
+    return described(status)
+
+
+def _needs_import_first(change: Change, status: Status, command: Cancel) -> bool:
+    """Whether a released worker may have started children that the owner does not know, and would miss."""
+    if command.has_imported or command.is_child:
+        return False
+    if lacks_import(change, status):
+        return True
+    return status.has_steps and status.has_released_message
+
+
+def _is_taking_message_back(status: Status) -> bool:
+    """Whether the owner has not finished with the message of a job that a caller cancels."""
+    if status.is_final:
+        return bool(owned_of(status).stale)
+    return not status.is_cancel_told
 
 
 def _undoes_steps(status: Status) -> bool:
     """Whether this unfinished job ends as cancelled only through a further pass (rule J13)."""
-    return owned_of(status).is_graceful and status.cancel_ms is None
+    return owned_of(status).is_graceful and not status.is_cancel_requested
 
 
 def _undoing(change: Change, status: Status) -> Status:
@@ -161,14 +185,14 @@ def _undoing(change: Change, status: Status) -> Status:
     gets a pass.
     """
     has_failed = status.phase == "failing"  # it stays so, since "cancelled" would say that it was undone
-    if has_failed or owned_of(status).undoing:
+    if has_failed or status.is_undoing:
         return status
     steps = Steps.of(change, status)
-    steps.head.wakes += 1  # so that the waits of a running pass look again
+    steps.head.wakes += 1  # so that the waits of a running pass notice it
     steps.save()
     status = with_uncancelled(with_owned(status, undoing="asked"), steps.children())
     status = replace(status, has_steps=True)
-    if status.has_begun or owned_of(status).stage == "posting":
+    if status.has_begun or status.is_to_be_produced:  # a pass runs, or is coming
         return save(change, status)
     return save(change, with_last_pass(change, status, discards=True))
 
@@ -185,11 +209,16 @@ def _cancelling(change: Change, status: Status, *, withdraws: bool) -> Status:
     """End a job that no worker can have begun, and otherwise plan the withdrawal of its message. `withdraws`:
     the caller takes the message back itself.
     """
-    is_unbegun = status.has_owned_message and status.phase == "open" and not status.has_begun
+    is_unbegun = status.has_unbegun_owned_message
     if is_unbegun or not status.has_message:
         ended = cancelled(with_owned(status), change.now_ms, may_have_run=False)
-        return end_unbegun(change, ended) if is_unbegun and not withdraws else end(change, ended)
-    withdraw_ms = change.now_ms + BULK_MS if withdraws else 0
+        if is_unbegun and not withdraws:
+            return end_unbegun(change, ended)
+        return end(change, ended)
+
+    withdraw_ms = 0  # at once
+    if withdraws:  # the owner steps in only if the caller dies
+        withdraw_ms = change.now_ms + BULK_MS
     if status.withdraw_ms is not None and status.withdraw_ms <= withdraw_ms:
         return status
     return save(change, replace(status, cancel_ms=status.cancel_ms or change.now_ms, withdraw_ms=withdraw_ms))
@@ -197,10 +226,14 @@ def _cancelling(change: Change, status: Status, *, withdraws: bool) -> Status:
 
 def withdrawn(change: Change, command: Withdrawn) -> Answer:
     """End a job whose message was settled for its cancellation."""
-    if (status := load(change, command.job)) is None:
+    status = load(change, command.job)
+    if status is None:
         return Unknown()
-    if status.cancel_ms is not None and not status.is_final and status.call.message_key == command.message:
-        may_have_run = status.holder is not None if status.has_owned_message else command.may_have_run
+    is_being_cancelled = status.is_cancel_requested and not status.is_final
+    if is_being_cancelled and status.call.message_key == command.message:
+        may_have_run = command.may_have_run
+        if status.has_owned_message:  # the owner knows better: no worker begins it without asking
+            may_have_run = status.holder is not None
         status = end(change, cancelled(status, change.now_ms, may_have_run=may_have_run))
     return described(status)
 
@@ -208,12 +241,14 @@ def withdrawn(change: Change, command: Withdrawn) -> Answer:
 def report(change: Change, command: Report) -> Answer:
     """Bring a job in line with its queue, unless the job has changed since the queue was asked (rule J7)."""
     status = load(change, command.job)
-    if command.stamp != ("" if status is None else status.stamp):
+    if command.stamp != stamp_of(status):
         return Done()
     if status is None and command.call is not None:
         change.partition.check_room()
         status = Status(command.call)
-    if status is None or status.is_final or not status.has_message:
+    if status is None:
+        return Done()
+    if status.is_final or not status.has_message:
         return Done()
     if command.sighting is None and status.has_owned_message:  # only the owner's check tells why it is gone
         return Done()
@@ -224,14 +259,22 @@ def reconciled(change: Change, status: Status, sighting: Sighting | None) -> Sta
     """Bring an unfinished job in line with its queue (rule J7). End it if its message is settled or dead, and
     produce an owned message again that the queue has never had.
     """
-    if sighting is not None and sighting.topic != "same" and is_restored(change, status):
-        if sighting.topic == "missing":
+    topic = "same" if sighting is None else sighting.topic
+    if topic != "same" and is_restored(change, status):
+        if topic == "missing":  # it may be restored later
             return status
-        sighting = None
-    is_lost = sighting is None and status.has_owned_message
-    if is_lost and status.phase == "open" and status.cancel_ms is None:
-        again = replace(status, earlier_attempts=status.attempts, unbegun_attempts=0)
-        return save(change, to_be_produced(change, without_message(again, status.call, discards=False)))
-    found = None if sighting is None else Found(sighting.place, b"", sighting.failures, sighting.reason)
+        sighting = None  # the restored topic is another one, and lacks the message
+
+    found = None
+    if sighting is not None:
+        found = Found(sighting.place, b"", sighting.failures, sighting.reason)
+    elif status.has_owned_message:
+        is_to_run = status.phase == "open" and not status.is_cancel_requested
+        if is_to_run:
+            # The queue counts the attempts of the new message from 1.
+            again = replace(status, earlier_attempts=status.attempts, unbegun_attempts=0)
+            return save(change, to_be_produced(change, without_message(again, status.call, discards=False)))
     final = concluded(status, found, change.now_ms)
-    return status if final is None else end(change, final)
+    if final is None:
+        return status
+    return end(change, final)

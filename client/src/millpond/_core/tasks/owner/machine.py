@@ -107,7 +107,8 @@ def decide(change: Change, given: Input, rights: Rights = allow_all) -> Answer:
     savepoint = change.savepoint
     try:
         answer = _decide_one(change, given, rights)
-        if _decide_local_effects(change, savepoint) and isinstance(answer, Later):
+        has_decided_more = _decide_local_effects(change, savepoint)
+        if has_decided_more and isinstance(answer, Later):  # what the command waits for may be done now
             answer = _decide_one(change, given, rights)
     except Cold:
         change.roll_back(savepoint)
@@ -115,11 +116,8 @@ def decide(change: Change, given: Input, rights: Rights = allow_all) -> Answer:
     except MillpondError as error:
         change.roll_back(savepoint)
         return Refused.of(error)
-    except (
-        ValueError,
-        OverflowError,
-        RecursionError,
-    ) as error:  # any writer of the topic can corrupt a record
+    except (ValueError, OverflowError, RecursionError) as error:
+        # Any writer of the topic can corrupt a record.
         change.roll_back(savepoint)
         return Refused.of(
             InvalidRequest(reason=f"the command or the record of {given.key} is not valid: {error}")
@@ -140,11 +138,12 @@ def _decide_one(change: Change, given: Input, rights: Rights) -> Answer:
 def _check(command: Command) -> None:
     """Raise ValueError unless a command is about one job with a valid id and queue."""
     delivery = getattr(command, "delivery", None)
-    call = getattr(command if delivery is None else delivery, "call", None)
+    call = getattr(delivery or command, "call", None)
     if not is_id(command.job):
         raise ValueError("it names no job")
     if call is not None:
         check_call(call)
+        # An `Offer` brings the applicant's call to the job that has the key.
         if call.id != command.job and not isinstance(command, c.Offer):
             raise ValueError("it names two jobs")
 
@@ -190,11 +189,18 @@ def _decide_locally(change: Change, key: str, effect: Send) -> bool:
 
 def effects_for(change: Change, key: str) -> list[Effect]:
     """Return what is to be done now for the record with this key. Raises Cold and ValueError."""
-    write = change.written.get(key)
-    if not key.startswith(JOB) or (write is not None and (write.mark is None or write.mark.due_ms)):
+    if not key.startswith(JOB):
         return []
+    write = change.written.get(key)
+    if write is not None:  # its mark says whether it has effects, which spares decoding it
+        is_due_now = write.mark is not None and write.mark.due_ms == 0
+        if not is_due_now:
+            return []
     status = load(change, key.removeprefix(JOB))
-    return [] if status is None else effects_of(change, status)[0]
+    if status is None:
+        return []
+    effects, _ = effects_of(change, status)
+    return effects
 
 
 def checks_for(change: Change, key: str) -> list[Effect]:
@@ -218,32 +224,41 @@ def _tick(change: Change, tick: Tick) -> None:
         Steps(change, "", tick.key.removeprefix(HEAD)).handle_timer()
         return
     status = load(change, tick.key.removeprefix(JOB))
-    if status is None or status.is_final or status.owned is None:
+    if status is None or status.owned is None:
+        return
+    if status.is_final:
         return
     if timer_of(status, status.owned) > change.now_ms:
         if tick.is_by_clock_ahead:
             _end_wait_begun_ahead(change, status)
         return
-    if status.has_message:
+    if status.has_message:  # the only timer of such a job is its time to live
         finalizing.end_unbegun(change, status.ended("expired", change.now_ms))
+    elif status.is_suspended:
+        save(change, woken(change, status))
     else:
-        save(change, woken(change, status) if status.is_suspended else to_be_produced(change, status))
+        save(change, to_be_produced(change, status))
 
 
 def wait_begun_ahead_ms(change: Change, key: str) -> int | None:
     """Return the length of a job's sleep or delay, if it was stored while the clock was ahead (rule S5)."""
-    status = load(change, key.removeprefix(JOB)) if key.startswith(JOB) else None
-    return None if status is None else _wait_begun_ahead_ms(status, change.now_ms)
+    if not key.startswith(JOB):
+        return None
+    status = load(change, key.removeprefix(JOB))
+    if status is None:
+        return None
+    return _wait_begun_ahead_ms(status, change.now_ms)
 
 
 def _wait_begun_ahead_ms(status: Status, now_ms: int) -> int | None:
-    if status.is_final or status.owned is None or (wake_ms := status.owned.wake_ms) is None:
+    wake_ms = owned_of(status).wake_ms
+    if status.is_final or wake_ms is None:
         return None
     call = status.call
     if call.pause is not None:
         lengths = [length_ms for start_ms, length_ms in call.pause.timers if is_ahead(start_ms, now_ms)]
         return min(lengths, default=None)
-    stored_ms = status.finished_ms or 0  # at least the time of this version (rule J9)
+    stored_ms = status.finished_ms or 0  # `records.save` sets it to at least the time of this version
     if not (is_ahead(stored_ms, now_ms) and is_delayed_by_clock_ahead(call, wake_ms, now_ms)):
         return None
     return max(wake_ms - stored_ms, (call.due_ms or 0) - call.enqueued_ms)
@@ -251,18 +266,21 @@ def _wait_begun_ahead_ms(status: Status, now_ms: int) -> int | None:
 
 def _end_wait_begun_ahead(change: Change, status: Status) -> None:
     """Give a job its message now, since its wait has lasted long enough by the monotonic clock (rule S5)."""
-    if (waited_ms := _wait_begun_ahead_ms(status, change.now_ms)) is None:
+    waited_ms = _wait_begun_ahead_ms(status, change.now_ms)
+    if waited_ms is None:
         return
     if status.is_suspended:  # its pass ends the waits that have lasted their time
         call = replace(resumed(status.call, change.now_ms), waited_ms=waited_ms)
         status = without_message(status, call, discards=True)
+    # `save` never moves `finished_ms` back, so the time of the wrong clock has to go here.
     save(change, to_be_produced(change, replace(status, finished_ms=None)))
 
 
 def _performed(change: Change, performed: Performed) -> None:
     """Store the outcome of an effect, unless the job has changed so that it no longer matters."""
     key, effect, outcome = performed
-    if (status := load(change, key.removeprefix(JOB))) is None:
+    status = load(change, key.removeprefix(JOB))
+    if status is None:
         return
     owned = owned_of(status)
     match effect:
@@ -271,7 +289,8 @@ def _performed(change: Change, performed: Performed) -> None:
         case Produce() if isinstance(outcome, Produced) and _lacks_place(status, effect, outcome):
             save(change, with_owned(status, place=outcome.place))
         case Discard() if effect.message in owned.stale:
-            save(change, with_owned(status, stale=tuple(it for it in owned.stale if it != effect.message)))
+            stale = tuple(message for message in owned.stale if message != effect.message)
+            save(change, with_owned(status, stale=stale))
         case Withdraw() if isinstance(outcome, Searched):
             _after_withdrawal(change, status, effect, outcome)
         case Find() if isinstance(outcome, Searched):
@@ -282,8 +301,10 @@ def _performed(change: Change, performed: Performed) -> None:
 
 def _lacks_place(status: Status, request: Produce, outcome: Produced) -> bool:
     """Whether a worker has begun a job before its queue's answer said where the message is."""
+    if status.is_final:
+        return False
     owned = owned_of(status)
-    return owned.token == request.message.key and owned.place != outcome.place and not status.is_final
+    return owned.token == request.message.key and owned.place != outcome.place
 
 
 def _after_produce(change: Change, status: Status, outcome: Outcome) -> None:
@@ -304,20 +325,29 @@ def _after_search(change: Change, status: Status, effect: Find, sighting: Sighti
     """Bring a job in line with what its queue has said, unless the job has changed since (rule J7)."""
     if owned_of(status).is_doubted:
         status = save(change, with_owned(status, is_doubted=False))
-    is_current = status.stamp == effect.stamp and not status.is_final
-    if is_current and (sighting is not None or not may_be_scheduled(status)):
-        finalizing.reconciled(change, status, sighting)
+    if status.is_final or status.stamp != effect.stamp:
+        return
+    if sighting is None and may_be_scheduled(status):  # the message is not lost, only not due yet
+        return
+    finalizing.reconciled(change, status, sighting)
 
 
 def _after_withdrawal(change: Change, status: Status, effect: Withdraw, outcome: Searched) -> None:
     """End a job that is being cancelled, or note that its worker has not stopped yet."""
     sighting, withdrawal = outcome
-    if status.is_final or status.call.message_key != effect.message.key or withdrawal is None:
+    key = effect.message.key
+    if withdrawal is None or status.is_final:
         return
-    if withdrawal.is_cancelled or sighting is None or sighting.place == "settled":
-        is_unproduced = not withdrawal.is_cancelled and sighting is None and may_be_scheduled(status)
-        may_have_run = withdrawal.may_have_run and not is_unproduced
-        finalizing.withdrawn(change, c.Withdrawn(status.call.id, effect.message.key, may_have_run))
+    if status.call.message_key != key:  # the job has another message by now
+        return
+
+    job = status.call.id
+    if withdrawal.is_cancelled:
+        finalizing.withdrawn(change, c.Withdrawn(job, key, withdrawal.may_have_run))
+    elif sighting is None or sighting.place == "settled":
+        is_still_scheduled = sighting is None and may_be_scheduled(status)
+        may_have_run = withdrawal.may_have_run and not is_still_scheduled
+        finalizing.withdrawn(change, c.Withdrawn(job, key, may_have_run))
     elif sighting.place == "dead" and status.stamp == effect.stamp:
         finalizing.reconciled(change, status, sighting)
     elif not status.is_cancel_told:
@@ -332,7 +362,8 @@ def _after_send(change: Change, status: Status, effect: Send, answer: Answer) ->
         if isinstance(answer, c.Unknown):
             batches.member_missing(change, status, command, was_sent=effect.was_sent)
         return
-    if effect not in effects_of(change, status)[0]:
+    current_effects, _ = effects_of(change, status)
+    if effect not in current_effects:  # the job has changed since the command was sent
         return
     match command:
         case c.Take() | c.Offer() if owned.application is not None:
@@ -342,17 +373,14 @@ def _after_send(change: Change, status: Status, effect: Send, answer: Answer) ->
         case c.Free():
             save(change, with_owned(status, grant=""))
         case c.MemberEnded():
-            save(
-                change,
-                with_owned(status, watchers=tuple(it for it in owned.watchers if it != command.watcher)),
-            )
+            watchers = tuple(watcher for watcher in owned.watchers if watcher != command.watcher)
+            save(change, with_owned(status, watchers=watchers))
         case c.Cancel():
-            first, *others = owned.uncancelled
-            rest = replace(first, start=first.start + CANCELLED_TOGETHER)
-            save(
-                change,
-                with_owned(status, uncancelled=(rest, *others) if rest.start < rest.size else (*others,)),
-            )
+            first, *uncancelled = owned.uncancelled
+            next_start = first.start + CANCELLED_TOGETHER
+            if next_start < first.size:
+                uncancelled.insert(0, replace(first, start=next_start))
+            save(change, with_owned(status, uncancelled=tuple(uncancelled)))
         case c.Enqueue():
             starting.edit_handed_over(change, status, command, answer)
 
@@ -362,7 +390,8 @@ def _after_send(change: Change, status: Status, effect: Send, answer: Answer) ->
 
 def _watch(change: Change, command: c.Watch) -> Answer:
     """Add a watcher. The answer is Accepted if another job stands for this one, and Unknown if none does."""
-    if (status := load(change, command.job)) is None:
+    status = load(change, command.job)
+    if status is None:
         return starting.recall(change, c.Recall(command.job, command.enqueued_ms))
     if finalizing.is_undecided(status):
         return c.Watched("unfinished")
@@ -370,7 +399,9 @@ def _watch(change: Change, command: c.Watch) -> Answer:
     if not has_ended and status.is_forgotten(change.now_ms):
         return c.Unknown()
     runs_again = starting.watch(change, status, command.watcher)
-    return c.Watched("ended" if has_ended and not runs_again else "unfinished")
+    if has_ended and not runs_again:
+        return c.Watched("ended")
+    return c.Watched("unfinished")
 
 
 def _open_claim(change: Change, command: c.OpenClaim) -> None:
@@ -384,23 +415,31 @@ def _open_claim(change: Change, command: c.OpenClaim) -> None:
 
 def _keep(change: Change, command: c.Keep) -> None:
     """Write an ended job's record again, which renews its time to live."""
-    if (status := load(change, command.job)) is not None and status.is_final:
+    status = load(change, command.job)
+    if status is not None and status.is_final:
         save(change, status)
 
 
 def _report(change: Change, command: c.Report) -> Answer:
     """As `finalizing.report`, and open a failed job again whose dead letter was redriven."""
     status = load(change, command.job)
-    sighting = command.sighting
-    is_failed = status is not None and status.phase == "failed" and status.stamp == command.stamp
-    if status is None or not is_failed or sighting is None or sighting.place in ("dead", "settled"):
+    if status is None or not _reports_redrive(command, status):
         return finalizing.report(change, command)
-    request = Request(f"{command.job}:{command.stamp}")
+    request = Request(f"{command.job}:{command.stamp}")  # all reports of one redrive share this id
     if note := starting.take_note(change, starting.request_note_key(request.id)):
         return note
     if not finalizing.is_undecided(status):
         starting.apply_again(change, status, "redrive", request)
-    return Later() if status.call.is_unique else c.Done()
+    if status.call.is_unique:  # another job may have its key
+        return Later()
+    return c.Done()
+
+
+def _reports_redrive(report: c.Report, status: Status) -> bool:
+    """Whether a reader has seen the message of a failed job back in its queue."""
+    if status.phase != "failed" or status.stamp != report.stamp:
+        return False
+    return report.sighting is not None and report.sighting.place not in ("dead", "settled")
 
 
 _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {

@@ -25,9 +25,11 @@ from millpond.wire.jobs import owned_job_error
 
 def overwrite(change: Change, command: Overwrite) -> Answer:
     """Answer Done if the write counts, and Overtaken if the record has another version. Raises Forbidden."""
-    kept = change.read(command.key)
+    record = change.read(command.key)
     stored = load(change, command.job)
-    if kept is None or stored is None or kept.version != command.version:
+    if record is None or stored is None:
+        return Overtaken()
+    if record.version != command.version:
         return Overtaken()
     written = decode_status(command.value)
     if _has_missed_message(stored, written):
@@ -38,7 +40,9 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
     if _starts_continuation(stored, written):
         # The writer has counted the batch's last member. It goes on once its claim succeeds, and its message
         # does not count, since the record gets a new version.
-        save(change, continued(change, stored) if stored.awaits_batch else stored)
+        if stored.awaits_batch:
+            stored = continued(change, stored)
+        save(change, stored)
         return Done()
     if _is_confirmation(stored, written):
         _take_released_signal(change, stored)
@@ -61,9 +65,10 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
 
 def _is_confirmation(stored: Status, written: Status) -> bool:
     """Whether a status is written unchanged, as a released caller does when it has stored a signal."""
+    if stored.is_final or not written.has_steps:
+        return False
     is_same_attempt = (written.call.token, written.holder) == (stored.call.token, stored.holder)
-    is_unchanged = is_same_attempt and _merged(stored, written) == stored
-    return is_unchanged and written.has_steps and not stored.is_final
+    return is_same_attempt and _merged(stored, written) == stored
 
 
 def _take_released_signal(change: Change, status: Status) -> None:
@@ -73,7 +78,8 @@ def _take_released_signal(change: Change, status: Status) -> None:
     # worker that has lost its lease to another makes the same write, and must not be held up.
     may_be_worker = status.has_released_message and _may_have_overtaken_worker(status)
     is_retried_from_step = steps.head.generation > 0
-    if (steps.head.has_unshared_signal or is_retried_from_step) and not may_be_worker:
+    may_be_misinformed = steps.head.has_unshared_signal or is_retried_from_step
+    if may_be_misinformed and not may_be_worker:
         raise owned_job_error()
     steps.head.wakes += 1
     steps.save()
@@ -82,7 +88,9 @@ def _take_released_signal(change: Change, status: Status) -> None:
 
 def _has_missed_message(stored: Status, written: Status) -> bool:
     """Whether a released reader takes a job for expired because it has not found its owned message."""
-    if stored.is_final or not stored.has_owned_message or written.phase != "expired":
+    if written.phase != "expired":
+        return False
+    if stored.is_final or not stored.has_owned_message:
         return False
     return not has_expired(stored.call, written.finished_ms or 0)
 
@@ -90,8 +98,10 @@ def _has_missed_message(stored: Status, written: Status) -> bool:
 def _starts_continuation(stored: Status, written: Status) -> bool:
     """Whether a released SDK claims the first message of a batch's continuation, which has no message now."""
     claim = written.call.claim
-    is_first_claim = claim is not None and not claim.is_retry and written.phase == "open"
-    return is_first_claim and stored.phase == "held" and stored.call.batch_size is not None
+    if claim is None or claim.is_retry:
+        return False
+    has_no_message = stored.call.is_continuation and stored.phase == "held"
+    return has_no_message and written.phase == "open"
 
 
 def _is_about_released_message(stored: Status, written: Status) -> bool:
@@ -104,7 +114,9 @@ def _is_about_released_message(stored: Status, written: Status) -> bool:
 def _begins_attempt(stored: Status, written: Status) -> bool:
     has_new_holder = written.holder not in (None, stored.holder)
     is_reopened = stored.phase == "failing" and written.phase == "open"
-    return has_new_holder or is_reopened or (written.has_begun and not stored.has_begun)
+    if has_new_holder or is_reopened:
+        return True
+    return written.has_begun and not stored.has_begun
 
 
 def _may_have_overtaken_worker(status: Status) -> bool:

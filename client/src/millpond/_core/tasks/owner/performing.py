@@ -70,9 +70,9 @@ async def perform(backend: EffectBackend, effect: Effect) -> Outcome:
             return Searched(await backend.find(effect.message))
         case Withdraw():
             withdrawal = await backend.withdraw(effect.message)
-            return Searched(
-                None if withdrawal.is_cancelled else await backend.find(effect.message), withdrawal
-            )
+            if withdrawal.is_cancelled:
+                return Searched(None, withdrawal)
+            return Searched(await backend.find(effect.message), withdrawal)
         case Discard():
             await backend.discard(effect.message)
             return Done()
@@ -86,22 +86,28 @@ async def _send(backend: EffectBackend, commands: Sequence[Command]) -> Answer:
     last = commands[-1]
     answer = answers[-1]
     if isinstance(answer, Occupied) and answer.claim is not None:
+        # A released SDK has taken the key. Its job needs a status before it is asked about that key.
         await backend.send([OpenClaim(answer.job, answer.claim)])
     if isinstance(last, Offer) and isinstance(answer, Unchecked):
         return await _offer_again(backend, last, answer)
     if isinstance(last, Watch) and isinstance(answer, Accepted):  # a unique job stands for this member
         (answer,) = await backend.send([replace(last, job=answer.job)])
         return answer
-    return next((each for each in answers if isinstance(each, Later | Refused)), answer)
+    for earlier_answer in answers:
+        if isinstance(earlier_answer, Later | Refused):  # the effect is done only when all its commands are
+            return earlier_answer
+    return answer
 
 
 async def _offer_again(backend: EffectBackend, offer: Offer, holder: Unchecked) -> Answer:
     """Compare the holder of a key with its queue, and then ask it again (rules J5 and J7)."""
     for _ in range(OFFERS_MAX):
         sighting = await backend.find(holder.message)
-        is_news = sighting is not None or not holder.may_be_scheduled
-        reports = [Report(offer.job, holder.stamp, sighting)] if is_news else []
-        *_, answer = await backend.send([*reports, replace(offer, seen=holder.stamp)])
+        commands: list[Command] = []
+        if sighting is not None or not holder.may_be_scheduled:  # no queue has a scheduled message
+            commands.append(Report(offer.job, holder.stamp, sighting))
+        commands.append(replace(offer, seen=holder.stamp))
+        *_, answer = await backend.send(commands)
         if not isinstance(answer, Unchecked):
             return answer
         holder = answer

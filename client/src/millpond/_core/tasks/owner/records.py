@@ -34,19 +34,24 @@ def load(change: Change, job: str) -> Status | None:
     Any client can write an unprotected record, so the owner's part of such a record is left out, unless the
     job is closed and nothing can follow from it.
     """
-    if (kept := change.read(JOB + job)) is None:
+    record = change.read(JOB + job)
+    if record is None:
         return None
-    status = decode_status(kept.value)
+    status = decode_status(record.value)
     if status.call.id != job:
         raise ValueError(f"the record of job {job} is that of {status.call.id}")
-    is_trusted = kept.is_protected or status.owned is None or is_closed(status)
-    return status if is_trusted else replace(status, owned=None)
+    if record.is_protected or status.owned is None:
+        return status
+    if is_closed(status):
+        return status
+    return replace(status, owned=None)
 
 
 def is_closed(status: Status) -> bool:
     """Whether a job is done, and nothing more follows from that. Its record needs no protection."""
-    owned = owned_of(status)
-    return status.phase == "done" and owned.edit_ms is None and not owed_effects(status, owned)
+    if status.phase != "done" or status.has_waiting_edit:
+        return False
+    return not owed_effects(status, owned_of(status))
 
 
 def save(change: Change, status: Status) -> Status:
@@ -55,28 +60,41 @@ def save(change: Change, status: Status) -> Status:
     """
     if _has_outdated_history(change, status):
         status = with_owned(status, journal=NULL)
-    if status.owned is not None and status.phase in ("held", "open"):
-        # A released SDK takes a conflicting write for done if the fields that it knows are as it wants them.
-        # So each version differs in one of those, which means nothing while the job is unfinished (rule J9).
+    if status.owned is not None and status.may_still_run:
+        # After a conflict, a released SDK takes its write for done if the fields that it knows are as it
+        # wanted them. So each version differs in `finished_ms`, which such an SDK knows, and which means
+        # nothing while the job is unfinished (rule J9).
         status = replace(status, finished_ms=max(change.now_ms, (status.finished_ms or 0) + 1))
     effects, due_ms = effects_of(change, status)
-    due_ms = 0 if effects else due_ms
-    owned = status.owned
-    mark = None
-    if (owned is not None and not is_closed(status)) or due_ms != NEVER_MS:
-        is_waiting = owned is not None and owned.stage == "asleep" and owned.has_groups
-        is_checked = owned is not None and not status.is_final and (owned.stage == "sent" or is_waiting)
-        mark = Mark(owned is not None, is_checked, due_ms, status.is_tentative)
+    if effects:
+        due_ms = 0
+    mark = _mark_of(status, due_ms)
     put = put_of(status, 0, change.now_ms)
-    change.write(put.key, put.value, put.ttl_ms if due_ms == NEVER_MS else None, mark)
+    ttl_ms = put.ttl_ms if due_ms == NEVER_MS else None
+    change.write(put.key, put.value, ttl_ms, mark)
     return status
+
+
+def _mark_of(status: Status, due_ms: int) -> Mark | None:
+    """Return the mark of a record. None: the owner has nothing more to do with it, and clients
+    may write it.
+    """
+    owned = status.owned
+    if owned is None:  # a plain job is due only while its message is to be withdrawn
+        if due_ms == NEVER_MS:
+            return None
+        return Mark(is_protected=False, due_ms=due_ms)
+    if is_closed(status) and due_ms == NEVER_MS:
+        return None
+    waits_for_other_jobs = owned.stage == "asleep" and owned.has_groups
+    depends_on_others = owned.stage == "sent" or waits_for_other_jobs
+    is_checked = depends_on_others and not status.is_final
+    return Mark(True, is_checked, due_ms, status.is_tentative)
 
 
 def _has_outdated_history(change: Change, status: Status) -> bool:
     """Whether the history in a job's record has become a key of its own again."""
-    return (
-        status.owned is not None and status.owned.journal != NULL and change.has(HEAD + run_of(status.call))
-    )
+    return status.has_history_inside and change.has(HEAD + run_of(status.call))
 
 
 def described(status: Status) -> Described:
@@ -88,7 +106,7 @@ def without_values(status: Status) -> Status:
     """Leave out the arguments, the result and the history. They may be large, and the sender of a command has
     them already or does not need them.
     """
-    if status.owned is not None and status.owned.journal != NULL:
+    if status.has_history_inside:
         status = with_owned(status, journal=NULL)
     return replace(status, call=replace(status.call, arguments=NULL), result=NULL)
 
@@ -103,7 +121,7 @@ def owned_of(status: Status) -> Owned:
     return Owned(
         "asleep" if status.phase == "held" else "sent",
         grant=RELEASED_GRANT if call.key else "",
-        awaits_batch=call.batch_size is not None and not call.token,
+        awaits_batch=call.is_continuation and not call.token,
         has_released_steps=status.has_steps,
     )
 
@@ -118,7 +136,8 @@ def with_watcher(status: Status, watcher: Watcher) -> Status:
     watcher's checks find out about the end (rule J6).
     """
     watchers = owned_of(status).watchers
-    if watcher in watchers or (len(watchers) >= WATCHERS_MAX and not status.is_final):
+    is_full = len(watchers) >= WATCHERS_MAX and not status.is_final
+    if watcher in watchers or is_full:
         return status
     is_adopted = status.is_adopted or status.call.member != watcher.member
     return replace(with_owned(status, watchers=(*watchers, watcher)), is_adopted=is_adopted)
@@ -140,7 +159,8 @@ def to_be_produced(change: Change, status: Status) -> Status:
     """Give a new token to a job that has no message. The owner produces a message with that key after the
     commit.
     """
-    token = change.tokens[JOB + status.call.id] = change.new_id()
+    token = change.new_id()
+    change.tokens[JOB + status.call.id] = token
     return with_owned(status, stage="posting", token=token, wake_ms=None)
 
 
@@ -148,7 +168,9 @@ def as_produced(change: Change, status: Status, place: str) -> Status:
     """Note that a job's message is in its queue."""
     status = with_owned(status, stage="sent", place=place, home=change.partition.home, is_refusable=False)
     call = replace(status.call, token=owned_of(status).token)
-    return replace(status, call=call, phase="open" if status.phase == "held" else status.phase)
+    if status.phase == "held":
+        return replace(status, call=call, phase="open")
+    return replace(status, call=call)
 
 
 def planned(change: Change, status: Status, wake_ms: int | None) -> Status:
@@ -171,14 +193,17 @@ def woken(change: Change, status: Status) -> Status:
     """Give a job that waits in a step its next pass. Any other job stays as it is."""
     if not status.is_suspended:
         return status
-    return to_be_produced(change, without_message(status, resumed(status.call, change.now_ms), discards=True))
+    call = resumed(status.call, change.now_ms)
+    return to_be_produced(change, without_message(status, call, discards=True))
 
 
 def may_be_scheduled(status: Status) -> bool:
     """Whether a job's message may still be with the scheduler. Owners search only queues, so they would not
     find it there.
     """
-    return status.call.due_ms is not None and not status.has_owned_message and status.holder is None
+    if status.has_owned_message or status.holder is not None:  # then the message has reached its queue
+        return False
+    return status.call.due_ms is not None
 
 
 def is_restored(change: Change, status: Status) -> bool:

@@ -7,6 +7,7 @@ delivery of that message has begun (rule J4). `machine` calls the handlers.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -74,22 +75,37 @@ from millpond._core.tasks.status import Status, View, cancelled, has_expired, re
 from millpond.wire.errors import Forbidden, InvalidRequest, RecordTooLarge
 
 
-def _status_for(change: Change, delivery: Delivery) -> tuple[Status | None, Status | None]:
-    """Return what is stored about a delivery's job, and its status if the delivery's message counts."""
+class _Statuses(NamedTuple):
+    """The status of a delivery's job, in two forms."""
+
+    stored: Status | None
+    """What the record has. None if there is no record."""
+    current: Status | None
+    """What the command goes on from, which may not be stored yet. None if the delivery's message does not
+    count.
+    """
+
+
+def _statuses_for(change: Change, delivery: Delivery) -> _Statuses:
+    """Load a delivery's job, and decide whether its message counts. Raises Forbidden and TooManyKeys."""
     call = delivery.call
     stored = load(change, call.id)
-    if stored is None or stored.owned is None:  # a client may have written it
-        change.require("consume", call if stored is None else stored.call)
     if stored is None:
-        if call.token or call.arguments == NULL:
-            return None, None
+        change.require("consume", call)
+        if call.token or call.arguments == NULL:  # the job has had a record, and is forgotten
+            return _Statuses(None, None)
         change.partition.check_room()  # a plain job is about to get a record
-        return None, Status(call)
+        return _Statuses(None, Status(call))
+
     owned = stored.owned
-    if owned is not None and owned.stage == "posting" and owned.token == call.token:
-        return stored, as_produced(change, stored, "")  # the worker is quicker than the queue's answer
-    is_current = stored.call.token == call.token and stored.phase != "held"
-    return stored, stored if is_current else None
+    if owned is None:  # any client may have written this record
+        change.require("consume", stored.call)
+    elif owned.stage == "posting" and owned.token == call.token:
+        # The worker is quicker than the queue's answer to the owner.
+        return _Statuses(stored, as_produced(change, stored, ""))
+    if stored.call.token != call.token or stored.phase == "held":
+        return _Statuses(stored, None)
+    return _Statuses(stored, stored)
 
 
 def _plain(call: TaskCall | None) -> Status | None:
@@ -99,7 +115,10 @@ def _plain(call: TaskCall | None) -> Status | None:
 
 def _may_change(status: Status, delivery: Delivery) -> bool:
     """Whether a delivery is the one that has begun last, or a later one."""
-    return status.holder is None or status.holder[2] == delivery.id or status.holder[:2] < delivery.rank
+    if status.holder_id == delivery.id:
+        return True
+    holder_rank = status.holder_rank
+    return holder_rank is None or holder_rank < delivery.rank
 
 
 def _held_by(status: Status, delivery: Delivery) -> Status:
@@ -125,51 +144,63 @@ def begin(change: Change, command: Begin) -> Answer:
     delivery = command.delivery
     if note := take_note(change, request_note_key(delivery.id)):
         return note
-    stored, status = _status_for(change, delivery)
-    if status is None and stored is None and delivery.is_redriven:
-        raise InvalidRequest(
-            reason=f"job {command.job} is forgotten, and cannot run again; enqueue a new one"
-        )
+    stored, status = _statuses_for(change, delivery)
     if status is None:
+        if stored is None and delivery.is_redriven:
+            raise InvalidRequest(
+                reason=f"job {command.job} is forgotten, and cannot run again; enqueue a new one"
+            )
         return Unknown()
     if owned_of(status).application is not None:
         return Later()
     if _is_new_redrive(stored, delivery):
         apply_again(change, status, "redrive", Request(delivery.id))
-        stored, status = _status_for(change, delivery)
+        stored, status = _statuses_for(change, delivery)
         if status is None or is_undecided(status):
             return Later()
 
     if status.phase != "open":
-        return described(status if status is stored else save(change, status))
-    if status.holder is not None and status.holder[:2] > delivery.rank:
+        if status is not stored:
+            status = save(change, status)
+        return described(status)
+    if status.has_later_attempt_than(delivery.rank):
         return Overtaken()
     # A repeat of the command may come while the body runs, and must not end the job.
-    if status.cancel_ms is not None and not _is_own(status, delivery):
-        return described(end(change, cancelled(status, change.now_ms, may_have_run=command.may_have_run)))
-    if has_expired(status.call, change.now_ms) and not delivery.is_redriven and not _is_own(status, delivery):
-        return described(end(change, status.ended("expired", change.now_ms)))
+    is_repeat = status.holder_id == delivery.id
+    if not is_repeat and (final := _ended_before_start(change, status, command)):
+        return described(end(change, final))
 
     if not status.is_plain or command.is_graceful:
         status = with_owned(status, is_graceful=command.is_graceful)
-    if (status.owned is not None or command.stores_start) and not _is_own(status, delivery):
+    stores_start = status.owned is not None or command.stores_start
+    if stores_start and not is_repeat:
         stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))
     return Admitted(stored and without_values(stored), Steps.of(change, status).page(status, 0))
 
 
-def _is_own(status: Status, delivery: Delivery) -> bool:
-    return status.holder is not None and status.holder[2] == delivery.id
+def _ended_before_start(change: Change, status: Status, command: Begin) -> Status | None:
+    """Return the final status of a job that was cancelled or has expired while its message waited."""
+    if status.is_cancel_requested:
+        return cancelled(status, change.now_ms, may_have_run=command.may_have_run)
+    if has_expired(status.call, change.now_ms) and not command.delivery.is_redriven:
+        return status.ended("expired", change.now_ms)
+    return None
 
 
 def _is_new_redrive(stored: Status | None, delivery: Delivery) -> bool:
     """Whether a delivery is of a dead letter that was redriven after its job had failed."""
-    if not delivery.is_redriven or stored is None:
-        return delivery.is_redriven
-    if stored.phase not in ("failing", "failed") or _is_own(stored, delivery):
+    if not delivery.is_redriven:
+        return False
+    if stored is None:
+        return True
+    if stored.phase not in ("failing", "failed") or stored.holder_id == delivery.id:
         return False
     if stored.phase == "failing" and stored.holder is not None:
+        # The worker of a redriven attempt may have stored its failure, and died before it rejected the
+        # message. The next delivery then belongs to the same redrive.
         was_redriven, attempt, _ = stored.holder
-        return not (was_redriven and attempt < delivery.attempt)  # or its worker died before it said so
+        is_same_redrive = was_redriven and attempt < delivery.attempt
+        return not is_same_redrive
     return True
 
 
@@ -178,15 +209,20 @@ def _without_unbegun_attempts(change: Change, status: Status, command: Begin) ->
     Q6).
     """
     call = status.call
-    lost = command.delivery.attempt - 1
     since_ms = command.starts_stored_since_ms
-    if since_ms is None or status.holder is not None or status.attempts > status.earlier_attempts:
+    if since_ms is None:
+        return status
+    was_begun = status.holder is not None or status.attempts > status.earlier_attempts
+    if was_begun:
         return status
     if not status.has_owned_message:
+        # Here a missing start proves nothing if its status may have expired, or a released worker may have
+        # had the job.
         may_be_forgotten = change.now_ms >= remembered_ms(call)
-        if may_be_forgotten or max(call.enqueued_ms, call.due_ms or 0) <= since_ms:
+        if may_be_forgotten or call.runnable_ms <= since_ms:
             return status
-    return replace(status, unbegun_attempts=lost, earlier_attempts=status.earlier_attempts - lost)
+    unbegun = command.delivery.attempt - 1
+    return replace(status, unbegun_attempts=unbegun, earlier_attempts=status.earlier_attempts - unbegun)
 
 
 # --- steps ----------------------------------------------------------------------------------------------
@@ -196,15 +232,15 @@ def store(change: Change, command: Store) -> Answer:
     """Add entries to the history, if this delivery still has the job. Without entries, only check that."""
     delivery = command.delivery
     entries = command.entries
-    stored, status = _status_for(change, delivery)
+    stored, status = _statuses_for(change, delivery)
     if status is None or status.phase != "open":
         return Overtaken()
-    if command.takes_over and (status.holder is None or status.holder[:2] <= delivery.rank):
+    if command.takes_over and not status.has_later_attempt_than(delivery.rank):
         stored = status = save(change, _held_by(status, delivery))
     if not _may_change(status, delivery):
         return Overtaken()
-    goes_on = not entries or any(entry.kind == "jobs" and entry.state == "waiting" for entry in entries)
-    if goes_on and status.cancel_ms is not None:  # a result that it has computed is still worth keeping
+    # A cancelled job may store what it has computed, but must not begin a further step or start children.
+    if status.is_cancel_requested and _begins_more_work(command):
         return Overtaken()
 
     steps = Steps.of(change, status)
@@ -217,17 +253,27 @@ def store(change: Change, command: Store) -> Answer:
         steps.head.last_store = f"{delivery.id}:{command.number or command.seen}"
         steps.append(entries, command.attempt)
         steps.save()
-        if (status := _with_steps(_held_by(status, delivery), delivery.trace, delivery.baggage)) != stored:
+        status = _with_steps(_held_by(status, delivery), delivery.trace, delivery.baggage)
+        if status != stored:
             save(change, status)
     if command.cancels and (children := steps.children(command.cancels)):
         status = save(change, with_uncancelled(status, children))
     return steps.page(status, command.seen)
 
 
+def _begins_more_work(command: Store) -> bool:
+    """Whether a pass only asks if it may go on, or is about to enqueue children."""
+    if not command.entries:
+        return True
+    return any(entry.kind == "jobs" and entry.state == "waiting" for entry in command.entries)
+
+
 def _is_repeat(steps: Steps, command: Store) -> bool:
     """Whether the history has the entries of this command already."""
-    delivery, _, number = steps.head.last_store.rpartition(":")
-    return delivery == command.delivery.id and (command.number or command.seen) <= int(number)
+    delivery_id, _, last_number = steps.head.last_store.rpartition(":")
+    if delivery_id != command.delivery.id:
+        return False
+    return (command.number or command.seen) <= int(last_number)
 
 
 def read_steps(change: Change, command: ReadSteps) -> Answer:
@@ -246,7 +292,7 @@ def import_steps(change: Change, command: Import) -> Answer:
     if status.owned is None:
         _require_use(change, status.call)
     steps = Steps.of(change, status)
-    if command.entries and steps.head.generation > command.generation:
+    if command.entries and steps.head.generation > command.generation:  # a retry has dropped them
         return Done()
     if command.dropped:
         steps.drop(command.dropped)
@@ -255,9 +301,14 @@ def import_steps(change: Change, command: Import) -> Answer:
         status = _appended(change, status, command.entries, None)
     if status.owned is not None or status.has_steps:
         has_missed_signal = command.wakes is not None and command.wakes != steps.head.wakes
-        is_left = owned_of(status).has_released_steps and (has_missed_signal or not command.is_last)
-        status = with_owned(status, has_released_steps=is_left)
-        (end if status.is_final else save)(change, status)
+        is_complete = command.is_last and not has_missed_signal
+        has_steps_left = owned_of(status).has_released_steps and not is_complete
+        status = with_owned(status, has_released_steps=has_steps_left)
+        if status.is_final:
+            # The imported history has to go with the job, and its children may have to be cancelled.
+            end(change, status)
+        else:
+            save(change, status)
     return Done()
 
 
@@ -286,8 +337,8 @@ def suspend(change: Change, command: Suspend) -> Answer:
     delivery = command.delivery
     pause = command.pause
     outcome = command.outcome
-    _, status = _status_for(change, delivery)
-    if status is None:
+    _, status = _statuses_for(change, delivery)
+    if status is None:  # as for a repeat of the command
         return Done()
     if status.phase != "open" or not _may_change(status, delivery):
         return Overtaken()
@@ -296,7 +347,7 @@ def suspend(change: Change, command: Suspend) -> Answer:
     if outcome.entries:
         status = _appended(change, status, outcome.entries, None)
     status = replace(status, progress=outcome.progress or status.progress)
-    if status.cancel_ms is not None:
+    if status.is_cancel_requested:
         end(change, cancelled(status, change.now_ms, may_have_run=True))
         return Done()
 
@@ -309,13 +360,18 @@ def suspend(change: Change, command: Suspend) -> Answer:
     status = with_owned(status, has_groups=any(head.groups), home=change.partition.home)
     has_threads = status.call.has_threads or pause.has_threads
     status = replace(status, call=replace(status.call, has_threads=has_threads, failures=pause.failures))
+
+    has_missed_wake = head.wakes > pause.seen
+    is_due = wake_ms is not None and wake_ms <= change.now_ms
     if owned_of(status).undoing == "asked":
         status = to_be_produced(change, with_owned(status, undoing="resumed"))
-    elif head.wakes > pause.seen or (wake_ms is not None and wake_ms <= change.now_ms):
+    elif has_missed_wake or is_due:
         status = to_be_produced(change, status)
     else:
         status = replace(status, call=replace(status.call, pause=pause))
-        status = steps.moved_into(status if wake_ms is None else planned(change, status, wake_ms))
+        if wake_ms is not None:
+            status = planned(change, status, wake_ms)
+        status = steps.moved_into(status)
     save(change, status)
     return Done()
 
@@ -325,13 +381,14 @@ def continue_as(change: Change, command: Continue) -> Answer:
     delivery = command.delivery
     successor = command.successor
     check_call(successor)
-    _, status = _status_for(change, delivery)
+    _, status = _statuses_for(change, delivery)
     if status is None:
         return Done()
     if status.phase != "open" or not _may_change(status, delivery):
         return Overtaken()
     has_missed_signal = Steps.of(change, status).head.signals > command.seen_signals
-    if has_missed_signal or status.cancel_ms is not None or owned_of(status).undoing:
+    is_cancelled = status.is_cancel_requested or status.is_undoing
+    if has_missed_signal or is_cancelled:  # the old run gets another pass instead
         at_once = Pause("sleep", "", change.now_ms, change.now_ms, 0, "")
         return suspend(change, Suspend(command.job, delivery, at_once, command.outcome))
 
@@ -358,7 +415,12 @@ def continue_as(change: Change, command: Continue) -> Answer:
 def _next_run(call: TaskCall, successor: TaskCall, now_ms: int) -> TaskCall:
     """Return a job's call with the task, the arguments and the options of its successor."""
     shift_ms = now_ms - successor.enqueued_ms  # a delay counts from now, by the owner's clock
-    due_ms = now_ms if successor.due_ms is None else successor.due_ms + shift_ms
+    due_ms = now_ms
+    if successor.due_ms is not None:
+        due_ms = successor.due_ms + shift_ms
+    expires_ms = None
+    if successor.expires_ms is not None:
+        expires_ms = successor.expires_ms + shift_ms
     return replace(
         call,
         task=successor.task,
@@ -369,7 +431,7 @@ def _next_run(call: TaskCall, successor: TaskCall, now_ms: int) -> TaskCall:
         priority=successor.priority,
         fair=successor.fair,
         keep_ms=successor.keep_ms,
-        expires_ms=None if successor.expires_ms is None else successor.expires_ms + shift_ms,
+        expires_ms=expires_ms,
         due_ms=due_ms,
         planned_ms=due_ms,
         is_resumed=True,
@@ -393,7 +455,8 @@ def message(change: Change, command: Message) -> Answer:
 
     steps = Steps.of(change, status)
     channels = Channels(steps)
-    if (earlier := channels.earlier_answer(command)) is not None:
+    earlier = channels.earlier_answer(command)
+    if earlier is not None:
         return earlier
     if status.is_final:
         raise InvalidRequest(reason=f"the message comes too late: job {command.job} is {View(status).state}")
@@ -415,9 +478,11 @@ def message(change: Change, command: Message) -> Answer:
 
 def peek(change: Change, command: Peek) -> Answer:
     """Return the next message of a channel."""
-    if (status := load(change, command.job)) is None:
+    status = load(change, command.job)
+    if status is None:
         return Peeked(change.now_ms)
-    return Peeked(change.now_ms, Channels(Steps.of(change, status)).peek(command.channel, command.after))
+    channels = Channels(Steps.of(change, status))
+    return Peeked(change.now_ms, channels.peek(command.channel, command.after))
 
 
 def signal(change: Change, command: Signal) -> Answer:
@@ -441,17 +506,16 @@ def signal(change: Change, command: Signal) -> Answer:
 
     steps = Steps.of(change, status)
     known = steps.signal(name)
-    may_be_missed = (
-        status.has_released_message and status.phase in ("open", "failed") and not status.is_suspended
-    )
-    released_call = without_values(status).call if may_be_missed else None
+    released_call = _call_if_released_may_run(status)
     if known is not None and known.state == "sent":
         return Signalled(known.digest == digest_of(value), released_call)
-    is_late = known is not None and known.until_ms is not None and known.until_ms <= change.now_ms
-    if status.is_final or is_late or (known is not None and known.state == "timed_out"):
-        if status.is_final:
-            return Refused.of(late_signal(name, f"job {command.job} is {View(status).state}"))
-        return Refused.of(late_signal(name))
+    if status.is_final:
+        return Refused.of(late_signal(name, f"job {command.job} is {View(status).state}"))
+    if known is not None:
+        # The deadline holds by the owner's clock, also if no worker has stored the timeout yet.
+        is_past_deadline = known.until_ms is not None and known.until_ms <= change.now_ms
+        if is_past_deadline or known.state == "timed_out":
+            return Refused.of(late_signal(name))
     if steps.head.signals >= STEPS_MAX or steps.head.size_bytes + len(value) > HISTORY_BYTES_MAX:
         raise InvalidRequest(reason=f"job {command.job} has as many signals, or bytes of steps, as it may")
     change.partition.check_room()
@@ -466,6 +530,17 @@ def signal(change: Change, command: Signal) -> Answer:
     return Signalled(True, released_call, is_new=True)
 
 
+def _call_if_released_may_run(status: Status) -> TaskCall | None:
+    """Return the job's call if a released worker, which would miss the owner's signals, may run
+    its message.
+    """
+    if not status.has_released_message or status.is_suspended:
+        return None
+    if status.phase not in ("open", "failed"):  # a failed job may be redriven
+        return None
+    return without_values(status).call
+
+
 # --- finishing ------------------------------------------------------------------------------------------
 
 
@@ -475,7 +550,7 @@ def finish(change: Change, command: Finish) -> Answer:
     """
     delivery = command.delivery
     outcome = command.outcome
-    stored, status = _status_for(change, delivery)
+    stored, status = _statuses_for(change, delivery)
     if status is None:
         return Unknown()
     if status.is_final:
@@ -490,9 +565,13 @@ def finish(change: Change, command: Finish) -> Answer:
     if status.is_final:
         return described(end(change, status))
     if owned_of(status).undoing == "asked" and outcome.kind in ("error", "fail"):
+        # The job was cancelled during this attempt, and gets one more to undo its steps (rule J13).
         save(change, with_last_pass(change, status, discards=False))
         return Unknown()
-    if (replaced := with_waiting_edit(change, status)) is not status:
+    replaced = with_waiting_edit(change, status)
+    if replaced is not status:
         save(change, replaced)
         return Unknown()
-    return described(status if status == stored else save(change, status))
+    if status != stored:
+        status = save(change, status)
+    return described(status)

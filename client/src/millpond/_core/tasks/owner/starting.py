@@ -71,8 +71,9 @@ def _note_key(call: TaskCall, request: Request) -> str:
     if not request.is_stored or request.is_edit:
         return request_note_key(request.id)
     key = stored_note_key(call.id, call.enqueued_ms)
-    shares_id = request.is_named and call.is_debounced  # two such calls may have the same millisecond
-    return f"{key}:{zlib.crc32(call.arguments)}" if shares_id else key
+    if request.is_named and call.is_debounced:  # two such calls may have the same id and millisecond
+        return f"{key}:{zlib.crc32(call.arguments)}"
+    return key
 
 
 def request_note_key(request: str) -> str:
@@ -82,7 +83,8 @@ def request_note_key(request: str) -> str:
 
 def take_note(change: Change, key: str, *, keeps: bool = False) -> Answer | None:
     """Return the answer in a note, if there is one. The note is deleted, unless the caller `keeps` it."""
-    if (value := change.value(key)) is None:
+    value = change.value(key)
+    if value is None:
         return None
     if not keeps:
         change.delete(key)
@@ -98,7 +100,9 @@ def _is_note_kept(call: TaskCall, request: Request) -> bool:
 
 def _note(change: Change, call: TaskCall, request: Request, answer: Accepted) -> Accepted:
     """Store the answer to a call as its note, and return that answer."""
-    ttl_ms = max(request.noted_ms, DONE_MS_MIN) + call.keep_ms if request.is_stored else RESENT_MS
+    ttl_ms = RESENT_MS
+    if request.is_stored:
+        ttl_ms = max(request.noted_ms, DONE_MS_MIN) + call.keep_ms
     change.write(_note_key(call, request), encode(answer), ttl_ms)
     return answer
 
@@ -118,10 +122,14 @@ def enqueue(change: Change, command: Enqueue) -> Answer:
 
 def _once_replaced(change: Change, job: str, call: TaskCall | None, answer: Answer) -> Answer:
     """Put off the answer to a debounced call until the message that it has replaced has left its queue."""
-    if call is None or not call.is_debounced or answer != Accepted(job):
+    if call is None or not call.is_debounced:
+        return answer
+    if answer != Accepted(job):
         return answer
     status = load(change, job)
-    return Later() if status is not None and owned_of(status).stale else answer
+    if status is not None and owned_of(status).stale:
+        return Later()
+    return answer
 
 
 def _enqueue(change: Change, command: Enqueue) -> Answer:
@@ -129,21 +137,25 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
     request = command.request
     change.require("start", call)
     note = take_note(change, _note_key(call, request), keeps=_is_note_kept(call, request))
-    if note := note or take_note(change, f"refusal:{request.id}"):
+    if note is None:
+        note = take_note(change, f"refusal:{request.id}")
+    if note is not None:
         return note
-    if request.found:  # the watcher's checks follow the note
+    if request.found:  # the note leads the watcher's checks to that job
         return _note(change, call, request, Accepted(request.found))
 
-    if (status := load(change, call.id)) is not None:
+    status = load(change, call.id)
+    if status is not None:
         if is_undecided(status):
             return Later()
-        if owned_of(status).request == request.id:
+        if owned_of(status).request == request.id:  # this very request has made the job
             return Accepted(call.id, is_new=True)
         if _has_later_edit(status, call, request):
             return _note(change, call, request, Accepted(call.id))
         is_late_edit = _is_late_edit(status, call, request)
         if not is_late_edit and _stands_for(change, status, call, request):
             return _found_by_id(change, status, call, request)
+        # From here on, the new job replaces the record of an ended one.
         if status.owned is not None and owed_effects(status, status.owned):
             return Later()
         if is_late_edit:
@@ -151,11 +163,21 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
             call = _after(status.call, call)
             request = replace(request, passes_depth=True)
         change.delete(edit_key(call.id))
-    change.partition.check_room()
-    need: Need = "follow-ups" if request.passes_depth or call.is_follow_up else "new work"
-    change.partition.check_space(2 * len(call.arguments), need)  # record and message
+
+    _check_room_for(change, call, request)
     _create(change, call, request)
-    return Later() if is_undecided(load(change, call.id) or Status(call)) else Accepted(call.id, is_new=True)
+    if is_undecided(load(change, call.id) or Status(call)):
+        return Later()
+    return Accepted(call.id, is_new=True)
+
+
+def _check_room_for(change: Change, call: TaskCall, request: Request) -> None:
+    """Raise TooManyKeys or StorageFull unless the partition takes this new job."""
+    change.partition.check_room()
+    need: Need = "new work"
+    if request.passes_depth or call.is_follow_up:
+        need = "follow-ups"
+    change.partition.check_space(2 * len(call.arguments), need)  # for the record and the message
 
 
 def _covers(known: TaskCall, call: TaskCall) -> bool:
@@ -167,20 +189,18 @@ def _covers(known: TaskCall, call: TaskCall) -> bool:
 
 def _has_later_edit(status: Status, call: TaskCall, request: Request) -> bool:
     """Whether a stored debounced call is older than the one that waits to replace the job with its id."""
-    return call.is_debounced and request.is_stored and (owned_of(status).edit_ms or 0) > call.enqueued_ms
+    if not (call.is_debounced and request.is_stored):
+        return False
+    return (owned_of(status).edit_ms or 0) > call.enqueued_ms
 
 
 def _is_late_edit(status: Status, call: TaskCall, request: Request) -> bool:
     """Whether a stored debounced call comes after the job of a later call with its id has ended."""
-    is_older = status.call.enqueued_ms > call.enqueued_ms
-    return (
-        status.is_final
-        and is_older
-        and call.is_debounced
-        and request.is_stored
-        and not request.is_edit
-        and request.is_named
-    )
+    if not (call.is_debounced and request.is_stored):
+        return False
+    if request.is_edit or not request.is_named:
+        return False
+    return status.is_final and status.call.enqueued_ms > call.enqueued_ms
 
 
 def _after(later: TaskCall, call: TaskCall) -> TaskCall:
@@ -196,19 +216,26 @@ def _stands_for(change: Change, status: Status, call: TaskCall, request: Request
     """Whether the job that has a call's id stands for that call."""
     if not request.is_named:  # nobody else has this id
         return True
-    is_over = status.is_final if call.is_debounced else status.is_forgotten(change.now_ms)
-    return not is_over or (request.is_stored and _covers(status.call, call))
+    if call.is_debounced:
+        is_over = status.is_final
+    else:
+        is_over = status.is_forgotten(change.now_ms)
+    is_covered = request.is_stored and _covers(status.call, call)
+    return not is_over or is_covered
 
 
 def _found_by_id(change: Change, status: Status, call: TaskCall, request: Request) -> Answer:
     """Answer a call for which the job with the same id stands."""
-    if call.is_debounced and request.is_named and not status.is_final:
+    is_debounced_by_id = call.is_debounced and request.is_named
+    if is_debounced_by_id and not status.is_final:
         change.partition.check_room()
-        return _note(change, call, request, _debounce(change, status, call, request) or Accepted(call.id))
+        answer = _debounce(change, status, call, request) or Accepted(call.id)
+        return _note(change, call, request, answer)
     if request.watcher is not None:
         watch(change, status, request.watcher)
-    is_repeat = status.call.enqueued_ms == call.enqueued_ms
-    if request.is_stored and request.is_named and not is_repeat:  # that job may be forgotten before a repeat
+    is_same_call = status.call.enqueued_ms == call.enqueued_ms
+    may_come_again = request.is_stored and request.is_named
+    if may_come_again and not is_same_call:  # the job may be forgotten by then, so a note has to answer
         change.partition.check_room()
         _note(change, call, request, Accepted(call.id))
     return Accepted(call.id)
@@ -221,8 +248,12 @@ def watch(change: Change, status: Status, watcher: Watcher) -> bool:
     member = status.call.member
     is_child = member is not None and member.batch == watcher.member.batch
     is_new_round = is_child and watcher.round > owned_of(status).round
-    watched = with_watcher(with_owned(status, round=watcher.round) if is_new_round else status, watcher)
-    if is_new_round and status.is_final and status.phase != "done":
+    watched = status
+    if is_new_round:
+        watched = with_owned(watched, round=watcher.round)
+    watched = with_watcher(watched, watcher)
+    has_no_result = status.is_final and status.phase != "done"
+    if is_new_round and has_no_result:
         _start_again(change, watched, "retry", Request(change.new_id()))
         return True
     if watched is not status:
@@ -232,18 +263,18 @@ def watch(change: Change, status: Status, watcher: Watcher) -> bool:
 
 def _create(change: Change, call: TaskCall, request: Request) -> None:
     """Store the record of a new job."""
-    watchers = () if request.watcher is None else (request.watcher,)
+    watcher = request.watcher
     owned = Owned(
         request=request.id,
         home=change.partition.home,
         is_refusable=not request.passes_depth,
         trace=request.trace,
         baggage=request.baggage,
-        watchers=watchers,
-        round=0 if request.watcher is None else request.watcher.round,
     )
+    if watcher is not None:
+        owned = replace(owned, watchers=(watcher,), round=watcher.round)
     status = Status(replace(call, token=NO_MESSAGE, claim=None), "held", owned=owned)
-    if request.watcher is not None and is_void(change, call.id, request.watcher):
+    if watcher is not None and is_void(change, call.id, watcher):
         end(change, cancelled(status, change.now_ms, may_have_run=False))
     elif call.key:
         application = Application("enqueue", request, call.former_keys)
@@ -265,9 +296,12 @@ def refuse(change: Change, status: Status, refusal: Refused) -> None:
     owned = owned_of(status)
     change.delete(JOB + call.id)
     change.write(f"refusal:{owned.request}", encode(refusal), RESENT_MS)
-    # Elsewhere the key stays until its next applicant finds that it names no job.
-    if owned.grant and change.partition.is_local((freeing := Free(call.id, call.key, owned.grant, 0)).key):
-        free(change, freeing)
+    if owned.grant:
+        # No record is left to send this command. So a key in another partition stays until its next
+        # applicant finds that it names no job.
+        command = Free(call.id, call.key, owned.grant, 0)
+        if change.partition.is_local(command.key):
+            free(change, command)
 
 
 # --- debounce -------------------------------------------------------------------------------------------
@@ -276,9 +310,13 @@ def refuse(change: Change, status: Status, refusal: Refused) -> None:
 def _is_replaceable(status: Status) -> bool:
     """Whether a job still waits, so that a debounced call can take its place."""
     call = status.call
-    is_waiting = status.phase in ("held", "open") and not status.has_begun and status.cancel_ms is None
-    is_fenced = bool(call.token)  # the first delivery of a plain message would not ask the owner
-    return is_waiting and is_fenced and not (status.has_steps or call.is_fixed or call.batch_size is not None)
+    if not status.may_still_run or status.is_cancel_requested:
+        return False
+    if status.has_begun or status.has_steps:
+        return False
+    if call.is_fixed or call.is_continuation:  # it belongs to a batch
+        return False
+    return bool(call.token)  # the first delivery of a message without a token would not ask the owner
 
 
 def _debounce(change: Change, status: Status, call: TaskCall, request: Request) -> Accepted | None:
@@ -289,28 +327,31 @@ def _debounce(change: Change, status: Status, call: TaskCall, request: Request) 
     """
     known = status.call
     edit_ms = owned_of(status).edit_ms or 0
-    found = Accepted(status.call.id)
+    accepted = Accepted(known.id)
+    is_replaceable = _is_replaceable(status)
     if not request.is_stored:  # it is the latest call, whatever the clocks of other callers have said
         call = replace(call, enqueued_ms=max(call.enqueued_ms, known.enqueued_ms + 1, edit_ms + 1))
-    elif edit_ms > call.enqueued_ms:
-        return found
+    elif edit_ms > call.enqueued_ms:  # a later call waits already
+        return accepted
     elif _covers(known, call):
-        if _is_replaceable(status) or known.enqueued_ms == call.enqueued_ms or request.is_edit:
-            return found
+        is_same_call = known.enqueued_ms == call.enqueued_ms
+        if is_same_call or request.is_edit:
+            return accepted
+        if is_replaceable:  # the job has not begun, so it runs after this call too
+            return accepted
         call = _after(known, call)
 
-    if _is_replaceable(status):
+    if is_replaceable:
         save(change, _replaced(change, status, call, request))
-    elif call.is_unique or call.id == known.id:
-        waiting = replace(
-            request, id=change.new_id(), is_stored=True, is_edit=True, passes_depth=True, sent_ms=0
-        )
-        change.write(edit_key(known.id), encode(Edit(call, waiting)))
-        save(change, with_owned(status, edit_ms=call.enqueued_ms))
-        return replace(found, edit_ms=call.enqueued_ms)
-    else:
+        return accepted
+    if not call.is_unique and call.id != known.id:
         return None
-    return found
+    edit_request = replace(
+        request, id=change.new_id(), is_stored=True, is_edit=True, passes_depth=True, sent_ms=0
+    )
+    change.write(edit_key(known.id), encode(Edit(call, edit_request)))
+    save(change, with_owned(status, edit_ms=call.enqueued_ms))
+    return replace(accepted, edit_ms=call.enqueued_ms)
 
 
 def _replaced(change: Change, status: Status, call: TaskCall, request: Request) -> Status:
@@ -326,7 +367,7 @@ def _replaced(change: Change, status: Status, call: TaskCall, request: Request) 
 
 def with_waiting_edit(change: Change, status: Status) -> Status:
     """Let the edit that waits for a job replace it, now that the job waits for a retry."""
-    if owned_of(status).edit_ms is None or not _is_replaceable(status):
+    if not status.has_waiting_edit or not _is_replaceable(status):
         return status
     edit = edit_of(change, status.call.id)
     return _replaced(change, status, edit.call, edit.request)
@@ -351,11 +392,15 @@ def offer(change: Change, command: Offer) -> Answer:
 def _offer(change: Change, command: Offer) -> Answer:
     call = command.call
     request = command.request
-    if call is not None and (note := take_note(change, _note_key(call, request), keeps=True)):
-        return note
     watched_key = request_note_key(f"watched:{request.id}")
-    if request.watcher is not None and (note := take_note(change, watched_key, keeps=True)):
+    note = None
+    if call is not None:
+        note = take_note(change, _note_key(call, request), keeps=True)
+    if note is None and request.watcher is not None:
+        note = take_note(change, watched_key, keeps=True)
+    if note is not None:
         return note
+
     status = load(change, command.job)
     if status is None or status.call.key != command.unique:
         return Vacated()
@@ -367,12 +412,16 @@ def _offer(change: Change, command: Offer) -> Answer:
         return Unchecked(message_name(status), status.stamp, may_be_scheduled(status))
 
     if call is None:
-        if request.watcher is not None:  # which counts this job's end, also if the answer is lost before that
+        if request.watcher is not None:
+            # The watcher will count this job's end. So a repeat of the offer has to get the same answer, also
+            # if the job has ended by then.
             watch(change, status, request.watcher)
             change.write(watched_key, encode(Accepted(command.job)), RESENT_MS)
         return Accepted(command.job)
-    found = _debounce(change, status, call, request)
-    return Vacated() if found is None else _note(change, call, request, found)
+    accepted = _debounce(change, status, call, request)
+    if accepted is None:
+        return Vacated()
+    return _note(change, call, request, accepted)
 
 
 def application_answered(change: Change, status: Status, application: Application, answer: Answer) -> None:
@@ -383,7 +432,7 @@ def application_answered(change: Change, status: Status, application: Applicatio
     request = application.request
     freed_ms = answer.at_ms if isinstance(answer, Vacated) else 0
     if request.skips_overlap and has_overlapped(freed_ms, status.call.due_ms or 0, change.now_ms):
-        answer = Accepted(status.call.id)
+        answer = Accepted(status.call.id)  # the run is skipped
     match answer:
         case Occupied():
             application = replace(application, holder=answer.job, grant=answer.grant)
@@ -440,15 +489,21 @@ def retry(change: Change, command: Retry) -> Answer:
     owned = owned_of(status)
     if is_undecided(status):
         return Later()
-    if owned.request == request.id:
-        return Later() if owned.stage == "posting" or owned.stale else described(status)
+    if owned.request == request.id:  # this very request has started the job again
+        if status.is_to_be_produced or owned.stale:
+            return Later()
+        return described(status)
     if not status.is_final and command.drop is None:
         return described(status)
     if status.phase == "done":
         raise InvalidRequest(reason=f"job {command.job} is done, and does not run again; enqueue a new one")
 
-    change.require("administer" if status.phase == "failed" else "start", status.call)
-    if (drop := command.drop) is not None:
+    if status.phase == "failed":  # the owner is to remove its dead letter
+        change.require("administer", status.call)
+    else:
+        change.require("start", status.call)
+    drop = command.drop
+    if drop is not None:
         steps = Steps.of(change, status)
         if not status.is_final or steps.head.slots != drop.slots:
             raise InvalidRequest(reason=f"somebody else has just retried job {command.job}")
@@ -477,18 +532,17 @@ def _start_again(
 ) -> None:
     """Open an ended job again. It keeps its attempts, its errors and its history."""
     if ended.owned is not None:
-        stays_cancelled = ended.phase == "failed" and ended.owned.undoing
-        ended = with_owned(
-            ended, retries=ended.owned.retries + 1, undoing="resumed" if stays_cancelled else ""
-        )
+        # A job that has failed while it undid its steps goes on undoing them (rule J13).
+        stays_cancelled = ended.phase == "failed" and ended.is_undoing
+        undoing = "resumed" if stays_cancelled else ""
+        ended = with_owned(ended, retries=ended.owned.retries + 1, undoing=undoing)
     call = replace(ended.call, expires_ms=None, failures=0)
-    attempts = ended.attempts
     status = Status(
         call,
         "open",
-        attempts,
-        attempts,
-        ended.errors,
+        attempts=ended.attempts,
+        earlier_attempts=ended.attempts,
+        errors=ended.errors,
         is_adopted=ended.is_adopted,
         has_steps=ended.has_steps,
         owned=ended.owned,
@@ -497,7 +551,9 @@ def _start_again(
         save(change, status)
         return
     owned = owned_of(ended)
-    stale = (*owned.stale, message_name(ended)) if ended.phase == "failed" else owned.stale
+    stale = owned.stale
+    if ended.phase == "failed":  # its dead letter has to go
+        stale = (*stale, message_name(ended))
     status = replace(status, owned=replace(owned, request=request.id, stale=stale, successor=""))
     if owned.awaits_batch:
         save(change, waiting_again(change, without_message(status, ended.call, discards=False)))

@@ -58,6 +58,9 @@ REMOVED_TOGETHER: Final = 500
 RECHECK_MS: Final = 3_600_000
 """When to check again, if a history is due for removal but its job still has a record."""
 
+BATCH: Final = ""
+"""Stands for the name of a step where a group is the batch of a continuation."""
+
 _CHUNK_PREFIX: Final = "slot:"
 """Stored keys and fields call a chunk of a history a *slot*."""
 _PROTECTED: Final = Mark(is_protected=True)
@@ -87,7 +90,7 @@ class Head(Struct, omit_defaults=True):
     is_overfull: bool = False
     """Whether the result of a child was left out for lack of room."""
     groups: dict[str, str] = {}
-    """The id of each group by the name of its step. The batch of a continuation has the empty name."""
+    """The id of each group by the name of its step. The batch of a continuation has the name `BATCH`."""
     last_store: str = ""
     """The delivery and the number of the latest `Store`, so that a repeat of it adds no chunk."""
     messages: int = 0
@@ -98,6 +101,11 @@ class Head(Struct, omit_defaults=True):
     """When the job's record may be gone, so that the history can go too."""
     parts: dict[str, Raw] | None = None
     """The parts of a small history by name. None: each part has its own key."""
+
+    @property
+    def has_earlier_chunks(self) -> bool:
+        """Whether chunks of earlier runs are still to be deleted."""
+        return self.removed_slots < self.first_slot
 
 
 class SignalState(Struct, frozen=True, omit_defaults=True):
@@ -127,6 +135,16 @@ class Group(Struct, omit_defaults=True):
     round: int = 0
     """For children: only the ends that were asked for in this round count."""
 
+    def indexes_in_chunk(self, number: int) -> range:
+        """Return the members that belong to a member chunk."""
+        start = number * MEMBERS_PER_CHUNK
+        return range(start, min(self.size, start + MEMBERS_PER_CHUNK))
+
+    @property
+    def chunks(self) -> int:
+        """How many member chunks the group has."""
+        return -(-self.size // MEMBERS_PER_CHUNK)
+
 
 _decode_head: Final = json.Decoder(Head).decode
 _decode_signals: Final = json.Decoder(dict[str, SignalState]).decode
@@ -149,8 +167,10 @@ class Steps:
         self.exists = self._stored is not None
         if self._stored is not None:
             self.head = _decode_head(self._stored)
+        elif change.partition.packs_histories():
+            self.head = Head(job, parts={})
         else:
-            self.head = Head(job, parts={} if change.partition.packs_histories() else None)
+            self.head = Head(job)
 
     @classmethod
     def of(cls, change: Change, status: Status) -> Steps:
@@ -167,7 +187,7 @@ class Steps:
             for name, part in parts.items():
                 self._write_encoded(name, bytes(part))
             value = encode(head)
-        due_ms = 0 if head.removed_slots < head.first_slot else head.remove_ms
+        due_ms = 0 if head.has_earlier_chunks else head.remove_ms
         if value != self._stored:
             self._change.write(HEAD + self._run, value, None, Mark(True, due_ms=due_ms))
             self._stored = value
@@ -182,8 +202,8 @@ class Steps:
     # --- parts ------------------------------------------------------------------------------------------
 
     def _key_of(self, name: str) -> str:
-        kind, _, rest = name.partition(":")
-        return f"{kind}:{self._run}:{rest}"
+        kind, _, suffix = name.partition(":")
+        return f"{kind}:{self._run}:{suffix}"
 
     def read(self, name: str) -> bytes | None:
         """Return a part, wherever it lies."""
@@ -198,10 +218,11 @@ class Steps:
     def _write_encoded(self, name: str, value: bytes) -> None:
         if self.head.parts is not None:
             self.head.parts[name] = Raw(value)
-        else:  # the owner decides nothing by a chunk, so that needs no mark in the leader's memory
-            self._change.write(
-                self._key_of(name), value, None, None if name.startswith(_CHUNK_PREFIX) else _PROTECTED
-            )
+        elif name.startswith(_CHUNK_PREFIX):
+            # The owner decides nothing by a chunk, so a chunk needs no mark in the leader's memory.
+            self._change.write(self._key_of(name), value)
+        else:
+            self._change.write(self._key_of(name), value, mark=_PROTECTED)
 
     def delete(self, name: str) -> None:
         if self.head.parts is not None:
@@ -218,14 +239,16 @@ class Steps:
         """Store the entries that have not lost a race, as one chunk. `attempt` is the one that
         has made them.
         """
-        if taken := [entry for entry in entries if self._take(entry)]:
-            head = self.head
-            chunk = encode(taken)
-            self._write_encoded(self._chunk_part(head.slots), chunk)
-            head.slots += 1
-            head.size_bytes += len(chunk)
-            if attempt and any(entry.state == "done" for entry in taken):
-                head.advanced_at = attempt
+        taken = [entry for entry in entries if self._take(entry)]
+        if not taken:
+            return
+        head = self.head
+        chunk = encode(taken)
+        self._write_encoded(self._chunk_part(head.slots), chunk)
+        head.slots += 1
+        head.size_bytes += len(chunk)
+        if attempt and any(entry.state == "done" for entry in taken):
+            head.advanced_at = attempt
 
     def _take(self, entry: Entry) -> bool:
         """Note an entry in the states of signals and groups. Returns False if it has lost a race."""
@@ -234,11 +257,11 @@ class Steps:
         if entry.state == "drop":
             self.head.generation = max(self.head.generation, entry.index + 1)
         if entry.state == "child":
-            group = self.head.groups.get(entry.name)
-            return group is not None and self.count(entry.name, entry.index, "")
-        begins_group = entry.kind == "jobs" and entry.state == "waiting" and entry.index > 0
-        if begins_group and entry.name not in self.head.groups:
-            self._begin_group(entry)
+            return entry.name in self.head.groups and self.count(entry.name, entry.index, "")
+        if entry.kind == "jobs" and entry.state == "waiting":
+            has_children = entry.index > 0
+            if has_children and entry.name not in self.head.groups:
+                self._begin_group(entry)
         if entry.kind == "message" and entry.state == "done":
             Channels(self).take(entry.index)
         return True
@@ -258,23 +281,25 @@ class Steps:
                 if not chunks:
                     raise
                 break
-            chunks.append(Raw(chunk if value_bytes_max is None else _without_large(chunk, value_bytes_max)))
-            size_bytes += len(chunks[-1])
             read_bytes += len(chunk)
+            if value_bytes_max is not None:
+                chunk = _without_large(chunk, value_bytes_max)
+            chunks.append(Raw(chunk))
+            size_bytes += len(chunk)
             if size_bytes >= PAGE_BYTES or read_bytes >= READ_BYTES:
                 break
         return Page(
-            self._change.now_ms,
-            tuple(chunks),
-            head.slots,
-            head.wakes,
-            head.advanced_at,
-            head.is_overfull,
-            owned.has_released_steps,
-            head.signals,
-            head.unread,
-            owned.retries,
-            bool(owned.undoing),
+            now_ms=self._change.now_ms,
+            slots=tuple(chunks),
+            length=head.slots,
+            wakes=head.wakes,
+            advanced_at=head.advanced_at,
+            is_overfull=head.is_overfull,
+            has_released_steps=owned.has_released_steps,
+            signals=head.signals,
+            unread=head.unread,
+            retries=owned.retries,
+            is_undoing=bool(owned.undoing),
         )
 
     # --- signals ----------------------------------------------------------------------------------------
@@ -293,12 +318,14 @@ class Steps:
         """Note the start of a wait, a signal or a timeout. Returns False if the entry has lost the race."""
         signals = self._signals(entry.name)
         known = signals.get(entry.name)
+        is_decided = known is not None and known.state != "waiting"
         if entry.state == "waiting":
             if known is not None:
                 return True
             signals[entry.name] = SignalState("waiting", entry.until_ms)
-        elif known is not None and known.state != "waiting" and not entry.is_released:
-            return False  # the first of a signal and its timeout counts
+        elif is_decided and not entry.is_released:
+            # The first of a signal and its timeout counts, unless a released pass has gone on from a timeout.
+            return False
         elif entry.state == "sent":
             signals[entry.name] = SignalState("sent", digest=digest_of(entry.value))
             self.head.signals += 1
@@ -312,10 +339,12 @@ class Steps:
         """Forget the signals and the groups of these steps."""
         for name in names:
             signals = self._signals(name)
-            if (known := signals.pop(name, None)) is not None:
-                self.head.signals -= known.state == "sent"
+            known = signals.pop(name, None)
+            if known is not None:
+                if known.state == "sent":
+                    self.head.signals -= 1
                 self.write(self._signals_part(name), signals)
-            if name and name in self.head.groups:
+            if name != BATCH and name in self.head.groups:
                 self._remove_group(name)
 
     # --- groups -----------------------------------------------------------------------------------------
@@ -341,21 +370,26 @@ class Steps:
         group = Group(entry.index, round=entry.tries)
         self.set_group(entry.name, id_of_named_batch(entry.batch), group)
         again = set(entry.again)
-        for start in range(0, group.size if again else 0, MEMBERS_PER_CHUNK):
-            ended = [at for at in range(start, min(group.size, start + MEMBERS_PER_CHUNK)) if at not in again]
-            self.write(
-                self._member_chunk_part(entry.name, start // MEMBERS_PER_CHUNK), dict.fromkeys(ended, "")
-            )
+        if not again:
+            return
+        for number in range(group.chunks):
+            ended = [index for index in group.indexes_in_chunk(number) if index not in again]
+            self.write(self._member_chunk_part(entry.name, number), dict.fromkeys(ended, ""))
             group.counted += len(ended)
-        if again:
-            group.first_chunk = min(again) // MEMBERS_PER_CHUNK
-            self.write(self._group_part(entry.name), group)
+        group.first_chunk = min(again) // MEMBERS_PER_CHUNK
+        self.write(self._group_part(entry.name), group)
 
     def children(self, only: str = "") -> tuple[Children, ...]:
         """Return the children that the job waits for: in the step `only`, or else in all steps."""
-        names = [name for name in self.head.groups if name and only in ("", name)]
+        names = [name for name in self.head.groups if name != BATCH]
+        if only:
+            names = [name for name in names if name == only]
         groups = {self.head.groups[name]: self.group(name) for name in names}
-        return tuple(Children(batch, 0, it.size, it.round) for batch, it in groups.items() if it is not None)
+        return tuple(
+            Children(batch, 0, group.size, group.round)
+            for batch, group in groups.items()
+            if group is not None
+        )
 
     def _group_part(self, name: str) -> str:
         return f"group:{self.head.groups[name]}"
@@ -386,7 +420,7 @@ class Steps:
         while len(self.member_chunk(name, group.first_chunk)) == MEMBERS_PER_CHUNK:
             group.first_chunk += 1
         self.write(self._group_part(name), group)
-        if name and group.counted == group.size:
+        if name != BATCH and group.counted == group.size:
             self._remove_group(name)
             self.head.wakes += 1
         return True
@@ -394,15 +428,13 @@ class Steps:
     def first_uncounted(self, name: str, group: Group) -> int | None:
         """Return the index of the first member that is not counted, or None if all are."""
         chunk = self.member_chunk(name, group.first_chunk)
-        start = group.first_chunk * MEMBERS_PER_CHUNK
-        return next(
-            (at for at in range(start, min(group.size, start + MEMBERS_PER_CHUNK)) if at not in chunk), None
-        )
+        indexes = group.indexes_in_chunk(group.first_chunk)
+        return next((index for index in indexes if index not in chunk), None)
 
     def _remove_group(self, name: str) -> None:
         group = self.group(name)
         assert group is not None, "the head names it"
-        for number in range(-(-group.size // MEMBERS_PER_CHUNK)):
+        for number in range(group.chunks):
             self.delete(self._member_chunk_part(name, number))
         self.delete(self._group_part(name))
         del self.head.groups[name]
@@ -412,7 +444,7 @@ class Steps:
     def begin_new_run(self, signals: Sequence[Entry]) -> None:
         """Forget all steps, and keep only these signals, the channels, and a continuation's batch."""
         head = self.head
-        for name in [name for name in head.groups if name]:
+        for name in [name for name in head.groups if name != BATCH]:
             self._remove_group(name)
         self._remove_signals()
         head.first_slot += head.slots
@@ -453,27 +485,33 @@ class Steps:
         """Delete the chunks of earlier runs, and the whole history once the record of its job has gone."""
         change = self._change
         head = self.head
-        if head.removed_slots < head.first_slot:
+        if head.has_earlier_chunks:
             self._remove_earlier_chunks()
             self.save()
-        if not self.exists or head.removed_slots < head.first_slot or head.remove_ms > change.now_ms:
+        if not self.exists or head.has_earlier_chunks:
             return
-        status = load(change, head.job) if change.has(JOB + head.job) else None
-        if status is None or run_of(status.call) != self._run:
+        if head.remove_ms > change.now_ms:
+            return
+
+        status = None
+        if change.has(JOB + head.job):
+            status = load(change, head.job)
+        if status is None or run_of(status.call) != self._run:  # the job is gone, or another has its id
             self.remove_some()
-        else:
-            head.remove_ms = change.now_ms + RECHECK_MS if status.is_final else NEVER_MS
-            self.save()
+            return
+        if status.is_final:
+            head.remove_ms = change.now_ms + RECHECK_MS
+        else:  # the job was retried, and its next end sets the time again
+            head.remove_ms = NEVER_MS
+        self.save()
 
 
 def _without_large(chunk: bytes, value_bytes_max: int) -> bytes:
     """Return a chunk in which each larger value is replaced by its size."""
     if len(chunk) <= value_bytes_max:
         return chunk
-    entries = [
-        replace(entry, value=Raw(encode(len(entry.value))), shape=CUT)
-        if len(entry.value) > value_bytes_max
-        else entry
-        for entry in decode_chunk(chunk)
-    ]
+    entries = decode_chunk(chunk)
+    for at, entry in enumerate(entries):
+        if len(entry.value) > value_bytes_max:
+            entries[at] = replace(entry, value=Raw(encode(len(entry.value))), shape=CUT)
     return encode(entries)

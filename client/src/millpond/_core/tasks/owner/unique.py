@@ -10,7 +10,7 @@ expire.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct, json
 
@@ -25,13 +25,20 @@ FREE_MS: Final = 86_400_000
 """How long a free key remembers its last job."""
 
 
+class DebouncedCall(NamedTuple):
+    """When a debounced call was made, and the job that it has got. It is stored as an array."""
+
+    at_ms: int
+    job: str
+
+
 class UniqueKey(Struct, frozen=True, omit_defaults=True):
     """The value of a unique key. Released SDKs read and write it too."""
 
     call: TaskCall | None = None
     """Says who has the key: its `id` is the job, and its `token` is the grant. None: the key is free."""
     freed_ms: int = 0
-    last_debounced: tuple[int, str] | None = None
+    last_debounced: DebouncedCall | None = None
     """The latest debounced call that has taken the key."""
 
 
@@ -49,23 +56,25 @@ def take(change: Change, command: Take) -> Answer:
     """
     key = decode_key(change.value(command.key) or b"{}")
     holder = key.call
-    is_replaced = holder is not None and command.replaces and holder.token == command.replaces
-    if holder is not None and holder.id != command.job and not is_replaced:
-        return Occupied(holder.id, holder.token, None if holder.is_owned else holder)
+    if holder is not None and holder.id != command.job:
+        is_replaced = command.replaces and holder.token == command.replaces
+        if not is_replaced:
+            released_claim = None if holder.is_owned else holder
+            return Occupied(holder.id, holder.token, released_claim)
     if command.only_looks:
         return Taken()
     due_ms = command.unless_freed_after_ms
     if due_ms is not None and has_overlapped(key.freed_ms, due_ms, change.now_ms):
-        return Accepted(command.job)
+        return Accepted(command.job)  # the run is skipped
 
     last = key.last_debounced
-    if last is not None and is_ahead(last[0], change.now_ms):
+    if last is not None and is_ahead(last.at_ms, change.now_ms):
         last = None
     if command.debounced_ms is not None:
-        is_outdated = last is not None and last[0] > command.debounced_ms
-        if last is not None and is_outdated and command.is_edit:
-            return Accepted(last[1])
-        last = last if is_outdated else (command.debounced_ms, command.job)
+        if last is None or last.at_ms <= command.debounced_ms:
+            last = DebouncedCall(command.debounced_ms, command.job)
+        elif command.is_edit:  # a later call has got a job while this one waited
+            return Accepted(last.job)
     grant = change.new_id()
     holder = TaskCall(command.job, "", "", NULL, 0, 0, token=grant, claim=Claim(OWNED_VERSION))
     change.write(command.key, encode(UniqueKey(holder, last_debounced=last)))
@@ -75,14 +84,17 @@ def take(change: Change, command: Take) -> Answer:
 def free(change: Change, command: Free) -> Answer:
     """Let a key expire, unless it was taken again."""
     key = decode_key(change.value(command.key) or b"{}")
-    if (holder := key.call) is None:
+    holder = key.call
+    if holder is None:
         return Done()
     grant = holder.token if holder.is_owned else RELEASED_GRANT
     if (holder.id, grant) != (command.job, command.grant):
         return Done()
 
     last = key.last_debounced
-    if command.debounced_ms is not None and (last is None or last[0] < command.debounced_ms):
-        last = command.debounced_ms, command.job
+    if command.debounced_ms is not None:
+        is_latest = last is None or last.at_ms < command.debounced_ms
+        if is_latest:
+            last = DebouncedCall(command.debounced_ms, command.job)
     change.write(command.key, encode(UniqueKey(None, command.freed_ms, last)), FREE_MS)
     return Done()

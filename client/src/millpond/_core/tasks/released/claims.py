@@ -8,8 +8,6 @@ worker reach the same verdict. `attempts` calls `counts` before it admits such a
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from millpond._core.tasks.batches import read_record
 from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.ids import UNIQUE
@@ -29,9 +27,7 @@ async def counts(jobs: Jobs, call: TaskCall, lease: Lease) -> bool:
     assert claim is not None, "a plain message counts anyway"
     (stored,) = await port.get([JOB + call.id])
     before = status_in(stored)
-    # The claim's sender can replace a closed record, so this worker must not leave the claim open.
-    is_replaceable = before is None or before.owned is None or is_closed(before)
-    is_open = stored.version == claim.version and is_replaceable
+    is_open = stored.version == claim.version and _is_replaceable(before)
     if is_open and await _has_key(port, call):
         (stored,) = await port.put([put_of(_opened(call, before), claim.version, port.now_ms())])
     status = status_in(stored)
@@ -39,11 +35,21 @@ async def counts(jobs: Jobs, call: TaskCall, lease: Lease) -> bool:
         return False
 
     # A member may be sent after its batch was cancelled, by somebody who dies before taking it back.
-    if call.member is not None and call.is_fixed and not (claim.is_retry or lease.is_redriven):
-        record = await read_record(port, call.member.batch)
+    member = call.member if call.is_fixed else None
+    is_first_run = not (claim.is_retry or lease.is_redriven)
+    if member is not None and is_first_run:
+        record = await read_record(port, member.batch)
         if record is not None and record.is_cancelled:
             await ask(port, Cancel(call.id, withdraws=True, has_imported=True))
     return True
+
+
+def _is_replaceable(status: Status | None) -> bool:
+    """Whether a client can write a job's record."""
+    if status is None or status.owned is None:
+        return True
+    # The claim's sender can replace a closed record too, so a worker must not leave such a claim undecided.
+    return is_closed(status)
 
 
 async def _has_key(port: Port, call: TaskCall) -> bool:
@@ -60,9 +66,16 @@ async def _has_key(port: Port, call: TaskCall) -> bool:
 
 def _opened(call: TaskCall, before: Status | None) -> Status:
     """Return the status of a job whose message has just won its claim."""
-    if before is None or call.claim is None or not call.claim.is_retry:
+    is_retry = call.claim is not None and call.claim.is_retry
+    if before is None or not is_retry:
         return Status(call)
-    status = Status(
-        call, "open", before.attempts, before.attempts, before.errors, is_adopted=before.is_adopted
+    return Status(
+        call,
+        "open",
+        attempts=before.attempts,
+        earlier_attempts=before.attempts,
+        errors=before.errors,
+        has_begun=call.is_resumed,
+        is_adopted=before.is_adopted,
+        has_steps=before.has_steps,
     )
-    return replace(status, has_steps=before.has_steps, has_begun=call.is_resumed)

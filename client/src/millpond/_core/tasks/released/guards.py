@@ -45,14 +45,22 @@ async def enqueue_members(jobs: Jobs, calls: list[TaskCall], then: TaskCall) -> 
     """Enqueue members that an SDK of feature level 10 has stored. Its batches have no record."""
     port = jobs.port
     await port.put([put_of(Status(then, "held"), 0, port.now_ms())])
-    found = await jobs.enqueue_many(calls, is_stored=True)
-    for call, job in zip(calls, found, strict=True):
+    enqueued = await jobs.enqueue_many(calls, is_stored=True)
+    for call, job in zip(calls, enqueued, strict=True):
         if job.id != call.id and call.member is not None:  # that unique job does not know this batch
             reminder = TaskCall(
-                job.id, call.task, call.queue, NULL, port.now_ms(), 0, "reminder", port.new_id()
+                job.id,
+                call.task,
+                call.queue,
+                NULL,
+                enqueued_ms=port.now_ms(),
+                keep_ms=0,
+                kind="reminder",
+                token=port.new_id(),
+                member=call.member,
             )
-            await jobs.send([replace(reminder, member=call.member)])
-    return found
+            await jobs.send([reminder])
+    return enqueued
 
 
 class Guards:
@@ -61,7 +69,7 @@ class Guards:
     def __init__(self, jobs: Jobs, tell: Callable[[Status], None]) -> None:
         self._jobs = jobs
         self._port = jobs.port
-        self._tell = tell
+        self._on_expired = tell
 
     async def handle(self, call: TaskCall) -> float | None:
         """Handle one message. Returns the seconds after which it is to come again, or None if it is done."""
@@ -74,20 +82,27 @@ class Guards:
         return None
 
     async def _guard(self, guard: TaskCall) -> float | None:
-        then, version = await self._read(guard.id)  # before the record, which a new caller changes first
-        if then is not None and _waits_for_caller(then):
-            await self._tell_owner(guard, then)
-        elif then is not None and not _is_guarded(then):
-            if then.call.token:
-                with suppress(Forbidden):  # the spare then comes once, in vain
-                    await self._port.unschedule(guard.lane, f"spare-{guard.id}")
-        elif then is None:  # its caller is slow, or dead
+        # Read the continuation before the batch's record, which a new caller changes first.
+        then, version = await self._read(guard.id)
+        if then is None:  # its caller is slow, or dead
             if self._port.now_ms() - guard.enqueued_ms < SILENT_MS:
                 await self._send_again(guard)
-        elif (record := await read_record(self._port, guard.id)) is not None:
-            if await self._check(record, then, version):
-                return 0.0
-            await self._send_again(guard)
+            return None
+        if _waits_for_caller(then):
+            await self._tell_owner(guard, then)
+            return None
+        if not _is_guarded(then):
+            if then.call.token:
+                with suppress(Forbidden):  # the spare guard then comes once, in vain
+                    await self._port.unschedule(guard.lane, f"spare-{guard.id}")
+            return None
+
+        record = await read_record(self._port, guard.id)
+        if record is None:
+            return None
+        if await self._check(record, then, version):
+            return 0.0
+        await self._send_again(guard)
         return None
 
     async def _tell_owner(self, guard: TaskCall, then: Status) -> None:
@@ -95,13 +110,17 @@ class Guards:
         begun.
         """
         record = await read_record(self._port, guard.id)
-        if record is not None and await self._hold_if_sent_on(then.call, record) and not record.is_sent:
+        if record is None:
+            return
+        is_waiting = await self._hold_if_sent_on(then.call, record)
+        if is_waiting and not record.is_sent:
             await self._send_again(guard)
 
     async def _hold_if_sent_on(self, then: TaskCall, record: Record) -> bool:
         """Let a continuation wait if its batch is sent, or still has a caller. Returns whether that is so."""
         has_caller = self._port.now_ms() - record.sent_ms < SILENT_MS
-        if record.is_cancelled or not (record.is_sent or has_caller):
+        will_be_whole = record.is_sent or has_caller
+        if record.is_cancelled or not will_be_whole:
             return False
         request = self._jobs.request()
         await ask(
@@ -117,9 +136,10 @@ class Guards:
         The owner does not hear of a released caller that sends the rest of the batch. So either the
         continuation is revived here, or the batch is marked so that such a caller gets an error.
         """
-        if not (_waits_for_caller(then) and (record := await read_record(self._port, then.call.id))):
+        if not _waits_for_caller(then):
             return False
-        if not record.name:  # only the caller that has begun it can send it
+        record = await read_record(self._port, then.call.id)
+        if record is None or not record.name:  # without a name, no other caller can send the rest
             return False
         digest = GIVEN_UP + record.digest.removeprefix(GIVEN_UP)
         if not record.is_sent and await self._give_up(record, digest):
@@ -132,9 +152,10 @@ class Guards:
         """
         if self._port.now_ms() - max(record.sent_ms, record.guarded_ms) > FAILED_MS:
             record = await change_record(
-                self._port, record, lambda it: replace(it, guarded_ms=self._port.now_ms())
+                self._port, record, lambda latest: replace(latest, guarded_ms=self._port.now_ms())
             )
-        if not (indexes := await first_uncounted(self._port, record.id, record.size)):
+        indexes = await first_uncounted(self._port, record.id, record.size)
+        if not indexes:
             await ask(self._port, Wake(record.id, ends_batch=True))
             return False
         ended: list[TaskCall] = []
@@ -154,12 +175,15 @@ class Guards:
 
     async def _give_up(self, record: Record, digest: str) -> bool:
         """Stop a caller that has been silent for too long. Returns whether the batch has no caller now."""
-        if self._port.now_ms() - record.sent_ms < (FAILED_MS if record.is_relayed else SILENT_MS):
+        silent_ms_max = FAILED_MS if record.is_relayed else SILENT_MS
+        if self._port.now_ms() - record.sent_ms < silent_ms_max:
             return False
         given_up = replace(record, given_up=record.given_up + 1, digest=digest)
-        return (
-            await change_record(self._port, record, lambda it: given_up if it == record else it) == given_up
-        )
+
+        def unless_changed(latest: Record) -> Record:
+            return given_up if latest == record else latest
+
+        return await change_record(self._port, record, unless_changed) == given_up
 
     async def _remind(self, call: TaskCall, member: Member) -> float | None:
         status = await self._status_of(call.id, None)
@@ -201,8 +225,12 @@ class Guards:
         """Schedule a guard's next check. Unlike a message that waits in its queue, a scheduled one survives a
         purge.
         """
-        now_ms, (least, most) = self._port.now_ms(), GUARD_MS
-        wait_ms = SPARE_GUARD_MS if guard.notes else min(most, max(least, now_ms - guard.enqueued_ms))
+        now_ms = self._port.now_ms()
+        if guard.notes:  # only the spare guard has any
+            wait_ms = SPARE_GUARD_MS
+        else:
+            least_ms, most_ms = GUARD_MS
+            wait_ms = min(most_ms, max(least_ms, now_ms - guard.enqueued_ms))
         await self._jobs.send([replace(guard, token=self._port.new_id(), due_ms=now_ms + wait_ms)])
 
     async def _expire(self, then: Status, version: int, reason: str) -> None:
@@ -210,28 +238,37 @@ class Guards:
         expired = then.with_error(Failure(0, BATCH_INCOMPLETE, reason, "", now_ms)).ended("expired", now_ms)
         if then.owned is not None:  # its owner then finds that out by itself
             await ask(self._port, Wake(then.call.id, ends_batch=True, checks=True))
-        elif status_in((await self._port.put([put_of(expired, version, now_ms)]))[0]) == expired:
-            self._tell(expired)
+            return
+        (stored,) = await self._port.put([put_of(expired, version, now_ms)])
+        if status_in(stored) == expired:
+            self._on_expired(expired)
 
 
 def _waits_for_caller(then: Status) -> bool:
     """Whether an owner counts a continuation's members, or has given it up because its caller was silent."""
-    if then.owned is None or not (then.owned.awaits_batch and then.owned.has_groups):
+    if then.owned is None or not then.owned.awaits_batch:
         return False
-    is_given_up = then.phase == "expired" and bool(then.errors) and then.errors[-1].message == UNSENT
-    return is_given_up or then.phase == "held"
+    if not then.has_groups:
+        return False
+    if then.phase == "expired":
+        return then.last_error is not None and then.last_error.message == UNSENT
+    return then.phase == "held"
 
 
 def _is_guarded(then: Status) -> bool:
     """Whether a continuation waits for its batch, and its owner does not count the members."""
-    return then.awaits_batch and not (then.owned is not None and then.owned.has_groups)
+    return then.awaits_batch and not then.has_groups
 
 
 def _counts(status: Status | None, *, collects: bool) -> bool:
     """Whether a member has ended in a way that its batch counts. One without a status is long
     over, or lost.
     """
-    return collects if status is None else status.phase == "done" or (collects and status.is_final)
+    if status is None:
+        return collects
+    if collects:
+        return status.is_final
+    return status.phase == "done"
 
 
 def _forgotten(job: str) -> str:

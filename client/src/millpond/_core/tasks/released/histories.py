@@ -44,7 +44,7 @@ async def _read(port: Port, call: TaskCall) -> JobHistory:
     """Read all chunks of a job's released history, up to the first key that is absent."""
     history = JobHistory(call)
     run = run_of(call)
-    count = READ_CHUNKS[0]
+    count, count_max = READ_CHUNKS
     while True:
         for stored in await port.get([_chunk_key(run, history.chunks + at) for at in range(count)]):
             if stored.value is None:
@@ -56,7 +56,7 @@ async def _read(port: Port, call: TaskCall) -> JobHistory:
                     continue
                 is_released_timeout = entry.state == "timed_out" and bool(chunk.writer)
                 history.apply(replace(entry, is_released=is_released_timeout))
-        count = min(4 * count, READ_CHUNKS[1])
+        count = min(4 * count, count_max)
 
 
 def _counts(history: JobHistory, entry: Entry) -> bool:
@@ -68,7 +68,9 @@ def _counts(history: JobHistory, entry: Entry) -> bool:
     if entry.state == "drop":
         is_known = entry.name in history.steps or entry.name in history.signals
         return is_known and entry.index == history.generation
-    return entry.state != "ended" and (entry.state != "sent" or entry.index == history.generation)
+    if entry.state == "sent":
+        return entry.index == history.generation
+    return entry.state != "ended"
 
 
 def _drop_of(history: JobHistory) -> Entry:
@@ -108,7 +110,7 @@ async def copy_signal(port: Port, call: TaskCall, name: str, value: bytes, sent_
 
     def chunk_for(history: JobHistory) -> dict[str, object] | None:
         entry = Entry(name, "sent", sent_ms, "signal", value=Raw(value), index=history.generation)
-        return {"entries": [entry]} if history.takes(entry) else None
+        return _chunk_if_taken(history, entry)
 
     await _append(port, call, chunk_for)
 
@@ -122,9 +124,15 @@ async def close_signal(port: Port, call: TaskCall, name: str) -> Entry | None:
 
     def chunk_for(history: JobHistory) -> dict[str, object] | None:
         entry = Entry(name, "timed_out", port.now_ms(), "signal")
-        return {"entries": [entry]} if history.takes(entry) else None
+        return _chunk_if_taken(history, entry)
 
     return (await _append(port, call, chunk_for)).signals.get(name)
+
+
+def _chunk_if_taken(history: JobHistory, entry: Entry) -> dict[str, object] | None:
+    if not history.takes(entry):
+        return None
+    return {"entries": [entry]}
 
 
 async def _append(
@@ -133,13 +141,13 @@ async def _append(
     """Write the next chunk, if there is one to write. Returns the history as it was before that chunk."""
     for _ in range(ROUNDS_MAX):
         history = await _read(port, call)
-        if (chunk := chunk_for(history)) is None:
+        chunk = chunk_for(history)
+        if chunk is None:
             return history
         until_ms = max(port.now_ms(), call.due_ms or 0) + FAILED_MS
         value = encode(chunk | {"until_ms": until_ms})
-        (stored,) = await port.put(
-            [Put(_chunk_key(history.run, history.chunks), value, 0, until_ms - port.now_ms())]
-        )
+        key = _chunk_key(history.run, history.chunks)
+        (stored,) = await port.put([Put(key, value, if_version=0, ttl_ms=until_ms - port.now_ms())])
         if stored.value == value:
             return history
     raise too_many_conflicts()
@@ -156,17 +164,20 @@ async def import_history(
     - `wakes`: as in `Import`.
     """
     released = await _read(port, call)
-    plain = None if call.token else call
+    plain = None if call.token else call  # the owner needs the message of a job that may have no record
     entries: list[Entry] = []
     has_dropped = False
     if released.chunks:
         known = known or await read_history(port, call)
-        if has_dropped := released.generation > known.generation:  # a released caller has retried from a step
+        has_dropped = released.generation > known.generation
+        if has_dropped:  # a released caller has retried from a step
             drop = _drop_of(released)
             names = tuple(known.names_from(released.dropped))
             await ask(port, Import(call.id, (drop,), call=plain, generation=drop.index, dropped=names))
             known = await read_history(port, call)
-        if released.generation >= known.generation:  # otherwise today's SDK has, and dropped some of these
+        # A later generation at the owner means that today's SDK has retried from a step, and has dropped some
+        # of these entries.
+        if released.generation >= known.generation:
             entries = [entry for entry in _entries_of(released) if known.takes(entry)]
 
     left = entries

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import ceil
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import json
 
@@ -30,14 +30,23 @@ COUNTED_MS: Final = 365 * 86_400_000
 _decode: Final = json.Decoder(dict[int, str]).decode
 
 
+class _ChunkPlace(NamedTuple):
+    """Which chunk of which batch a key has."""
+
+    batch: str
+    number: int
+    batch_size: int
+
+
 async def count_released_members(port: Port, statuses: Sequence[Status]) -> None:
     """Count those of these ended jobs that belong to a released SDK's batch, if their end counts for it."""
-    calls = [
-        status.call
-        for status in statuses
-        if (member := status.call.member) is not None and not member.is_watched
-        if status.phase == "done" or member.collects
-    ]
+    calls = []
+    for status in statuses:
+        member = status.call.member
+        if member is None or member.is_watched:
+            continue
+        if status.phase == "done" or member.collects:
+            calls.append(status.call)
     await count_members(port, calls)
 
 
@@ -49,36 +58,46 @@ async def count_members(port: Port, calls: Sequence[TaskCall]) -> None:
 async def _add_members(port: Port, calls: Sequence[TaskCall]) -> list[str]:
     """Count these jobs as finished. Returns the batches among theirs that are complete."""
     chunks: dict[str, dict[int, str]] = {}
-    places: dict[str, tuple[str, int, int]] = {}
+    places: dict[str, _ChunkPlace] = {}
     for call in calls:
         assert call.member is not None, "the caller has chosen them"
         batch = call.member.batch
         number = call.member.index // CHUNK
         key = _chunk_key(batch, number)
         chunks.setdefault(key, {})[call.member.index] = call.id
-        places[key] = batch, number, call.member.size
+        places[key] = _ChunkPlace(batch, number, call.member.size)
+
     roots: dict[str, dict[int, str]] = {}
-    wanted: dict[str, tuple[str, int]] = {}
+    places_by_root: dict[str, _ChunkPlace] = {}
     for key, count in (await _unite(port, chunks)).items():
-        batch, number, size = places[key]
-        if count == min(CHUNK, size - number * CHUNK):
-            roots.setdefault(f"batch:{batch}", {})[number] = ""
-            wanted[f"batch:{batch}"] = batch, ceil(size / CHUNK)
-    return [wanted[key][0] for key, count in (await _unite(port, roots)).items() if count == wanted[key][1]]
+        place = places[key]
+        if count == min(CHUNK, place.batch_size - place.number * CHUNK):
+            root = _root_key(place.batch)
+            roots.setdefault(root, {})[place.number] = ""
+            places_by_root[root] = place
+
+    complete = []
+    for root, count in (await _unite(port, roots)).items():
+        place = places_by_root[root]
+        if count == ceil(place.batch_size / CHUNK):
+            complete.append(place.batch)
+    return complete
 
 
 async def first_uncounted(port: Port, batch: str, size: int) -> list[int]:
     """Return the uncounted members of the first chunk that has any. Complete chunks on the way are listed in
     the root.
     """
-    complete = _members_in((await port.get([f"batch:{batch}"]))[0])
+    (root,) = await port.get([_root_key(batch)])
+    complete = _members_in(root)
     for number in range(ceil(size / CHUNK)):
         if number not in complete:
-            counted = _members_in((await port.get([_chunk_key(batch, number)]))[0])
+            (chunk,) = await port.get([_chunk_key(batch, number)])
+            counted = _members_in(chunk)
             indexes = range(number * CHUNK, min(size, (number + 1) * CHUNK))
             if left := [index for index in indexes if index not in counted]:
                 return left
-            await _unite(port, {f"batch:{batch}": {number: ""}})
+            await _unite(port, {_root_key(batch): {number: ""}})
     return []
 
 
@@ -92,10 +111,12 @@ async def _unite(port: Port, additions: dict[str, dict[int, str]]) -> dict[str, 
     """Add entries to the sets under these keys, and return the size of each."""
     sizes: dict[str, int] = {}
     keys = list(additions)
-    found = await port.get(keys) if keys else []
+    if not keys:
+        return sizes
+    current = await port.get(keys)
     for _ in range(ROUNDS_MAX):
         writes = []
-        for key, stored in zip(keys, found, strict=True):
+        for key, stored in zip(keys, current, strict=True):
             members = _members_in(stored)
             if additions[key].keys() <= members.keys():
                 sizes[key] = len(members)
@@ -103,13 +124,17 @@ async def _unite(port: Port, additions: dict[str, dict[int, str]]) -> dict[str, 
                 writes.append(Put(key, encode(members | additions[key]), stored.version, COUNTED_MS))
         if not writes:
             return sizes
-        keys = [each.key for each in writes]
-        found = await port.put(writes)
+        keys = [write.key for write in writes]
+        current = await port.put(writes)
     raise too_many_conflicts()
 
 
 def _members_in(stored: Stored) -> dict[int, str]:
     return {} if stored.value is None else _decode(stored.value)
+
+
+def _root_key(batch: str) -> str:
+    return f"batch:{batch}"
 
 
 def _chunk_key(batch: str, number: int) -> str:

@@ -35,7 +35,9 @@ class LatestEdit(Struct, frozen=True):
         """Whether the edit with this order has nothing left to do: a later one exists, or it
         has got its job.
         """
-        return (self.order, bool(self.job)) > (order, False)
+        if self.order == order:
+            return bool(self.job)
+        return self.order > order
 
 
 decode_latest_edit: Final = json.Decoder(LatestEdit).decode
@@ -58,8 +60,9 @@ async def note_waiting_edit(port: Port, call: TaskCall, accepted: Accepted) -> N
     order = accepted.edit_ms, 0
 
     def with_order(value: bytes | None) -> bytes | None:
-        is_later = decode_latest_edit(value or b"{}").order > order
-        return None if is_later else encode(LatestEdit(order, accepted.job))
+        if decode_latest_edit(value or b"{}").order > order:
+            return None
+        return encode(LatestEdit(order, accepted.job))
 
     await update(port, latest_edit_key(call), with_order, ttl_ms=DONE_MS_MIN)
 
@@ -75,9 +78,12 @@ async def found_by_released(port: Port, commands: Sequence[Enqueue]) -> dict[int
     for at, command in enumerate(commands):
         call = command.call
         request = command.request
-        if request.is_stored and (call.key or request.is_named):
+        may_find_other_job = call.key or request.is_named
+        if request.is_stored and may_find_other_job:
             keys[at] = found_key(call.id, call.enqueued_ms)
             if request.is_named and call.is_debounced:
                 keys[at] += f":{zlib.crc32(call.arguments)}"
-    notes = zip(keys, await port.get(list(keys.values())), strict=True) if keys else ()
+    if not keys:
+        return {}
+    notes = zip(keys, await port.get(list(keys.values())), strict=True)
     return {at: note.value.decode() for at, note in notes if note.value is not None}

@@ -71,7 +71,8 @@ async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
         return True
     with suppress(UnknownJob):
         status = (await jobs.inspect(latest.after)).status
-        if not status.is_final and (status.has_begun or status.has_steps):
+        is_under_way = status.has_begun or status.has_steps
+        if is_under_way and not status.is_final:
             return False
 
     request = jobs.request(is_named=True, is_stored=True, is_edit=True, sent_ms=0)
@@ -79,7 +80,9 @@ async def _enqueue_edit(jobs: Jobs, edit: _Edit) -> bool:
 
     def with_job(value: bytes | None) -> bytes | None:
         known = decode_latest_edit(value or b"{}")
-        return None if known.outdates(order) else encode(LatestEdit(order, job.id, after=known.after))
+        if known.outdates(order):
+            return None
+        return encode(LatestEdit(order, job.id, after=known.after))
 
     await update(port, key, with_job, stored, FAILED_MS)
     return True
@@ -89,7 +92,8 @@ async def _wake(jobs: Jobs, wanted: _Wake) -> bool:
     port = jobs.port
     entry = wanted.entry
     (stored,) = await port.get([JOB + wanted.job])
-    if (status := status_in(stored)) is None or run_of(status.call) != wanted.run:
+    status = status_in(stored)
+    if status is None or run_of(status.call) != wanted.run:
         return True
     if wanted.timer and status.call.token != wanted.timer:
         with suppress(Forbidden):  # it then comes once, in vain
@@ -104,7 +108,7 @@ async def _wake(jobs: Jobs, wanted: _Wake) -> bool:
         if status.is_final:
             if status.phase == "cancelled" and has_released_steps:  # the owner then cancels its children
                 await import_history(port, status.call, is_last=True)
-        elif is_unchanged or status.cancel_ms is not None:
+        elif is_unchanged or status.is_cancel_requested:
             await jobs.cancel(wanted.job, wanted.lane)
         elif entry is not None and entry.state != "sent":  # its children have ended
             if status.owned is None and not status.is_suspended:

@@ -61,8 +61,10 @@ async def running_workers(port: Port) -> Running:
     todays_ms = [0]
     released_ms = [0, *_decode_level_10(stored_level_10.value or b"{}").seen_ms.values()]
     for name, release in deploys.releases.items():
-        times = todays_ms if name.startswith(STORES_STARTS) else released_ms
-        times.extend(release.speakers.values())
+        if name.startswith(STORES_STARTS):
+            todays_ms.extend(release.speakers.values())
+        else:
+            released_ms.extend(release.speakers.values())
 
     since_ms = port.now_ms() - GONE_MS
     return Running(
