@@ -3,8 +3,8 @@
 A plain job is only a message until it ends. Every other change is one command to the job's owner, which
 decides it. A caller that dies therefore leaves nothing half done (rule J1).
 
-`tasks.session` and `tasks.admin` make the `Jobs` behind the public API. Workers use the same class, in
-`attempts` and `children`.
+`tasks.backends.thread`, `tasks.admin` and `testing.tasks` make the `Jobs` behind the public API. Workers use
+the same class, in `attempts` and `children`.
 """
 
 from __future__ import annotations
