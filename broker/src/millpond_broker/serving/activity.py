@@ -1,4 +1,8 @@
-"""Samples what goes on at this broker into its history, and measures its topics."""
+"""Samples this broker's traffic, queues and lag into its history of the last hour, and measures its topics.
+
+Each broker has only its *share* of the cluster's figures, and clients add the shares up. `app.py` runs
+the periodic sampling, and `rpc/activity.py` serves the figures.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from millpond_broker.system import Clock
 SAMPLE_SECONDS_MIN: Final = 1.0
 """The least time between two samples, however many callers ask."""
 LEAD_MS: Final = 1500
-"""How long before the end of each step it is sampled."""
+"""How long before the end of each step of the history the sample is taken."""
 RECENT_STEPS: Final = 3
 """The steps over which a current rate is taken."""
 
@@ -54,7 +58,7 @@ class Activity:
         self._sampling = asyncio.Lock()
 
     def seconds_to_next_sample(self) -> float:
-        """Return the time until the end of a step is near."""
+        """Return the time until LEAD_MS before the end of a step."""
         return (STEP_MS - (self._clock.now_ms() + LEAD_MS) % STEP_MS) / 1000
 
     async def sample(self) -> None:
@@ -67,7 +71,8 @@ class Activity:
                 return
             sample: defaultdict[Series, float] = defaultdict(float)
             queues, is_complete = await self._queues.count(self._image(), lambda _topic, _group: True)
-            # Queues that cannot be read are like a further share, which no broker has.
+            # Queues that cannot be read count as one more share, which no broker delivers. A client then
+            # sees that the sum is incomplete.
             sample[SHARES_SERIES] = _shares_in(self._image()) + (not is_complete)
             for name, its in queues.items():
                 sample[Series(*name, "backlog")] = its.ready + its.leased + its.waiting
@@ -102,7 +107,7 @@ class Activity:
         return found
 
     def refusals(self) -> dict[str, Mapping[str, int]]:
-        """Return the refusals of writes that go on, by topic and cause."""
+        """Return the counts of recently refused writes, by topic and cause."""
         topics = self._image().topics
         recent = self._metrics.refusals.recent(self._clock.monotonic())
         return {topics[key].name: counts for key, counts in recent.items() if key in topics}
@@ -113,7 +118,9 @@ class Activity:
 
 
 def _shares_in(image: MetadataImage) -> int:
-    """Return how many shares the figures have. Partitions without a leader are one that is missing."""
+    """Return how many shares a complete sum of the figures has: one for each broker that is not fenced. If
+    any partition has no leader, there is one more, which no broker delivers.
+    """
     running = sum(broker.state is not BrokerState.FENCED for broker in image.brokers.values())
     if running == len(image.brokers):  # which saves looking at every partition
         return running

@@ -1,5 +1,8 @@
-"""Administrative requests about topics: validated, proposed, and answered once this broker has applied
-them.
+"""Administrative requests about topics: create, alter, delete, trim and compact.
+
+A change of the metadata is validated here, proposed as a command, and answered once this broker has applied
+it. Trimming and compacting act on the replicas of this broker. The callers are `rpc/admin.py`,
+`rpc/offsets.py` and `rpc/backup.py`, through `Broker.topics`.
 """
 
 from __future__ import annotations
@@ -47,7 +50,9 @@ C = TypeVar("C", bound=Command)
 Placed = TypeVar("Placed", CreateTopic, AddPartitions)
 
 Admit = Callable[[MetadataImage, int, int], None]
-"""Raises QuotaExceeded if this many more topics and partitions are not allowed."""
+"""Takes the image, and the numbers of new topics and of new partitions. Raises QuotaExceeded if the caller
+may not have that many more.
+"""
 
 PLANS_MAX: Final = 3
 """How many times brokers are chosen for new partitions. Each further attempt means that the chosen brokers
@@ -99,9 +104,11 @@ class Topics:
         companion_of: str = "",
         admit: Admit | None = None,
     ) -> tuple[TopicImage, int]:
-        """Create a topic. Return it once it accepts records, with the metadata version that contains it. A
-        companion inherits the settings of the topic `companion_of`; of the other arguments only `partitions`
-        and `flush` apply, and only to a dead-letter topic. `admit` raises QuotaExceeded.
+        """Create a topic. Return it once it accepts records, with the metadata version that contains it.
+
+        With `companion_of`, the new topic is a priority topic or the dead-letter topic of that topic, and
+        inherits its settings. A dead-letter topic still takes `partitions` and the `flush` of `config`. All
+        other settings that are given are ignored.
 
         Raises InvalidTopicName, TopicExists, NotEnoughBrokers, InvalidConfig, InvalidRequest; UnknownTopic if
         the topic was deleted before the request was answered, or `companion_of` does not exist.
@@ -199,6 +206,7 @@ class Topics:
             with _report_unknown_topic_by_name(name):
                 await self._add_partitions(topic.topic_id, partitions, admit)
             for companion in list(companions_of(self._metadata.image, topic)):
+                # Priority topics grow with their topic. A dead-letter topic has a number of its own.
                 if len(companion.partitions) < partitions and not companion.name.endswith(DEAD_LETTERS):
                     with suppress(UnknownTopic):  # deleted meanwhile
                         await self._add_partitions(companion.topic_id, partitions, admit)
@@ -284,9 +292,11 @@ class Topics:
     async def compact(
         self, topic_id: bytes, numbers: Sequence[int], stable_ends: Mapping[int, int], *, is_dry: bool
     ) -> dict[int, tuple[PassResult, int]]:
-        """Compact partitions one after the other, or with `is_dry` report what that would remove. Each result
-        comes with the last stable offset. This broker must lead each partition, unless `stable_ends` has its
-        leader's last stable offset.
+        """Compact partitions one after the other, or with `is_dry` report what that would remove. Return each
+        partition's result and its last stable offset.
+
+        This broker must lead each partition, unless `stable_ends` has the last stable offset of its leader.
+        The replica here must then have reached that offset.
 
         Raises the errors of `Partition.leading` and `Cleaner.clean`, and BrokerNotReady if the replica is
         behind.
@@ -314,8 +324,9 @@ class Topics:
             )
 
     def _check_record_size(self, config: TopicConfig, named: Mapping[str, str]) -> None:
-        """Refuse a record_bytes_max that this broker cannot honour. A default above its limit is accepted:
-        the lower value then applies, and clients see that value.
+        """Refuse a record_bytes_max that this broker cannot honour, if it is among the `named` settings of
+        the request. A default above the broker's limit is accepted: the limit then applies, and clients see
+        it.
         """
         if "record_bytes_max" in named and config.record_bytes_max > self._record_bytes_max:
             raise InvalidConfig(
@@ -335,12 +346,12 @@ class Topics:
             )
 
     def _check_open_file_limit(self, command: Placed) -> Placed:
-        """Refuse replicas if a broker would run out of file descriptors once all of its logs are written
-        to.
+        """Return the command, unless a broker would run out of file descriptors with its new replicas once
+        all of its logs are written to. Raises InvalidConfig.
         """
         image = self._metadata.image
         if tally(image).partitions + len(command.assignments) <= self._replicas_max:
-            return command
+            return command  # a broker has at most one replica of each partition
         added = Counter(member for replicas in command.assignments for member in replicas)
         held = Counter(tally(image).held)
         for broker_id, count in sorted(added.items()):

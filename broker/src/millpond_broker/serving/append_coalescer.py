@@ -1,7 +1,10 @@
 """Gathers the small batches that many clients send to a partition in one turn of the event loop.
 
-The first batch of a turn is appended at once, so that a lone one does not wait. The others share one write
-and one step of the leader, before the turn's push and sync begin.
+A partition's first batch in a turn is appended at once, so that a batch that is alone does not wait. The
+later ones share one write and one step of the leader, before the turn's push and sync begin.
+
+`serving/produce.py` is the caller. It calls `append_now` before it appends any batch itself, so the batches
+of a partition keep their order.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from millpond_broker.replication.partition import Appended, Partition
 BATCH_BYTES_MAX: Final = 8 << 10
 """A larger batch gains little from sharing a write."""
 BATCHES_MAX: Final = 128
-"""So many are appended without waiting for the end of the turn."""
+"""When a partition has gathered this many batches, they are appended without waiting for the turn's end."""
 
 
 class Sender(Protocol):
@@ -34,10 +37,10 @@ class AppendCoalescer:
 
     def __init__(self) -> None:
         self._gathered: dict[Partition, list[tuple[bytes, Sender]]] = {}
-        """It has each partition that has got a batch in this turn."""
+        """The waiting batches by partition. Each partition that has had a batch in this turn has an entry."""
 
     def has_begun(self, partition: Partition) -> bool:
-        """Whether the partition has had a batch in this turn. From now on, it has."""
+        """Return whether the partition has had a batch in this turn, and record that it has one now."""
         if partition in self._gathered:
             return True
         if not self._gathered:
@@ -58,6 +61,7 @@ class AppendCoalescer:
         _append(partition, gathered)
 
     def _end(self) -> None:
+        """Append all that is gathered, at the end of the turn."""
         by_partition = self._gathered
         self._gathered = {}
         for partition, gathered in by_partition.items():
@@ -65,6 +69,7 @@ class AppendCoalescer:
 
 
 def _append(partition: Partition, gathered: list[tuple[bytes, Sender]]) -> None:
+    """Append gathered batches, in one write if possible, and tell each sender its outcome."""
     if not gathered:
         return
     try:
@@ -77,6 +82,7 @@ def _append(partition: Partition, gathered: list[tuple[bytes, Sender]]) -> None:
         for (_, sender), appended in zip(gathered, together, strict=True):
             sender.appended(partition, appended)
         return
+    # Some batch is invalid, a duplicate, or not plain. Appending them one by one gives each its own outcome.
     for data, sender in gathered:
         outcome: Appended | MillpondError
         try:

@@ -1,6 +1,8 @@
 """The clients that are connected to this broker, by their `client_id`.
 
 Each client watches the metadata at one broker and is counted there, so a sum over all brokers counts it once.
+
+`broker.py` counts the clients here, and includes the counts in its metrics.
 """
 
 from __future__ import annotations

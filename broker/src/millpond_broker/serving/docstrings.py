@@ -1,4 +1,6 @@
-"""Reads the descriptions of settings from their source, for the manual and for clients."""
+"""Reads the descriptions of settings from their source, for the manual (`docs/configuration.py`) and for
+clients (`rpc/admin.py`). Python does not keep the docstrings of fields at run time.
+"""
 
 from __future__ import annotations
 

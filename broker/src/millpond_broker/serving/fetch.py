@@ -1,14 +1,15 @@
-"""One fetch stream: sends batches from the requested offsets, within the consumer's credit, and shared
-fairly.
+"""One fetch stream: sends a consumer the batches of its subscriptions, as far as its credit allows.
 
-A subscription is either ready, because there may be records below the high watermark, or it watches its
-partition, which wakes it up; nothing polls (rule 33). Ready subscriptions take turns. Credit counts the bytes
-of batches. As long as any is left, one more chunk is read, so a batch that exceeds the whole credit still
-passes; the excess is deducted from later credit (rule 38).
+- Nothing polls (rule 33). A subscription is either *ready*, because there may be records below the high
+  watermark, or it waits to be woken by its partition or by a read from the disk. Ready ones take turns.
+- Credit counts the bytes of batches. As long as any credit is left, one more chunk is read, so a batch that
+  exceeds the whole credit still passes. The excess is deducted from later credit (rule 38).
+- Large batches go from their file straight to the connection if it can take them, and only the consumer
+  verifies them. If that fails, the consumer subscribes again at the batch's offset. The first batches of a
+  subscription are always read and verified here, so the broker then finds the damage (rule 15).
 
-Large batches stay in their file if the connection can take them from there, and only the consumer verifies
-them. If one fails, the consumer subscribes again at its offset. The first batches of a subscription are
-always read and verified here, so that is when the broker finds the damage (rule 15).
+`Broker.fetch_stream` creates a `FetchSession` for each stream. `rpc/fetch.py` passes the requests to it, and
+sends what `take` returns.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ from millpond_broker.storage.scan import StoredBatch
 SUBSCRIPTIONS_MAX: Final = 20_000
 """The limit for one stream; it is higher than the number of partitions on a broker."""
 ANSWERS_MAX: Final = 5000
-"""The limit for one message: every response may contain an error with many facts, and the message must stay
-within gRPC's size limit."""
+"""The limit for the responses in one message. Each may contain an error with many facts, and the message must
+stay within gRPC's size limit."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +50,7 @@ class FetchLimits:
     chunk_bytes: int
     """The size that is read from one partition per turn, and the size of a message."""
     bytes_max: int = 256 << 20
-    """The bound of `FetchMemory`."""
+    """The limit for what all streams have read and not yet sent. See `FetchMemory`."""
 
 
 class Ends(NamedTuple):
@@ -69,15 +70,19 @@ class Fetched(NamedTuple):
     diverged_at: int | None = None
     """The offset from which the log lacks records that the consumer has read."""
     compacted_to: int = 0
-    """A reader that stops before this offset may lack keys (rule 24)."""
+    """How far compaction may have compared keys. A reader that stops before this offset may lack keys, whose
+    records were removed in favour of later ones (rule 24).
+    """
     hidden_offsets: int = 0
-    """How many of the offsets between the subscription and a later log start held no records."""
+    """With OffsetOutOfRange: how many offsets between the subscription's and the log start held no
+    records.
+    """
     ends: Ends | None = None
-    """Only for a subscription that reads batches as they are stored, like `aborted`."""
+    """Set only for a subscription that reads batches as they are stored. So is `aborted`."""
     aborted: tuple[int, ...] = ()
     """The base offsets of the batches that belong to aborted transactions."""
     in_file: BatchesInFile | None = None
-    """In place of `batches`, only with `FetchSession.room_for_files`."""
+    """Replaces `batches` if those are sent straight from their file. See `FetchSession.room_for_files`."""
     leader_epoch: int | None = None
     """In a leader's first response: the epoch that belongs to the offset of the subscription (rule 3). With
     OffsetOutOfRange: the one that belongs to the log start.
@@ -127,8 +132,8 @@ class Subscription:
         follows: int | None = None,
         is_as_stored: bool = False,
     ) -> None:
-        """`follows`: for reads from a follower, the leader epoch that it must follow. None: this replica must
-        be the leader.
+        """`follows` is for reading from a follower: the leader epoch that this replica must be following. If
+        it is None, this replica must be the leader. See `FetchSession.start` for the flags.
         """
         self.follows = follows
         self.session = session
@@ -137,6 +142,7 @@ class Subscription:
         self.next_offset = next_offset
         self.is_uncommitted = is_uncommitted
         self.is_as_stored = is_as_stored
+        # Whether the subscription is in its session's queue for a turn.
         self.is_ready = False
         # Whether the last batches that were sent were large. Only then are the next ones left in their file.
         self.has_large_batches = False
@@ -156,15 +162,17 @@ class FetchSession:
     ) -> None:
         self._memory = memory
         self._share: Final = Share(lambda: self.wake(), self._give_up_memory)  # noqa: PLW0108 - set later
-        # The bytes of the last message, which is written by the next `take`.
+        # The bytes of batches in the last message. They count as memory until the next `take`, which is
+        # called only once that message is written.
         self._unsent_bytes = 0
         self.abort: Callable[[MillpondError], None] = lambda _error: None
         """Ends the stream without another `take`. Whoever serves the stream sets it."""
         self.room_for_files: Callable[[], int | None] = lambda: None
-        """How many bytes the connection takes from files at once; None if it cannot. Whoever sets this must
-        send each message before the event loop goes on.
+        """Returns how many bytes the connection can take straight from files now, or None if it cannot do
+        that. Whoever sets this must send each message in the same turn of the event loop that takes it.
         """
         self._file_room_bytes = 0
+        """What `room_for_files` has last returned."""
         self._partitions = partitions
         self._limits = limits
         self._ahead: Final = ReadAhead(partitions.cold_reads)
@@ -174,8 +182,8 @@ class FetchSession:
         self._subscriptions: dict[int, Subscription] = {}
         # Subscriptions that may have records to send, each once, in the order of their turns.
         self._ready: deque[Subscription] = deque()
-        # Errors that end subscriptions. They cost no credit and are sent without waiting for a turn. Bounded
-        # by SUBSCRIPTIONS_MAX, plus those that one message adds.
+        # The responses that end subscriptions. They cost no credit and are sent without waiting for a turn.
+        # Bounded by SUBSCRIPTIONS_MAX, plus those that one request adds.
         self._ends: deque[Fetched] = deque()
         self._last_handle = 0
         # The bytes that the consumer can receive; below 0 by at most one batch.
@@ -187,6 +195,7 @@ class FetchSession:
         self.wake: Callable[[], None] = lambda: None
         """Called whenever `take` may have something new. Whoever serves the stream sets it."""
         self.hold: Final = Hold(lambda: self.wake())  # noqa: PLW0108 - `wake` is set later
+        """Pauses the reading of batches while the consumer is over its quota."""
         self._has_room = asyncio.Event()
 
     # --- requests -------------------------------------------------------------------------------------
@@ -210,11 +219,12 @@ class FetchSession:
         before_log_start: bool = False,
     ) -> None:
         """Subscribe to a partition from the given offset on. An invalid request ends only this subscription.
-        `leader_epoch`: the epoch of the latest record that the consumer has read, if that is known.
-        `is_uncommitted`: the consumer also wants records of transactions that are open or were aborted (rule
-        21).
-        `follows`: see `Subscription`. `is_as_stored`: the consumer skips aborted batches itself.
-        `before_log_start`: the consumer also wants to hear of a divergence among deleted records (rule 3).
+
+        - `leader_epoch`: the epoch of the latest record that the consumer has read, if that is known.
+        - `is_uncommitted`: the consumer also wants records of open and aborted transactions (rule 21).
+        - `follows`: see `Subscription`.
+        - `is_as_stored`: the consumer gets aborted batches whole, and skips them itself.
+        - `before_log_start`: the consumer also wants to hear of a divergence among deleted records (rule 3).
 
         Raises InvalidRequest if the handle is not greater than all previous ones, since two subscriptions
         could then share a handle.
@@ -232,7 +242,8 @@ class FetchSession:
             partition = self._partitions.find(topic_id, number)
             diverged_at = None
             if leader_epoch is not None:
-                # Older clients stored the log start with an earlier epoch, which looks like a divergence.
+                # Such a divergence is reported only after an election in doubt. Older clients stored the log
+                # start with an earlier epoch, which would otherwise look like one.
                 before_log_start &= self._partitions.predates_doubt(partition, leader_epoch)
                 diverged_at = partition.diverged_at(offset, leader_epoch, before_log_start=before_log_start)
         except MillpondError as error:
@@ -318,8 +329,10 @@ class FetchSession:
     # --- answers --------------------------------------------------------------------------------------
 
     def take(self) -> FetchMessage | None:
-        """Return the next message, with at most about one chunk of bytes; NOTHING if there is none yet, and
-        None once the consumer has half-closed the stream. Raises the error that ended the stream.
+        """Return the next message, which has at most about one chunk of bytes.
+
+        Returns NOTHING if there is nothing to send yet, and None once the consumer has half-closed the
+        stream. Raises the error that ended the stream.
         """
         if self._error is not None:
             raise self._error
@@ -335,9 +348,13 @@ class FetchSession:
         return FetchMessage(fetched, pong)
 
     def _count_memory(self) -> None:
+        """Tell `FetchMemory` how much this stream holds."""
         self._memory.hold(self._share, self._unsent_bytes + self._ahead.size_bytes)
 
     def _give_up_memory(self) -> None:
+        """Free this stream's share, which `FetchMemory` takes back (rule 38). A message that is still being
+        written can be freed only by ending the stream.
+        """
         if self._unsent_bytes:
             self.close()
             self.abort(
@@ -356,6 +373,7 @@ class FetchSession:
         return room_bytes
 
     def _collect_responses(self) -> list[Fetched]:
+        """Give the ready subscriptions their turns, and add the responses that end subscriptions."""
         answers: list[Fetched] = []
         room_bytes = self._room_bytes()
         for _ in range(len(self._ready)):  # at most one turn per subscription and message
@@ -373,7 +391,7 @@ class FetchSession:
                 self._credit_bytes -= size_bytes
                 self._unsent_bytes += size_bytes
                 if answer.in_file is not None and self._unsent_bytes >= self._file_room_bytes:
-                    break  # what the connection does not take has to be copied
+                    break  # the connection is full, and further bytes from files would have to be copied
         self._count_memory()
         while self._ends and len(answers) < ANSWERS_MAX:
             answers.append(self._ends.popleft())
@@ -383,8 +401,10 @@ class FetchSession:
     def _read(
         self, subscription: Subscription, bytes_max: int
     ) -> tuple[list[StoredBatch], BatchesInFile | None, Bounds] | None:
-        """Return the next batches, either read or in their file, and the bounds; None while they come from
-        the disk. Raises as the read.
+        """Return a subscription's next batches and the partition's bounds, or None while the batches are
+        being read from the disk. The batches are either in the list, or still in their file.
+
+        Raises the errors of reading, such as OffsetOutOfRange and NotLeader.
         """
         partition = subscription.partition
         offset = subscription.next_offset
@@ -488,6 +508,7 @@ class FetchSession:
 
 
 def _compacted_to(partition: Partition) -> int:
+    """Return how far compaction may have compared keys in a partition; 0 if it is not compacted (rule 24)."""
     log = partition.log
     if log is None or log.options.compaction is None:
         return 0

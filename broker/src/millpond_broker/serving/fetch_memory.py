@@ -1,6 +1,9 @@
 """Bounds what all fetch streams of a broker have read and not yet sent (rule 38).
 
-At the bound, streams wait in line. Stalled readers would keep them there, and so lose their share.
+At the bound, streams wait in line. A reader that has stalled would keep the line waiting for ever, so its
+share of the memory is taken back.
+
+`broker.py` creates one `FetchMemory`, which the sessions of `serving/fetch.py` share.
 """
 
 from __future__ import annotations
@@ -14,22 +17,27 @@ from typing import Final
 SCARCE_CHUNK_BYTES: Final = 64 << 10
 """How much a stream reads at once while over half of the memory is taken, so that many more get a share."""
 STANDSTILL_SECONDS: Final = 1.0
-"""If the line has not moved for this long, the oldest shares are taken back until half is free. While it
-moves, the network is only busy.
+"""If the line has not moved for this long, the oldest shares are taken back until half of the memory is free.
+A line that moves shows that the network is only busy.
 """
 POLL_SECONDS: Final = 0.125
+"""How long after memory was found short the shares are checked, and how often while streams wait in line."""
 KEPT_SECONDS_MAX: Final = 30.0
 """A share of this age is taken back as soon as another stream gets less than it wants."""
 
 
 @dataclass(eq=False, slots=True)
 class Share:
-    """One stream's part. `wake` says that its turn has come, and `give_up` must drop what it has read."""
+    """One stream's part of the memory.
+
+    `wake` tells the stream that it may leave the line, and `give_up` makes it drop what it has read.
+    """
 
     wake: Callable[[], None]
     give_up: Callable[[], None]
     size_bytes: int = 0
     has_turn: bool = False
+    """Whether the stream was woken from the line, and has not asked for room since."""
 
 
 class FetchMemory:
@@ -39,11 +47,13 @@ class FetchMemory:
         self._bytes_max = bytes_max
         self.size_bytes = 0
         self._since: dict[Share, float] = {}
-        """The shares that are not empty, the oldest first."""
+        """The shares that are not empty, the oldest first, with the time from which their age counts."""
         self._line: OrderedDict[Share, None] = OrderedDict()
+        """The streams that wait for memory, in order."""
         self._moved_at = 0.0
         """When a stream last got room while others waited, or the line formed."""
         self._is_calling = False
+        """Whether a call of `_wake_next` is scheduled."""
         self._timer: asyncio.TimerHandle | None = None
 
     def room(self, share: Share, wanted_bytes: int) -> int:
@@ -80,12 +90,14 @@ class FetchMemory:
             self._call_next()
 
     def leave(self, share: Share) -> None:
-        """The stream has ended."""
+        """Forget a stream that has ended, and free its share."""
         self._line.pop(share, None)
         self.hold(share, 0)
 
     def _call_next(self) -> None:
-        """Wake one stream in each turn of the loop while there is room. None is awaited: it may stall."""
+        """Wake one stream in each turn of the loop while there is room. This does not wait for the stream to
+        take its room, because it may have stalled.
+        """
         self._is_calling = bool(self._line) and self.size_bytes < self._bytes_max
         if self._is_calling:
             share, _ = self._line.popitem(last=False)
@@ -98,6 +110,7 @@ class FetchMemory:
             self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._take_back)
 
     def _take_back(self) -> None:
+        """Take back the shares that are too old, and more if the line stands still."""
         self._timer = None
         now = asyncio.get_running_loop().time()
         stands = bool(self._line) and now - self._moved_at >= STANDSTILL_SECONDS

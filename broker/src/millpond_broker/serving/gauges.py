@@ -1,7 +1,7 @@
 """Metrics that are computed when they are scraped: the replicas on this broker, and its view of the cluster.
 
 They cost nothing on the path of a batch. A scrape makes one pass over the metadata and one over the replicas,
-which blocks the event loop for some milliseconds if there are thousands.
+which blocks the event loop for some milliseconds if there are thousands. `broker.py` is the caller.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Decides which batches of producers may use the disk's reserve (rule 73)."""
+"""Decides which batches of producers may use the disk's reserve (rule 73).
+
+`Broker.produce_stream` has each batch checked here before it is appended. A batch is unpacked only when the
+disk is nearly full.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,9 @@ from millpond_broker.storage.reserve import Reserve
 
 
 def check_space(reserve: Reserve, partition: Partition, data: bytes, first_epoch: int | None) -> None:
-    """Raise StorageFull if the disk has no room for this kind of batch, and as `Partition.leading`."""
+    """Raise StorageFull if the disk has no room for this kind of batch. Also raises the errors of
+    `Partition.leading` and `Producers.check`.
+    """
     if reserve.has_room(len(data)):
         return
     log, _ = partition.leading()
@@ -25,7 +31,7 @@ def check_space(reserve: Reserve, partition: Partition, data: bytes, first_epoch
 
     values = decode_batch(batch).values
     if is_compacted and all(value is None for value in values):
-        return
+        return  # tombstones are never refused
     has_follow_up = is_queue and any(map(is_follow_up, values))
     continues_work = has_follow_up or partition.name.topic == SESSIONS  # MQTT clients have to come back
     partition.check_space(len(data), "follow-ups" if continues_work else "new work")

@@ -1,8 +1,14 @@
 """One produce stream: appends batches to their partitions and returns the results as they become known.
 
-Two limits bound the unacknowledged bytes: one for the stream and one for all streams of the broker. While a
-limit is exceeded, the broker does not read from the stream, which blocks the sender. Results that are known
-at the same time are sent in one message.
+Invariants:
+
+- The batches of a stream reach each partition in the order in which they arrived.
+- A batch gets at most one result. Results that are known at the same time are sent in one message.
+- Two limits bound the unacknowledged bytes: one for the stream and one for all streams of the broker. While a
+  limit is reached, the broker does not read from the stream, which blocks the sender.
+
+`Broker.produce_stream` creates a `ProduceSession` for each stream. `rpc/produce.py` offers it the batches,
+and `rpc/streams.py` paces the reading with `has_room` and `room`.
 """
 
 from __future__ import annotations
@@ -27,8 +33,8 @@ from millpond_broker.system import Clock
 RESULTS_UNREAD_MAX: Final = 10_000
 """The number of unsent results at which the broker stops reading from a stream whose client does not read."""
 TURN_BATCHES: Final = 20
-"""After this many batches of one message, other tasks get a turn. Each batch costs a write, and then
-as much again in pushes and acknowledgements."""
+"""How many batches of one message are appended in one turn of the event loop, before other tasks may run.
+Each batch costs a write, and then as much again in pushes and acknowledgements."""
 
 
 class Batch(NamedTuple):
@@ -39,7 +45,9 @@ class Batch(NamedTuple):
     partition: int
     data: bytes
     first_epoch: int | None = None
-    """See `Producers.check`."""
+    """For a delegated producer: the epoch since which its sequence numbers run on through its transactions
+    (rule 26). See `Producers.check`.
+    """
     follows: int | None = None
     """The sequence number of an earlier batch, which this one must not overtake (rule 18)."""
 
@@ -53,7 +61,9 @@ class Result(NamedTuple):
     append_time: int | None = None
     """The timestamp that the broker gave the records, if it replaced the client's."""
     log_start: int | None = None
+    """The partition's log start at the append. None with an error."""
     leader_epoch: int = 0
+    """The epoch of the leader that acknowledges the batch. 0 with an error."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +77,9 @@ class ProduceLimits:
 
 
 class Backlog:
-    """The unacknowledged bytes of all streams, and the streams that wait because there are too many."""
+    """What all produce streams of a broker share: the count of their unacknowledged bytes, the streams that
+    wait because there are too many, and the `AppendCoalescer`.
+    """
 
     def __init__(self, limits: ProduceLimits) -> None:
         self.limits = limits
@@ -87,11 +99,11 @@ class Backlog:
         return self.unanswered_bytes < self.limits.total_bytes_max
 
     def add(self, size_bytes: int) -> None:
-        """Count the bytes of a batch that was appended and waits for its acknowledgement."""
+        """Count the bytes of a batch that waits to be appended, or for its acknowledgement."""
         self.unanswered_bytes += size_bytes
 
     def remove(self, size_bytes: int) -> None:
-        """Release the bytes of a batch that was answered."""
+        """Stop counting the bytes of a batch, and wake the waiting streams if that makes room."""
         self.unanswered_bytes -= size_bytes
         assert self.unanswered_bytes >= 0, "every batch is answered exactly once"
         if self._waiting and self.has_room:
@@ -111,8 +123,10 @@ class Backlog:
 
 
 class _PendingBatch:
-    """A batch that was appended and waits for its acknowledgement. Implements `AckReceiver`, and the
-    `Sender` for the `AppendCoalescer`.
+    """A batch whose client waits for its result.
+
+    It is the `AckReceiver` that the partition calls when the batch is acknowledged or has failed, and the
+    `Sender` that the `AppendCoalescer` calls when it has appended the batch.
     """
 
     __slots__ = (
@@ -168,7 +182,9 @@ class ProduceSession:
         metrics: BrokerMetrics,
         check_room: Callable[[Partition, bytes, int | None], None],
     ) -> None:
-        """`check_room`: raises QueueFull if a work queue of the topic has too large a backlog (rule Q13)."""
+        """`check_room` takes a partition, a batch and its `first_epoch`. It raises QueueFull if a work queue
+        of the topic has too large a backlog (rule Q13), and StorageFull if the disk is too full (rule 73).
+        """
         self._partitions = partitions
         self._backlog = backlog
         self._clock = clock
@@ -177,22 +193,29 @@ class ProduceSession:
         self.admit: Callable[[bytes], None] | None = None
         """Raises Forbidden unless the caller may write to the topic. None allows all topics."""
         self.has_depth: Callable[[bytes], bool] = lambda _topic_id: True
-        """Whether `check_room` may count a topic's messages, so that all earlier ones must be in its log."""
+        """Whether a queue of the topic limits its backlog. `check_room` then counts the topic's messages, so
+        all earlier batches must be in the log, and none may wait in the `AppendCoalescer`.
+        """
         self._gathered = 0
-        """How many batches of this stream wait for the end of the turn."""
+        """How many batches of this stream wait in the `AppendCoalescer`: 0 or 1."""
         self.checks: RecordChecks | None = None
         """Checks values against schemas, for topics that require it."""
         self._put_off: list[tuple[Batch, Acks, float]] = []
-        """The batches of the last message that await their turn or a schema check, and when they came."""
+        """The batches of the last message that `room` has yet to append, each with its acks and its time of
+        arrival. They need a schema check, or came after the first TURN_BATCHES of their message.
+        """
         # Results that were not sent yet. Bounded by RESULTS_UNREAD_MAX, plus the results of one message and
         # of the batches that were in progress when the limit was reached.
         self._results: list[Result] = []
         self.wake: Callable[[], None] = lambda: None
         """Called whenever `take` may have something new. Whoever serves the stream sets it."""
         self.flush: Callable[[], None] = lambda: self.wake()  # noqa: PLW0108 - `wake` is set later
-        """Like `wake`, when no other result is to be waited for. It may call `take` before it returns."""
+        """Called instead of `wake` when the last unanswered batch has succeeded, so that no other result
+        could share the message. It may call `take` before it returns.
+        """
         self._has_room: asyncio.Event | None = None
-        """None until `room` has had to wait."""
+        """Set when the stream's own limits may allow reading again. None until `room` has had to wait."""
+        # The batches that are appended or in the coalescer, and have no result yet: their size and number.
         self._unanswered_bytes = 0
         self._unanswered = 0
         self._input_ended = False
@@ -221,11 +244,13 @@ class ProduceSession:
         await self._backlog.room()
 
     def offer(self, batch: Batch, acks: Acks, position: int = 0) -> None:
-        """Append a batch to its partition, now or in `room`. `position` is its index in its message. `take`
-        returns the result, unless the client wants none.
+        """Append a batch to its partition, at once or in the next call of `room`.
+
+        `position` is the batch's index in its message. `take` returns the result, unless `acks` is NONE.
         """
         received_at = self._clock.monotonic()
-        # A stop drops what was put off, and only a client that wants answers would send it again.
+        # The rest of a long message waits for a later turn, except with acks=none: a broker that stops drops
+        # the waiting batches, and only a client that expects answers would send them again.
         is_late = position >= TURN_BATCHES and acks is not Acks.NONE
         if is_late or (self.checks is not None and self.checks.are_needed(batch.topic_id)):
             self._put_off.append((batch, acks, received_at))
@@ -234,8 +259,8 @@ class ProduceSession:
             self._append(batch, acks, received_at)
 
     async def _append_put_off(self) -> None:
-        """Check the waiting batches against their schemas, and append them. They stay in order, because the
-        next message is read only afterwards (rule C2).
+        """Append the batches that `offer` has left, after their schema checks. They stay in order, because
+        the next message is read only afterwards (rule C2).
         """
         count = 0
         while self._put_off:
@@ -301,7 +326,7 @@ class ProduceSession:
     def gathered_was_appended(
         self, waiting: _PendingBatch, partition: Partition, outcome: Appended | MillpondError
     ) -> None:
-        """Go on with a batch that has waited for the end of the turn."""
+        """Take the outcome of a batch that the coalescer has appended, or has failed to append."""
         self._gathered -= 1
         if isinstance(outcome, MillpondError):
             self._count_refusal(partition.topic_id, outcome.code, outcome.code)
@@ -327,23 +352,31 @@ class ProduceSession:
         self._backlog.add(size_bytes)
 
     def hold_back(self, batch_id: int, topic_id: bytes, reason: str) -> None:
-        """Refuse a batch that exceeds its sender's rate, with an error after which it is sent again."""
+        """Refuse a batch that exceeds its sender's quota. The error is retriable, so the client sends the
+        batch again.
+        """
         error = BrokerNotReady(reason=reason)
         self._count_refusal(topic_id, error.code, ErrorCode.QUOTA_EXCEEDED)
         self._add_result(Result(batch_id, 0, error))
 
     def _count_refusal(self, topic_id: bytes, code: ErrorCode, cause: ErrorCode) -> None:
+        """Count a refused batch: by the `code` that the client gets, and for its topic by the true
+        `cause`.
+        """
         self._metrics.refused[code] = self._metrics.refused.get(code, 0) + 1
         self._metrics.refusals.add(topic_id, cause, self._clock.monotonic())
 
     def _partition_of(self, batch: Batch) -> Partition:
+        """Return a batch's partition. Raises if it is not on this broker, or the caller may not write to
+        it.
+        """
         if self.admit is not None:
             self.admit(batch.topic_id)
         check_not_internal(batch.topic_id)
         return self._partitions.find(batch.topic_id, batch.partition)
 
     def settled(self, waiting: _PendingBatch, error: MillpondError | None) -> None:
-        """Record the result of a batch."""
+        """Record the result of a batch that was counted as unanswered, and release its bytes."""
         self._unanswered -= 1
         self._unanswered_bytes -= waiting.size_bytes
         self._backlog.remove(waiting.size_bytes)
@@ -359,7 +392,7 @@ class ProduceSession:
         seconds = self._clock.monotonic() - waiting.received_at
         self._metrics.produce_seconds.observe(seconds)
         if error is not None or waiting.next_offset == waiting.base_offset:
-            return  # a duplicate was written earlier
+            return  # nothing was written: the batch has failed, or is a duplicate
         self._metrics.acknowledged(waiting.topic, seconds)
         self._metrics.recent.add(
             WrittenBatch(
@@ -389,8 +422,10 @@ class ProduceSession:
         self.wake()
 
     def take(self) -> list[Result] | None:
-        """Return the results since the last call, or None once the client has half-closed the stream and all
-        batches are answered. Raises the error that ended the stream.
+        """Return the results since the last call, which may be none.
+
+        Once all batches are answered, returns None if the client has half-closed the stream, and raises the
+        error of `fail` if there is one.
         """
         if not self._results:
             if not self._unanswered:
@@ -415,8 +450,10 @@ class ProduceSession:
 
 
 def _check_producer_is_known(partition: Partition, batch: Batch, earlier: int) -> None:
-    """Raise OutOfOrderSequence if the partition would take any sequence number from a batch's producer. The
-    `earlier` batch is not in the log then.
+    """Refuse a batch that follows another, if the partition does not know its producer (rule 18).
+
+    The batch with the sequence number `earlier` is then not in the log. The partition would accept any
+    sequence number, so this batch would overtake that one. Raises OutOfOrderSequence.
     """
     producers = partition.leading()[0].producers
     header = parse_batch(batch.data).header

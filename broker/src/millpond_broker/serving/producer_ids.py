@@ -1,4 +1,4 @@
-"""Ids for producers, which the metadata give out in blocks."""
+"""Hands out producer ids, which it takes from the cluster's metadata in blocks. `broker.py` is the caller."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ class ProducerIds:
         self._metadata = metadata
         self._broker_id = broker_id
         self._left: list[int] = []
+        """The ids of the current block that are still free, the lowest last."""
         self._taking = asyncio.Lock()
 
     async def new(self) -> int:
