@@ -74,9 +74,9 @@ class Activity:
             # Queues that cannot be read count as one more share, which no broker delivers. A client then
             # sees that the sum is incomplete.
             sample[SHARES_SERIES] = _shares_in(self._image()) + (not is_complete)
-            for name, its in queues.items():
-                sample[Series(*name, "backlog")] = its.ready + its.leased + its.waiting
-                sample[Series(*name, "dead")] = its.dead
+            for name, figures in queues.items():
+                sample[Series(*name, "backlog")] = figures.ready + figures.leased + figures.waiting
+                sample[Series(*name, "dead")] = figures.dead
             for key, amount in self._queues.totals(self._image()):
                 sample[key] += amount
             for group, _, lags in self._groups.lags():
@@ -96,15 +96,20 @@ class Activity:
     def topics(self) -> dict[str, Counter[str]]:
         """Return the sizes of the partitions led here, and the counts of scheduled messages, by topic."""
         topics = self._image().topics
-        found = {
-            topics[key].name: counts for key, counts in self._schedules.counts().items() if key in topics
+        counts_by_topic = {
+            topics[topic_id].name: counts
+            for topic_id, counts in self._schedules.counts().items()
+            if topic_id in topics
         }
         for partition in self._partitions:
-            if partition.leader is not None and (log := partition.log) is not None and log.log_end:
-                counts = found.setdefault(partition.name.topic, Counter())
+            log = partition.log
+            if partition.leader is None or log is None:
+                continue
+            if log.log_end:
+                counts = counts_by_topic.setdefault(partition.name.topic, Counter())
                 counts["messages"] += max(0, partition.high_watermark - log.log_start)
                 counts["size_bytes"] += log.size_bytes
-        return found
+        return counts_by_topic
 
     def refusals(self) -> dict[str, Mapping[str, int]]:
         """Return the counts of recently refused writes, by topic and cause."""
@@ -122,6 +127,9 @@ def _shares_in(image: MetadataImage) -> int:
     any partition has no leader, there is one more, which no broker delivers.
     """
     running = sum(broker.state is not BrokerState.FENCED for broker in image.brokers.values())
-    if running == len(image.brokers):  # which saves looking at every partition
+    if running == len(image.brokers):  # the usual case, which needs no pass over all partitions
         return running
-    return running + any(each.leader is None for topic in image.topics.values() for each in topic.partitions)
+    has_leaderless = any(
+        partition.leader is None for topic in image.topics.values() for partition in topic.partitions
+    )
+    return running + has_leaderless

@@ -185,7 +185,9 @@ class Topics:
                 reason=f"{name!r} has {len(topic.partitions)} partitions, which cannot be reduced to"
                 f" {partitions}"
             )
-        if set_config or unset or (min_insync, replicas) != (None, None):
+        changes_replication = min_insync is not None or replicas is not None
+        changes_config = bool(set_config or unset)
+        if changes_config or changes_replication:
             config = TopicConfig.parse(set_config, topic.config)
             self._check_record_size(config, set_config)
             self._check_feature_level(set_config)
@@ -213,13 +215,16 @@ class Topics:
         return await self._wait_for_leaders(topic.topic_id, name)
 
     async def _add_partitions(self, topic_id: bytes, partitions: int, admit: Admit | None) -> None:
+        """Grow a topic to `partitions` in all, unless it has that many."""
         async with self._adding:
             image = self._metadata.image
-            there = len(image.topics[topic_id].partitions) if topic_id in image.topics else 0
-            if partitions != there:
-                self._check_partition_limit(partitions - there)
+            topic = image.topics.get(topic_id)
+            existing = 0 if topic is None else len(topic.partitions)
+            added = partitions - existing
+            if added != 0:
+                self._check_partition_limit(added)
                 if admit is not None:
-                    admit(image, 0, partitions - there)
+                    admit(image, 0, added)
                 await self._place_partitions(
                     lambda image: self._check_open_file_limit(new_partitions(image, topic_id, partitions))
                 )
@@ -255,16 +260,18 @@ class Topics:
         """
         if any(offset < 0 for offset in before.values()):
             raise InvalidRequest(reason="offsets must not be negative")
-        found = {number: self._local.find(topic_id, number) for number in before}
+        partitions = {number: self._local.find(topic_id, number) for number in before}
         if is_internal(topic_id):
-            return _accept_losses(topic_id, found, before)
-        starts = {number: deletion.trim(partition, before[number]) for number, partition in found.items()}
+            return _accept_losses(topic_id, partitions, before)
+        starts = {
+            number: deletion.trim(partition, before[number]) for number, partition in partitions.items()
+        }
         seconds = TRIM_SECONDS_MAX + max(
-            [partition.options.unsynced_seconds_max for partition in found.values()], default=0
+            [partition.options.unsynced_seconds_max for partition in partitions.values()], default=0
         )
         try:
             async with asyncio.timeout(seconds):
-                for number, partition in found.items():
+                for number, partition in partitions.items():
                     await partition.wait_until_isr_trimmed(starts[number])
         except TimeoutError:
             raise OperationTimeout(what="trimming on every replica", timeout=seconds) from None
@@ -272,18 +279,25 @@ class Topics:
 
     def replica_ends(self, topic_id: bytes, number: int) -> dict[int, int]:
         """Return each replica's end offset by broker id, for a partition that this broker leads."""
-        return self._local.find(topic_id, number).leading()[1].replica_ends()
+        _, leader = self._local.find(topic_id, number).leading()
+        return leader.replica_ends()
 
     def size_bytes(self, topic_id: bytes, number: int) -> int:
         """Return the size of the log of a partition that this broker leads."""
-        return self._local.find(topic_id, number).leading()[0].size_bytes
+        log, _ = self._local.find(topic_id, number).leading()
+        return log.size_bytes
 
     def epochs_at(self, topic_id: bytes, number: int, offsets: Sequence[int]) -> dict[int, int]:
         """Return the leader epoch at each offset of a partition that this broker leads."""
         log, leader = self._local.find(topic_id, number).leading()
         if log.epochs.latest is None:
             return dict.fromkeys(offsets, leader.term.leader_epoch)
-        return {offset: epoch for offset in offsets if (epoch := log.epochs.at(offset)) is not None}
+        epochs = {}
+        for offset in offsets:
+            epoch = log.epochs.at(offset)
+            if epoch is not None:
+                epochs[offset] = epoch
+        return epochs
 
     def resumed_at(self, topic_id: bytes, number: int, offset: int, leader_epoch: int) -> int:
         """Return where a reader with this position continues, in a partition that this broker leads."""
@@ -306,11 +320,13 @@ class Topics:
             partition = self._local.find(topic_id, number)
             stable_end = partition.stable_end
             if number not in stable_ends:
-                partition.leading()
-            elif not (partition.leader or partition.following) or stable_end < stable_ends[number]:
-                raise BrokerNotReady(reason=f"this replica of {partition.name.topic}-{number} is behind")
+                partition.leading()  # raises unless this broker leads
+            else:
+                has_role = bool(partition.leader or partition.following)
+                if not has_role or stable_end < stable_ends[number]:
+                    raise BrokerNotReady(reason=f"this replica of {partition.name.topic}-{number} is behind")
             result = await self._local.cleaner.clean(partition, is_forced=True, is_dry=is_dry)
-            assert result is not None, "it was told to"
+            assert result is not None, "a forced pass has a result"
             results[number] = result, stable_end
         return results
 
@@ -389,15 +405,15 @@ class Topics:
 
 
 def _accept_losses(
-    topic_id: bytes, found: Mapping[int, Partition], before: Mapping[int, int]
+    topic_id: bytes, partitions: Mapping[int, Partition], before: Mapping[int, int]
 ) -> dict[int, int]:
     """Accept the record losses of an internal topic's partitions, so that their coordinators continue without
     those records. Raises InvalidRequest if the trim would delete a record.
     """
-    starts = {number: partition.bounds().log_start for number, partition in found.items()}
+    starts = {number: partition.bounds().log_start for number, partition in partitions.items()}
     if any(before[number] > start for number, start in starts.items()):
         check_not_internal(topic_id)
-    for partition in found.values():
+    for partition in partitions.values():
         partition.damage.loss_accepted_by = partition.leading()[1]
         partition.damage.lost_records = ()
     return starts

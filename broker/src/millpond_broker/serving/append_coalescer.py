@@ -44,7 +44,7 @@ class AppendCoalescer:
         if partition in self._gathered:
             return True
         if not self._gathered:
-            asyncio.get_running_loop().call_soon(self._end)
+            asyncio.get_running_loop().call_soon(self._end_turn)
         self._gathered[partition] = []
         return False
 
@@ -60,7 +60,7 @@ class AppendCoalescer:
         gathered, self._gathered[partition] = self._gathered[partition], []
         _append(partition, gathered)
 
-    def _end(self) -> None:
+    def _end_turn(self) -> None:
         """Append all that is gathered, at the end of the turn."""
         by_partition = self._gathered
         self._gathered = {}

@@ -116,9 +116,9 @@ class Subscription:
         "is_uncommitted",
         "next_offset",
         "partition",
+        "sent_bounds",
+        "sent_ends",
         "session",
-        "told",
-        "told_ends",
     )
 
     def __init__(
@@ -147,8 +147,8 @@ class Subscription:
         # Whether the last batches that were sent were large. Only then are the next ones left in their file.
         self.has_large_batches = False
         # The bounds that were last sent. None before the first response, which is sent even without records.
-        self.told: Bounds | None = None
-        self.told_ends: Ends | None = None
+        self.sent_bounds: Bounds | None = None
+        self.sent_ends: Ends | None = None
 
     def wake(self) -> None:
         self.session.ready(self)
@@ -175,7 +175,7 @@ class FetchSession:
         """What `room_for_files` has last returned."""
         self._partitions = partitions
         self._limits = limits
-        self._ahead: Final = ReadAhead(partitions.cold_reads)
+        self._read_ahead: Final = ReadAhead(partitions.cold_reads)
         self._metrics = metrics
         self.admit: Callable[[bytes], None] | None = None
         """Raises Forbidden unless the caller may read the topic. None allows all topics."""
@@ -184,7 +184,7 @@ class FetchSession:
         self._ready: deque[Subscription] = deque()
         # The responses that end subscriptions. They cost no credit and are sent without waiting for a turn.
         # Bounded by SUBSCRIPTIONS_MAX, plus those that one request adds.
-        self._ends: deque[Fetched] = deque()
+        self._last_responses: deque[Fetched] = deque()
         self._last_handle = 0
         # The bytes that the consumer can receive; below 0 by at most one batch.
         self._credit_bytes = 0
@@ -276,20 +276,20 @@ class FetchSession:
         subscription = self._subscriptions.pop(handle, None)
         if subscription is not None:
             subscription.partition.unwatch(subscription)
-            self._ahead.forget(subscription)
+            self._read_ahead.forget(subscription)
 
     def ready(self, subscription: Subscription) -> None:
         """Schedule a turn for the subscription, which may have records to send."""
         if not subscription.is_ready:
             subscription.is_ready = True
             self._ready.append(subscription)
-            if self._ahead.size_bytes:
+            if self._read_ahead.size_bytes:
                 self._count_memory()
             self.wake()
 
     def has_room(self) -> bool:
         """Whether the next request may be read."""
-        return len(self._ends) < SUBSCRIPTIONS_MAX
+        return len(self._last_responses) < SUBSCRIPTIONS_MAX
 
     async def room(self) -> None:
         """Wait until the next request may be read. Reading stops while the client does not take responses."""
@@ -315,7 +315,8 @@ class FetchSession:
     def _end_out_of_range(self, subscription: Subscription, error: OffsetOutOfRange) -> None:
         """End a subscription with all that its consumer needs in order to continue at the log start."""
         partition = subscription.partition
-        hidden = hidden_offset_counter(partition)(error.offset, error.log_start)
+        count_hidden_offsets = hidden_offset_counter(partition)
+        hidden = count_hidden_offsets(error.offset, error.log_start)
         epoch = partition.epoch_at_log_start()
         self._end_with(
             Fetched(subscription.handle, b"", None, error, hidden_offsets=hidden, leader_epoch=epoch)
@@ -323,7 +324,7 @@ class FetchSession:
 
     def _end_with(self, last: Fetched) -> None:
         self.stop(last.handle)
-        self._ends.append(last)
+        self._last_responses.append(last)
         self.wake()
 
     # --- answers --------------------------------------------------------------------------------------
@@ -340,8 +341,10 @@ class FetchSession:
             return None
         self._unsent_bytes = 0
         self._count_memory()
-        fetched = self._collect_responses() if self._ready or self._ends else []
-        if not (fetched or self._pong):
+        fetched: list[Fetched] = []
+        if self._ready or self._last_responses:
+            fetched = self._collect_responses()
+        if not fetched and not self._pong:
             return NOTHING
         pong = self._pong
         self._pong = 0
@@ -349,7 +352,7 @@ class FetchSession:
 
     def _count_memory(self) -> None:
         """Tell `FetchMemory` how much this stream holds."""
-        self._memory.hold(self._share, self._unsent_bytes + self._ahead.size_bytes)
+        self._memory.hold(self._share, self._unsent_bytes + self._read_ahead.size_bytes)
 
     def _give_up_memory(self) -> None:
         """Free this stream's share, which `FetchMemory` takes back (rule 38). A message that is still being
@@ -360,16 +363,23 @@ class FetchSession:
             self.abort(
                 BrokerNotReady(reason="this reader took nothing while limits.fetch_bytes_max was reached")
             )
-        if self._ahead.has_batches:  # a slow disk is not the reader's fault
-            self._ahead.start_over()
+        # A read that still waits for the disk is kept: a slow disk is not the reader's fault.
+        if self._read_ahead.has_batches:
+            self._read_ahead.start_over()
         self._count_memory()
 
     def _room_bytes(self) -> int:
-        if self.hold.is_on() or self._credit_bytes <= 0 or not self._ready:
+        """Return how many bytes may be read for the next message. If memory is short, that is 0, and the
+        stream waits in the line of `FetchMemory`.
+        """
+        if self.hold.is_on():
+            return 0
+        if self._credit_bytes <= 0 or not self._ready:
             return 0
         room_bytes = self._memory.room(self._share, self._limits.chunk_bytes)
-        if not room_bytes and self._share.size_bytes:  # those in line must not wait for each other
-            self._ahead.start_over()
+        if not room_bytes and self._share.size_bytes:
+            # A stream in the line gives up its memory, or those in the line could wait for each other.
+            self._read_ahead.start_over()
         return room_bytes
 
     def _collect_responses(self) -> list[Fetched]:
@@ -377,7 +387,9 @@ class FetchSession:
         answers: list[Fetched] = []
         room_bytes = self._room_bytes()
         for _ in range(len(self._ready)):  # at most one turn per subscription and message
-            if room_bytes <= 0 or self._credit_bytes <= 0 or len(answers) >= ANSWERS_MAX:
+            if room_bytes <= 0 or self._credit_bytes <= 0:
+                break
+            if len(answers) >= ANSWERS_MAX:
                 break
             subscription = self._ready.popleft()
             subscription.is_ready = False
@@ -393,8 +405,8 @@ class FetchSession:
                 if answer.in_file is not None and self._unsent_bytes >= self._file_room_bytes:
                     break  # the connection is full, and further bytes from files would have to be copied
         self._count_memory()
-        while self._ends and len(answers) < ANSWERS_MAX:
-            answers.append(self._ends.popleft())
+        while self._last_responses and len(answers) < ANSWERS_MAX:
+            answers.append(self._last_responses.popleft())
             self._has_room.set()
         return answers
 
@@ -411,55 +423,78 @@ class FetchSession:
         follows = subscription.follows
         partition.check_restored()
         end = partition.high_watermark if subscription.is_uncommitted else partition.stable_end
-        log = partition.leading()[0] if follows is None else log_of_follower(partition, follows)
+        if follows is None:
+            log, _ = partition.leading()
+        else:
+            log = log_of_follower(partition, follows)
+
+        # The first choice is to leave large batches in their file.
         is_cold = False
-        may_stay = subscription.has_large_batches and offset < end and not self._ahead.has(subscription)
-        if may_stay and (room_bytes := self.room_for_files()) is not None:
-            self._file_room_bytes = room_bytes
-            try:
-                found = log.find_in_file(range(offset, end), min(bytes_max, room_bytes - self._unsent_bytes))
-                if found is not None:
-                    return [], found, Bounds(log.log_start, end, log.log_end)
-            except NotResident:
-                is_cold = True
+        expects_large_batches = subscription.has_large_batches and offset < end
+        if expects_large_batches and not self._read_ahead.has(subscription):
+            room_bytes = self.room_for_files()
+            if room_bytes is not None:
+                self._file_room_bytes = room_bytes
+                file_bytes_max = min(bytes_max, room_bytes - self._unsent_bytes)
+                try:
+                    in_file = log.find_in_file(range(offset, end), file_bytes_max)
+                    if in_file is not None:
+                        return [], in_file, Bounds(log.log_start, end, log.log_end)
+                except NotResident:
+                    is_cold = True
+
+        # Batches that are not in memory are read by a thread, so that the loop does not wait (rule 70).
         stored: list[StoredBatch] | None = []
         if offset < end and not partition.is_recent(offset):
-            stored = self._ahead.take(subscription, log, range(offset, end), bytes_max, is_cold=is_cold)
+            stored = self._read_ahead.take(subscription, log, range(offset, end), bytes_max, is_cold=is_cold)
         else:
-            self._ahead.forget(subscription)
+            self._read_ahead.forget(subscription)
         if stored is None:
             return None
-        if not stored and follows is None:
-            stored = partition.read(offset, bytes_max, end)
-        elif not stored and offset < end:
-            stored = read_as_follower(partition, log, range(offset, end), bytes_max)
+
+        # All others are read here.
+        if not stored:
+            if follows is None:
+                stored = partition.read(offset, bytes_max, end)
+            elif offset < end:
+                stored = read_as_follower(partition, log, range(offset, end), bytes_max)
         return stored, None, Bounds(log.log_start, end, log.log_end)
 
     def _read_subscription(self, subscription: Subscription, bytes_max: int) -> Fetched | None:
         """Read the next batches for one subscription; None if there is nothing to send."""
         partition = subscription.partition
         try:
-            if (found := self._read(subscription, bytes_max)) is None:
-                return None
-            stored, in_file, bounds = found
+            read = self._read(subscription, bytes_max)
         except OffsetOutOfRange as error:
             self._end_out_of_range(subscription, error)
             return None
         except MillpondError as error:
             self._end_subscription(subscription.handle, error)
             return None
-        ends = Ends(partition.stable_end, partition.high_watermark) if subscription.is_as_stored else None
-        told_ends = subscription.told_ends
-        subscription.told_ends = ends
-        is_first = subscription.told is None and subscription.follows is None
-        epoch = partition.epoch_for(subscription.next_offset) if is_first else None
+        if read is None:
+            return None
+        stored, in_file, bounds = read
+
+        ends = None
+        if subscription.is_as_stored:
+            ends = Ends(partition.stable_end, partition.high_watermark)
+        sent_ends = subscription.sent_ends
+        subscription.sent_ends = ends
+        sent_bounds = subscription.sent_bounds
+        epoch = None
+        if sent_bounds is None and subscription.follows is None:  # a leader's first response (rule 3)
+            epoch = partition.epoch_for(subscription.next_offset)
+
         if not stored and in_file is None:
             partition.watch(subscription)
-            told = subscription.told
-            if told is not None and ends == told_ends and bounds.log_start == told.log_start:
+            # A response without batches is sent at first, and then only if the log start or `ends` have
+            # moved.
+            is_same_start = sent_bounds is not None and bounds.log_start == sent_bounds.log_start
+            if is_same_start and ends == sent_ends:
                 return None
-            subscription.told = bounds
+            subscription.sent_bounds = bounds
             return Fetched(subscription.handle, b"", bounds, None, ends=ends, leader_epoch=epoch)
+
         batches = b""
         if in_file is None:
             stored = with_gaps_marked(partition, subscription.next_offset, stored)
@@ -476,29 +511,33 @@ class FetchSession:
             size_bytes = in_file.size_bytes
         subscription.next_offset = next_offset
         subscription.has_large_batches = size_bytes >= count * LARGE_BYTES
-        subscription.told = bounds
+        subscription.sent_bounds = bounds
         if subscription.next_offset < bounds.high_watermark:
             self.ready(subscription)
         else:
             partition.watch(subscription)
         self._metrics.fetched(partition.name.topic, count, size_bytes)
+        compacted_to = min(_compacted_to(partition), bounds.high_watermark)
+        aborted: tuple[int, ...] = ()
+        if subscription.is_as_stored and not subscription.is_uncommitted:
+            aborted = partition.aborted_among(stored)
         return Fetched(
             subscription.handle,
             batches,
             bounds,
-            None,
-            None,
-            min(_compacted_to(partition), bounds.high_watermark),
-            0,
+            None,  # error
+            None,  # diverged_at
+            compacted_to,
+            0,  # hidden_offsets
             ends,
-            partition.aborted_among(stored) if ends is not None and not subscription.is_uncommitted else (),
+            aborted,
             in_file,
             epoch,
         )
 
     def close(self) -> None:
         """Release all subscriptions after the stream has ended."""
-        self._ahead.close()
+        self._read_ahead.close()
         for subscription in self._subscriptions.values():
             subscription.partition.unwatch(subscription)
         self._subscriptions.clear()

@@ -52,7 +52,7 @@ class FetchMemory:
         """The streams that wait for memory, in order."""
         self._moved_at = 0.0
         """When a stream last got room while others waited, or the line formed."""
-        self._is_calling = False
+        self._is_waking = False
         """Whether a call of `_wake_next` is scheduled."""
         self._timer: asyncio.TimerHandle | None = None
 
@@ -61,19 +61,22 @@ class FetchMemory:
         has_turn = share.has_turn
         share.has_turn = False
         others_bytes = self.size_bytes - share.size_bytes
-        if others_bytes < self._bytes_max and (has_turn or share.size_bytes or not self._line):
+        # A stream that holds no memory and was not woken must not overtake the line.
+        may_pass_line = has_turn or share.size_bytes > 0
+        is_next = may_pass_line or not self._line
+        if others_bytes < self._bytes_max and is_next:
             if self._timer is not None:
                 self._moved_at = asyncio.get_running_loop().time()
             if 2 * others_bytes <= self._bytes_max:
                 return wanted_bytes
-            self._watch_line()
+            self._schedule_take_back()
             return min(wanted_bytes, SCARCE_CHUNK_BYTES)
-        if not (self._line or has_turn):
+        if not self._line and not has_turn:  # the line begins to form
             self._moved_at = asyncio.get_running_loop().time()
         self._line[share] = None
         if has_turn:
-            self._line.move_to_end(share, last=False)
-        self._watch_line()
+            self._line.move_to_end(share, last=False)  # it was woken in vain, and keeps its place
+        self._schedule_take_back()
         return 0
 
     def hold(self, share: Share, size_bytes: int) -> None:
@@ -86,26 +89,26 @@ class FetchMemory:
             self._since.setdefault(share, asyncio.get_running_loop().time())
         self.size_bytes += size_bytes - share.size_bytes
         share.size_bytes = size_bytes
-        if self._line and not self._is_calling:
-            self._call_next()
+        if self._line and not self._is_waking:
+            self._wake_next()
 
     def leave(self, share: Share) -> None:
         """Forget a stream that has ended, and free its share."""
         self._line.pop(share, None)
         self.hold(share, 0)
 
-    def _call_next(self) -> None:
+    def _wake_next(self) -> None:
         """Wake one stream in each turn of the loop while there is room. This does not wait for the stream to
         take its room, because it may have stalled.
         """
-        self._is_calling = bool(self._line) and self.size_bytes < self._bytes_max
-        if self._is_calling:
+        self._is_waking = bool(self._line) and self.size_bytes < self._bytes_max
+        if self._is_waking:
             share, _ = self._line.popitem(last=False)
             share.has_turn = True
             share.wake()
-            asyncio.get_running_loop().call_soon(self._call_next)
+            asyncio.get_running_loop().call_soon(self._wake_next)
 
-    def _watch_line(self) -> None:
+    def _schedule_take_back(self) -> None:
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._take_back)
 
@@ -113,10 +116,12 @@ class FetchMemory:
         """Take back the shares that are too old, and more if the line stands still."""
         self._timer = None
         now = asyncio.get_running_loop().time()
-        stands = bool(self._line) and now - self._moved_at >= STANDSTILL_SECONDS
+        is_standstill = bool(self._line) and now - self._moved_at >= STANDSTILL_SECONDS
         for share, since in list(self._since.items()):
-            if now - since < KEPT_SECONDS_MAX and not (stands and 2 * self.size_bytes > self._bytes_max):
+            is_too_old = now - since >= KEPT_SECONDS_MAX
+            must_free_more = is_standstill and 2 * self.size_bytes > self._bytes_max
+            if not is_too_old and not must_free_more:
                 break
             share.give_up()
         if self._line:
-            self._watch_line()
+            self._schedule_take_back()

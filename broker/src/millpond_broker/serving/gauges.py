@@ -61,14 +61,18 @@ def of_partitions(partitions: Iterable[Partition], image: MetadataImage, now_ms:
         yield "high_watermark_offset", labels, partition.high_watermark
         yield "log_bytes", labels, log.size_bytes
         yield "log_segments", labels, log.segment_count
-        if (keys := log.producers.keys).count:
+        keys = log.producers.keys
+        if keys.count:
             yield "idempotency_keys", labels, keys.count
         if not keys.is_blank or leader is not None:
             yield "idempotency_window_seconds", labels, keys.window_ms(now_ms) // 1000
         yield "is_leader", labels, int(leader is not None)
-        if leader is not None and (known := _partition_image(image, partition)) is not None:
-            yield "replicas", labels, len(known.replicas)
-            yield "in_sync_replicas", labels, len(known.isr)
+        if leader is None:
+            continue
+        state = _partition_image(image, partition)
+        if state is not None:
+            yield "replicas", labels, len(state.replicas)
+            yield "in_sync_replicas", labels, len(state.isr)
 
 
 def of_traffic(metrics: BrokerMetrics, image: MetadataImage, files: WatchedFiles) -> Iterator[Gauge]:
@@ -85,4 +89,6 @@ def _partition_image(image: MetadataImage, partition: Partition) -> PartitionIma
     """Return the partition's metadata, or None if its topic is being deleted."""
     topic_id, number = partition.key
     topic = image.topics.get(topic_id)
-    return None if topic is None or number >= len(topic.partitions) else topic.partitions[number]
+    if topic is None or number >= len(topic.partitions):
+        return None
+    return topic.partitions[number]

@@ -25,7 +25,8 @@ def check_space(reserve: Reserve, partition: Partition, data: bytes, first_epoch
         return  # it is in the log already, and its producer has to learn that
     is_compacted = log.options.compaction is not None
     is_queue = has_jobs(partition.name.topic)
-    if not (is_compacted or is_queue) or batch.header.record_count == 0:
+    may_use_reserve = is_compacted or is_queue
+    if not may_use_reserve or batch.header.record_count == 0:
         partition.check_space(len(data), "new work")
         return
 
@@ -33,5 +34,8 @@ def check_space(reserve: Reserve, partition: Partition, data: bytes, first_epoch
     if is_compacted and all(value is None for value in values):
         return  # tombstones are never refused
     has_follow_up = is_queue and any(map(is_follow_up, values))
-    continues_work = has_follow_up or partition.name.topic == SESSIONS  # MQTT clients have to come back
-    partition.check_space(len(data), "follow-ups" if continues_work else "new work")
+    is_mqtt_session = partition.name.topic == SESSIONS  # MQTT clients must be able to reconnect
+    if has_follow_up or is_mqtt_session:
+        partition.check_space(len(data), "follow-ups")
+    else:
+        partition.check_space(len(data), "new work")

@@ -165,7 +165,7 @@ class _PendingBatch:
         )
 
     def appended(self, partition: Partition, outcome: Appended | MillpondError) -> None:
-        self.session.gathered_was_appended(self, partition, outcome)
+        self.session.coalesced_was_appended(self, partition, outcome)
 
     def settle(self, error: MillpondError | None) -> None:
         self.session.settled(self, error)
@@ -196,11 +196,11 @@ class ProduceSession:
         """Whether a queue of the topic limits its backlog. `check_room` then counts the topic's messages, so
         all earlier batches must be in the log, and none may wait in the `AppendCoalescer`.
         """
-        self._gathered = 0
+        self._coalesced = 0
         """How many batches of this stream wait in the `AppendCoalescer`: 0 or 1."""
         self.checks: RecordChecks | None = None
         """Checks values against schemas, for topics that require it."""
-        self._put_off: list[tuple[Batch, Acks, float]] = []
+        self._unappended: list[tuple[Batch, Acks, float]] = []
         """The batches of the last message that `room` has yet to append, each with its acks and its time of
         arrival. They need a schema check, or came after the first TURN_BATCHES of their message.
         """
@@ -226,7 +226,7 @@ class ProduceSession:
         """Whether the next message may be read without a call of `room`."""
         backlog = self._backlog
         return (
-            not self._put_off
+            not self._unappended
             and self._unanswered_bytes < backlog.limits.stream_bytes_max
             and len(self._results) < RESULTS_UNREAD_MAX
             and backlog.unanswered_bytes < backlog.limits.total_bytes_max
@@ -234,7 +234,7 @@ class ProduceSession:
 
     async def room(self) -> None:
         """Append the rest of the last message, and wait until the next message may be read."""
-        await self._append_put_off()
+        await self._append_rest_of_message()
         while (
             self._unanswered_bytes >= self._backlog.limits.stream_bytes_max
             or len(self._results) >= RESULTS_UNREAD_MAX
@@ -253,98 +253,114 @@ class ProduceSession:
         # the waiting batches, and only a client that expects answers would send them again.
         is_late = position >= TURN_BATCHES and acks is not Acks.NONE
         if is_late or (self.checks is not None and self.checks.are_needed(batch.topic_id)):
-            self._put_off.append((batch, acks, received_at))
+            self._unappended.append((batch, acks, received_at))
             self._backlog.add(len(batch.data))
         else:
             self._append(batch, acks, received_at)
 
-    async def _append_put_off(self) -> None:
+    async def _append_rest_of_message(self) -> None:
         """Append the batches that `offer` has left, after their schema checks. They stay in order, because
         the next message is read only afterwards (rule C2).
         """
-        count = 0
-        while self._put_off:
-            batch, acks, received_at = self._put_off[0]
-            reason: MillpondError | None = None
+        appended_count = 0
+        while self._unappended:
+            batch, acks, received_at = self._unappended[0]
+            refusal: MillpondError | None = None
             try:
                 if self.checks is not None and self.checks.are_needed(batch.topic_id):
                     log, _ = self._partition_of(batch).leading()
                     # A duplicate was checked when it was first written, perhaps against another schema.
-                    if log.producers.check(parse_batch(batch.data).header, batch.first_epoch) is None:
+                    duplicate_of = log.producers.check(parse_batch(batch.data).header, batch.first_epoch)
+                    if duplicate_of is None:
                         await self.checks.check(batch.topic_id, batch.data)
             except MillpondError as error:
-                reason = error
-            del self._put_off[0]
+                refusal = error
+            del self._unappended[0]
             self._backlog.remove(len(batch.data))
-            self._append(batch, acks, received_at, reason)
-            if (count := count + 1) % TURN_BATCHES == 0:
-                await asyncio.sleep(0)
+            self._append(batch, acks, received_at, refusal)
+            appended_count += 1
+            if appended_count % TURN_BATCHES == 0:
+                await asyncio.sleep(0)  # let other tasks run
 
     def _append(
-        self, batch: Batch, acks: Acks, received_at: float, reason: MillpondError | None = None
+        self, batch: Batch, acks: Acks, received_at: float, refusal: MillpondError | None = None
     ) -> None:
+        """Append a batch, hand it to the coalescer, or refuse it. `refusal` is the error of its schema check,
+        which is counted and answered like any other.
+        """
         if self._error is not None:
             return  # the end of the stream tells the client that the outcome of this batch is unknown
-        waiting: _PendingBatch | None = None
+        pending: _PendingBatch | None = None
         size_bytes = len(batch.data)
         if acks is not Acks.NONE:
-            waiting = _PendingBatch(self, batch.id, size_bytes, received_at)
+            pending = _PendingBatch(self, batch.id, size_bytes, received_at)
         try:
-            if reason is not None:
-                raise reason
-            partition, coalescer = self._partition_of(batch), self._backlog.coalescer
+            if refusal is not None:
+                raise refusal
+            partition = self._partition_of(batch)
+            coalescer = self._backlog.coalescer
             if coalescer.has_begun(partition):
-                if waiting is not None and acks is Acks.ALL and self._may_gather(batch):
+                if acks is Acks.ALL and self._may_coalesce(batch):
+                    assert pending is not None, "a batch with acks=all has a receiver"
                     self._check_room(partition, batch.data, None)
                     self._count_unanswered(size_bytes)
-                    self._gathered += 1
-                    coalescer.add(partition, batch.data, waiting)
+                    self._coalesced += 1
+                    coalescer.add(partition, batch.data, pending)
                     return
-                coalescer.append_now(partition)
+                coalescer.append_now(partition)  # this batch must not overtake those that wait there
             if batch.follows is not None:
                 _check_producer_is_known(partition, batch, batch.follows)
             self._check_room(partition, batch.data, batch.first_epoch)
-            appended = partition.produce(batch.data, acks, waiting, batch.first_epoch)
+            appended = partition.produce(batch.data, acks, pending, batch.first_epoch)
         except MillpondError as error:
             self._count_refusal(batch.topic_id, error.code, error.code)
             if acks is not Acks.NONE:
                 self._add_result(Result(batch.id, 0, error))
             return
-        if waiting is None:
+        if pending is None:
             return
-        self._note_append(waiting, partition, appended)
+        self._note_append(pending, partition, appended)
         if appended.settled:
-            self._add_result(waiting.result(None))
-            self._record_latency(waiting, None)
+            self._add_result(pending.result(None))
+            self._record_latency(pending, None)
         else:
             self._count_unanswered(size_bytes)
 
-    def _may_gather(self, batch: Batch) -> bool:
-        is_plain = batch.follows is None and batch.first_epoch is None and len(batch.data) <= BATCH_BYTES_MAX
-        return is_plain and not self._gathered and not self.has_depth(batch.topic_id)
+    def _may_coalesce(self, batch: Batch) -> bool:
+        """Whether a batch may wait in the coalescer, to share a write with batches of other streams."""
+        if batch.follows is not None or batch.first_epoch is not None:
+            return False  # `Partition.produce_together` has no checks for these
+        if len(batch.data) > BATCH_BYTES_MAX:
+            return False
+        return not self._coalesced and not self.has_depth(batch.topic_id)
 
-    def gathered_was_appended(
-        self, waiting: _PendingBatch, partition: Partition, outcome: Appended | MillpondError
+    def coalesced_was_appended(
+        self, pending: _PendingBatch, partition: Partition, outcome: Appended | MillpondError
     ) -> None:
         """Take the outcome of a batch that the coalescer has appended, or has failed to append."""
-        self._gathered -= 1
+        self._coalesced -= 1
         if isinstance(outcome, MillpondError):
             self._count_refusal(partition.topic_id, outcome.code, outcome.code)
-            self.settled(waiting, outcome)
+            self.settled(pending, outcome)
             return
-        self._note_append(waiting, partition, outcome)
+        self._note_append(pending, partition, outcome)
         if outcome.settled:
-            self.settled(waiting, None)
+            self.settled(pending, None)
 
-    def _note_append(self, waiting: _PendingBatch, partition: Partition, appended: Appended) -> None:
-        waiting.partition, waiting.appended_at = partition.key, self._clock.monotonic()
-        waiting.base_offset = appended.base_offset
-        waiting.append_time = appended.append_time
-        waiting.log_start = appended.log_start
-        waiting.topic = partition.name.topic
-        waiting.leader_epoch = partition.last_epoch
-        waiting.received_ms = appended.at_ms - int(1000 * (waiting.appended_at - waiting.received_at))
-        waiting.next_offset = appended.base_offset + (0 if appended.is_duplicate else appended.records)
+    def _note_append(self, pending: _PendingBatch, partition: Partition, appended: Appended) -> None:
+        """Copy into `pending` what its result and its metrics need."""
+        pending.partition = partition.key
+        pending.appended_at = self._clock.monotonic()
+        pending.base_offset = appended.base_offset
+        pending.append_time = appended.append_time
+        pending.log_start = appended.log_start
+        pending.topic = partition.name.topic
+        pending.leader_epoch = partition.last_epoch
+        pending.received_ms = appended.at_ms - int(1000 * (pending.appended_at - pending.received_at))
+        if appended.is_duplicate:
+            pending.next_offset = appended.base_offset  # an empty range, by which `_record_latency` knows it
+        else:
+            pending.next_offset = appended.base_offset + appended.records
 
     def _count_unanswered(self, size_bytes: int) -> None:
         self._unanswered += 1
@@ -375,32 +391,35 @@ class ProduceSession:
         check_not_internal(batch.topic_id)
         return self._partitions.find(batch.topic_id, batch.partition)
 
-    def settled(self, waiting: _PendingBatch, error: MillpondError | None) -> None:
+    def settled(self, pending: _PendingBatch, error: MillpondError | None) -> None:
         """Record the result of a batch that was counted as unanswered, and release its bytes."""
         self._unanswered -= 1
-        self._unanswered_bytes -= waiting.size_bytes
-        self._backlog.remove(waiting.size_bytes)
+        self._unanswered_bytes -= pending.size_bytes
+        self._backlog.remove(pending.size_bytes)
         if self._has_room is not None:
             self._has_room.set()
         if not self._closed:
-            self._results.append(waiting.result(error))
-            (self.wake if self._unanswered or error is not None else self.flush)()
-        self._record_latency(waiting, error)
+            self._results.append(pending.result(error))
+            if self._unanswered or error is not None:
+                self.wake()
+            else:
+                self.flush()
+        self._record_latency(pending, error)
 
-    def _record_latency(self, waiting: _PendingBatch, error: MillpondError | None) -> None:
+    def _record_latency(self, pending: _PendingBatch, error: MillpondError | None) -> None:
         """Record the latency of a batch that was answered."""
-        seconds = self._clock.monotonic() - waiting.received_at
+        seconds = self._clock.monotonic() - pending.received_at
         self._metrics.produce_seconds.observe(seconds)
-        if error is not None or waiting.next_offset == waiting.base_offset:
+        if error is not None or pending.next_offset == pending.base_offset:
             return  # nothing was written: the batch has failed, or is a duplicate
-        self._metrics.acknowledged(waiting.topic, seconds)
+        self._metrics.acknowledged(pending.topic, seconds)
         self._metrics.recent.add(
             WrittenBatch(
-                waiting.partition,
-                waiting.base_offset,
-                waiting.next_offset,
-                waiting.received_ms,
-                waiting.appended_at - waiting.received_at,
+                pending.partition,
+                pending.base_offset,
+                pending.next_offset,
+                pending.received_ms,
+                pending.appended_at - pending.received_at,
                 seconds,
             )
         )
@@ -444,9 +463,9 @@ class ProduceSession:
         """Discard the results after the stream has ended. Appended batches stay appended."""
         self._closed = True
         self._results.clear()
-        for batch, _, _ in self._put_off:
+        for batch, _, _ in self._unappended:
             self._backlog.remove(len(batch.data))
-        self._put_off.clear()
+        self._unappended.clear()
 
 
 def _check_producer_is_known(partition: Partition, batch: Batch, earlier: int) -> None:
@@ -455,10 +474,13 @@ def _check_producer_is_known(partition: Partition, batch: Batch, earlier: int) -
     The batch with the sequence number `earlier` is then not in the log. The partition would accept any
     sequence number, so this batch would overtake that one. Raises OutOfOrderSequence.
     """
-    producers = partition.leading()[0].producers
+    log, _ = partition.leading()
     header = parse_batch(batch.data).header
-    find = producers.get if batch.first_epoch is None else producers.next_sequence
-    if find(header.producer_id) is None:
+    if batch.first_epoch is None:
+        is_known = log.producers.get(header.producer_id) is not None
+    else:
+        is_known = log.producers.next_sequence(header.producer_id) is not None
+    if not is_known:
         raise OutOfOrderSequence(
             producer_id=header.producer_id, sequence=header.base_sequence, expected=earlier
         )

@@ -19,14 +19,14 @@ class ProducerIds:
     def __init__(self, metadata: Proposing, broker_id: int) -> None:
         self._metadata = metadata
         self._broker_id = broker_id
-        self._left: list[int] = []
+        self._free_ids: list[int] = []
         """The ids of the current block that are still free, the lowest last."""
         self._taking = asyncio.Lock()
 
     async def new(self) -> int:
         """Return an id that no other producer of this cluster has ever had."""
         async with self._taking:
-            if not self._left:
+            if not self._free_ids:
                 epoch = self._metadata.image.brokers[self._broker_id].epoch
                 first = await self._metadata.propose(
                     AllocateProducerIds(
@@ -34,5 +34,5 @@ class ProducerIds:
                     )
                 )
                 assert isinstance(first, int), "the result is the first id of the block"
-                self._left = list(range(first + PRODUCER_ID_BLOCK - 1, first - 1, -1))
-            return self._left.pop()
+                self._free_ids = list(range(first + PRODUCER_ID_BLOCK - 1, first - 1, -1))
+            return self._free_ids.pop()
