@@ -1,1 +1,4 @@
-"""Membership: bootstrapping a cluster, heartbeats, the controller, and readiness."""
+"""A broker's part in its cluster: bootstrapping, joining and leaving, heartbeats, and the controller.
+
+These modules do the I/O. The decisions are in `core/cluster/`.
+"""

@@ -16,6 +16,9 @@ before it sends it to the others, which adopt it when they ask again.
 
 Even if directories are wiped in between, two clusters cannot both start to work: each needs a majority of its
 voters, and a directory is formatted only once.
+
+`cluster_setup.py` runs `Bootstrap.make_formatted` at each start. The queries of other voters arrive through
+`cluster/peer_requests.py`.
 """
 
 from __future__ import annotations
@@ -63,11 +66,12 @@ TELL_SECONDS: Final = 10.0
 
 
 def answer_bootstrap(image: MetadataImage, peer: Peer) -> BootstrapReply:
-    """Answer a voter without metadata: the reply contains the command that made it a voter.
+    """Answer a broker without metadata, on a broker that has them. For a voter, the reply contains the
+    command that made it one.
 
-    Right after the bootstrap, that is the first command. Later it is the addition of that voter: it has never
-    voted in this cluster, otherwise its directory id would differ, so it may start with an empty log. From
-    either command, a voter with another data directory learns that its id is taken.
+    Right after the bootstrap, that is the cluster's first command. Later it is the addition of that voter,
+    which may start with an empty log: a directory without metadata has never voted. Either command names the
+    voter's data directory, so a broker with another directory learns that its id is taken.
     """
     if image.cluster_id is None:
         return BootstrapReply(None, "it is still waiting for the log of its cluster")
@@ -120,7 +124,9 @@ class Bootstrap:
         self._is_empty = False
         """Whether this voter has no metadata and is not about to store any."""
         self._image: Callable[[], MetadataImage] | None = None
+        """Returns this broker's metadata. None until `follow`."""
         self._last_waits: dict[int, str] = {}
+        """What was last logged: why each voter is waited for, by its id."""
         self._log_again_at = 0.0
 
     async def make_formatted(self, directory: DataDirectory) -> None:
@@ -142,6 +148,7 @@ class Bootstrap:
             await asyncio.sleep(self._options.ask_seconds)
 
     def _is_settled(self, directory: DataDirectory) -> bool:
+        """Whether the directory has a voter's metadata, or belongs to a cluster already."""
         path = directory.path
         return is_formatted(self._files, path) or read_cluster_record(self._files, path) is not None
 
@@ -278,8 +285,11 @@ class Bootstrap:
         return True
 
     async def _format(self, directory: DataDirectory, first: bytes | None) -> None:
-        """Write the first metadata; they are durable when this returns. From now on, this voter no longer
-        reports that it is empty, even if the write fails: the next start finds out.
+        """Write the first metadata, which are durable when this returns: the cluster's `first` command, or
+        with None an empty log that the leader fills.
+
+        From now on, this voter no longer reports that it is empty, even if the write fails: it may have been
+        stored. The next start finds out.
         """
         self._is_empty = False
 

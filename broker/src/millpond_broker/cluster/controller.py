@@ -3,6 +3,10 @@
 The controller's epoch is the term that it claimed by a replicated command. Every command contains the epoch,
 so a deposed controller cannot change anything. Each term begins with nothing but the image; the controller
 then probes the brokers and waits for their heartbeats to learn which are alive (rule 39).
+
+The decisions are made in `core/cluster/`: by `sessions.py`, `planner.py` and `balancer.py`. `broker.py` runs
+`Controller.run` on every broker. Heartbeats come from `cluster/peer_requests.py`, and this broker's own from
+`cluster/heartbeats.py`.
 """
 
 from __future__ import annotations
@@ -41,8 +45,8 @@ from millpond_broker.ticks import event_or_tick, seconds_to_tick
 _log: Final = logging.getLogger(__name__)
 
 COMMAND_BACKOFF: Final = Backoff.fixed(0.5)
-"""The pause after a command that failed: short for clients that wait for a leader, and long enough for the
-log."""
+"""The pause after a command that failed. It is short because clients may be waiting for a leader, and long
+enough not to flood the log."""
 POLL_SECONDS: Final = 1.0
 """How often the planner runs without an event. It waits for things that take seconds."""
 REST_SECONDS: Final = 0.5
@@ -85,6 +89,7 @@ class Controller:
 
     async def run(self) -> None:
         """Act as the controller whenever this broker leads the voters, until cancelled."""
+        # `log.term` is 0 while this broker does not lead the voters.
         log = self._metadata.log
         while True:
             await self._metadata.wait(lambda _image: log.term > 0)
@@ -135,8 +140,10 @@ class _ControllerTerm:
         self._metadata = host.metadata
         self._epoch = epoch
         self._wake = asyncio.Event()
+        """Set when the planner may have something to do."""
         self._sessions = self._new_sessions()
         self._followed = self._metadata.image
+        """The image that `_sessions` was last given, and on which the planner decides."""
         self._tasks = asyncio.TaskGroup()
 
     def _new_sessions(self) -> Sessions:
@@ -156,6 +163,7 @@ class _ControllerTerm:
         unsubscribe = self._metadata.subscribe(self._wake_on_new_image)
         try:
             await self._claim()
+            # Claiming may have taken a while. The sessions begin now, with the image that has the claim.
             self._sessions = self._new_sessions()
             self._followed = self._metadata.image
             self.is_claimed = True
@@ -254,8 +262,10 @@ class _ControllerTerm:
         return reply.incarnation if isinstance(reply, Pong) else None
 
     async def _expire_sessions(self) -> None:
+        """End the sessions of silent brokers, and wake the planner, which fences them."""
         while True:
             seconds = seconds_to_tick(REST_SECONDS)
+            # Sessions are checked rarely only while none is near its end.
             if not self._sessions.request_pause(int(seconds * 1000)):
                 seconds = self._host.sessions.tick_ms / 1000
             await asyncio.sleep(seconds)
@@ -269,11 +279,13 @@ class _ControllerTerm:
     # --- planning ---------------------------------------------------------------------------------------
 
     async def _run_planner(self) -> None:
+        """Propose what the latest image and the sessions call for, again and again."""
         balancer = Balancer()
         while True:
             started = self._host.clock.monotonic()
             self._wake.clear()
             self._update_sessions()
+            # Internal topics grow, and replicas are balanced, only while the planner has nothing to do.
             commands = plan(self._followed, self._sessions.open, self._now_ms(), self._host.plan)
             commands = commands or [*grown_topics(self._followed)]
             commands = commands or balancer.plan(self._followed, self._sessions.open, self._now_ms())
@@ -286,7 +298,9 @@ class _ControllerTerm:
             await event_or_tick(self._wake, POLL_SECONDS)
 
     async def _try_to_propose(self, command: Command) -> bool:
-        """Propose a command. If it fails, the planner starts again from the latest image. Raises Deposed."""
+        """Propose a command, and return whether it was applied with all its items. A failure is only logged:
+        the caller decides again on the latest image. Raises Deposed.
+        """
         try:
             refused = await self._metadata.propose_as_controller(command, self._epoch, PROPOSE_SECONDS_MAX)
         except MillpondError as error:

@@ -4,6 +4,9 @@
 Heartbeats have a control stream of their own, so that nothing delays them; the controller sends them to
 itself. Each contains a digest of the metadata image. A broker whose digest differs from the controller's for
 the same version must stop.
+
+`broker.py` runs `Heartbeats.run`, and gives the `Lease` to the replicas. `cluster/membership.py` waits for
+`known_everywhere` before the broker stops.
 """
 
 from __future__ import annotations
@@ -97,6 +100,7 @@ class Lease:
         """`is_alone` means that no other broker could lead anything."""
         self._clock = clock
         self._is_alone = is_alone
+        # All times are of `Clock.boottime`, which goes on while the machine sleeps.
         self._until = float("-inf")
         self._ended_at = float("-inf")
         self._awake_at = clock.boottime()
@@ -109,8 +113,8 @@ class Lease:
         return now < self._until and now - self._awake_at < GAP_SECONDS_MAX
 
     def extend(self, sent_at: float, *, by_itself: bool = False) -> None:
-        """A heartbeat that was sent at `sent_at` (of `Clock.boottime`) has extended the session. `by_itself`
-        means that this broker is the controller, as far as it knows.
+        """Extend the lease, because a heartbeat that was sent at `sent_at` has extended the session.
+        `by_itself` means that this broker has answered its own heartbeat, as the controller.
         """
         if sent_at >= self._ended_at:
             self._until = max(self._until, _known_at(sent_at, by_itself=by_itself) + SESSION_SECONDS)
@@ -120,8 +124,8 @@ class Lease:
         self._until, self._ended_at = float("-inf"), self._clock.boottime()
 
     def awake(self) -> bool:
-        """Record that this process is running. Return False and end the lease if the last time was too long
-        ago.
+        """Record that this process is running. If the previous call was GAP_SECONDS_MAX or more ago, end the
+        lease and return False.
         """
         now = self._clock.boottime()
         was_in_time = now - self._awake_at < GAP_SECONDS_MAX
@@ -179,13 +183,17 @@ class Heartbeats:
         self._behind = MetadataLag()
         self._answered_at = self._clock.monotonic()
         self._next_switch_at = float("-inf")
+        """The earliest time at which this broker may switch its source of metadata again."""
         self._is_proven = True
         """Whether this broker's own answers as the controller count: it has not been paused since it was last
         confirmed in that role.
         """
         self._was_unfenced = False
-        """Whether this start has been let in. Before that, it registers again if it is replaced."""
+        """Whether this start has ever been unfenced. Until then, being replaced is no error: it registers
+        again (rule 12).
+        """
         self._reported: object = None
+        """The facts whose change makes `_follow` send a heartbeat at once, as it last saw them."""
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
@@ -207,6 +215,7 @@ class Heartbeats:
         due = self._clock.monotonic()
         self._lease.awake()  # the time before the start is not a gap
         while True:
+            # How late the event loop is. The controller gives no lease to a broker whose loop hangs.
             lag = max(0.0, self._clock.monotonic() - due)
             if not self._lease.awake():
                 self._is_proven = False
@@ -217,7 +226,9 @@ class Heartbeats:
             self._wake.clear()
 
     def unheard_seconds(self) -> float:
-        """Return how outdated the metadata here may be: since the last answer, or since they fell behind."""
+        """Return for how long the metadata here may have been outdated: the time since the controller's last
+        answer, or since they fell behind the controller's, whichever is longer.
+        """
         behind = self._behind.since(self._metadata.image.version, self._clock.monotonic())
         return max(self.readiness.unheard_seconds(), behind)
 
@@ -252,7 +263,9 @@ class Heartbeats:
         return None
 
     async def _beat(self, lag_seconds: float) -> None:
-        """Send one heartbeat and handle the answer. Without an answer, schedule the next one soon."""
+        """Send one heartbeat and handle the answer. The next one follows soon if no controller has answered,
+        or if the controller has unfenced this broker and the image here does not show it yet.
+        """
         broker = self._own_registration()
         if broker is None:
             return
@@ -282,7 +295,8 @@ class Heartbeats:
         if answer is not None and answer.heard is not None:
             by_itself |= bool(self._metadata.log.term)
             self._apply_answer(answer, image)
-            if self._clock.boottime() - sent_at < SESSION_SECONDS:  # else this process was paused
+            # The time and the disks in a late answer are outdated: this process was paused.
+            if self._clock.boottime() - sent_at < SESSION_SECONDS:
                 self._clock.told(answer.time)
                 if self._disks is not None:
                     self._disks.heard(answer.disks)
@@ -290,6 +304,7 @@ class Heartbeats:
             self.readiness.heard(_known_at(sent_at, by_itself=by_itself), in_session=in_session)
             if answer.heard is HeartbeatResult.EXTENDED:
                 self._lease.extend(sent_at, by_itself=by_itself)
+            # Unsettled: the image says that this broker is fenced, and the controller's answer does not.
             is_settled = broker.state is not BrokerState.FENCED or answer.heard is HeartbeatResult.FENCED
         else:
             is_settled = False
@@ -317,7 +332,7 @@ class Heartbeats:
         return False
 
     def _apply_answer(self, answer: HeartbeatReply, image: MetadataImage) -> None:
-        """Apply the answer of the controller."""
+        """Take note of the controller's answer to a heartbeat that described `image`."""
         self._answered_at = self._clock.monotonic()
         self._behind.heard(answer.version, self._metadata.image.version, self._answered_at)
         self._everywhere = answer.everywhere

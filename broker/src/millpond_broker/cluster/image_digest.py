@@ -1,4 +1,7 @@
-"""Digests of this broker's metadata images, which the controller compares with its own."""
+"""Digests of this broker's metadata images, by which the controller finds a broker whose image differs.
+
+`cluster/heartbeats.py` sends the digests, and `cluster/controller.py` compares them with its own.
+"""
 
 from __future__ import annotations
 

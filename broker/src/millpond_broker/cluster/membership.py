@@ -1,4 +1,10 @@
-"""How a broker joins its cluster and leaves it: registration, unfencing, and an orderly stop (rule 12)."""
+"""How a broker joins its cluster and leaves it: registration, unfencing, and an orderly stop (rule 12).
+
+- A new start registers only once the previous one is fenced, and has joined once it is unfenced itself.
+- A broker that stops hands its leaderships over first, unless no other broker could take them.
+
+`broker.py` calls `join` when it starts, and `leave` when it stops.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +33,8 @@ JOIN_ALONE_SECONDS_MAX: Final = 60.0
 JOIN_SECONDS_MAX: Final = 600.0
 """How long a broker may take to join a cluster of several brokers, whose machines may start minutes apart."""
 LED_SECONDS_MAX: Final = 10.0
-"""How long to wait until all partitions that only this broker can lead have a leader. Those that fail must
-not delay the others."""
+"""How long to wait until all partitions that only this broker can lead have a leader. A partition that fails
+must not keep the broker from serving the others."""
 REGISTER_SECONDS_MAX: Final = 5.0
 """The time-out of one attempt. Between attempts, the log says why it takes longer."""
 REGISTER_BACKOFF: Final = Backoff.fixed(0.1)
@@ -41,14 +47,17 @@ minimum ISR. In a rolling restart, the last broker may be running again but not 
 CATCH_UP_SHARE: Final = 3
 """Catching up may take at most the time allowed for stopping, divided by this number."""
 LEFT_SECONDS_MAX: Final = 0.5
-"""How long another broker may take to answer that it is running, while this one waits for others to take
-over."""
+"""While this broker leaves, it pings the others to find out whether any could take over. This is the time-out
+of a ping."""
 LEFT_ASKED_MAX: Final = 8
-"""How many running brokers are asked besides the voters. One answer is enough, and each costs a handshake."""
+"""How many running brokers are pinged besides the voters. One answer is enough, and each costs a
+handshake.
+"""
 LEFT_PAUSE_SECONDS: Final = 0.2
+"""The pause between two rounds of pings."""
 LEFT_ROUNDS: Final = 2
-"""How many rounds in a row must find no other broker, since a busy one may miss one of them. A mistake costs
-a fail-over, but no records."""
+"""How many rounds in a row must find nobody to take over, since a busy broker may miss one ping. A mistake
+costs a fail-over, but no records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +130,8 @@ class Membership:
                     event(_log, logging.INFO, "not_registered_yet", broker=self.broker_id, reason=told)
                 await asyncio.sleep(REGISTER_BACKOFF.fixed_s)
             except UnsupportedFormat:
-                # The decision was based on an old image: a single voter replays its log from the beginning.
+                # Try again only if the plain form was chosen from an outdated image. That happens because a
+                # single voter replays its log from the beginning.
                 if not is_plain or self.metadata.image.feature_level < REPLICATION_LEVEL:
                     raise
             else:
@@ -147,9 +157,10 @@ class Membership:
             async with asyncio.timeout(REGISTER_SECONDS_MAX):
                 await self.metadata.wait(is_gone)
         except TimeoutError:
-            return  # the refused registration has the reason
+            return  # the registration will be refused, with a reason that is logged
 
     def _has_joined(self, image: MetadataImage) -> bool:
+        """Whether this start is unfenced. A broker that is alone also waits for REPLICATION_LEVEL."""
         broker = self._registration_in(image)
         if broker is None or broker.state is BrokerState.FENCED:
             return False
@@ -167,8 +178,9 @@ class Membership:
 
     async def leave(self, seconds: float) -> bool:
         """Hand leadership over to other brokers, and wait until all of them know, for at most `seconds`.
-        Return whether there are other brokers. The last running broker keeps its partitions, and nothing is
-        acknowledged any more.
+
+        Returns False if no other broker of the cluster could take over. This one then keeps its partitions,
+        and nothing is acknowledged any more. A broker that runs alone or has not registered returns True.
         """
         broker = self.registered()
         if self.is_alone or broker is None or self.metadata.image.feature_level < REPLICATION_LEVEL:
@@ -237,6 +249,7 @@ class Membership:
         return running(image) - {self.broker_id}
 
     async def _can_hand_over(self) -> bool:
+        """Whether a majority of the voters, and at least one other running broker, answer a ping."""
         if self.streams is None:
             return True
         image = self.metadata.image
@@ -259,6 +272,7 @@ class Membership:
         return isinstance(reply, Pong)
 
     def _has_handed_over(self, image: MetadataImage) -> bool:
+        """Whether this broker leads no partition that another running member of the ISR could lead."""
         broker = self._registration_in(image)
         if broker is None or broker.state is BrokerState.FENCED:
             return True

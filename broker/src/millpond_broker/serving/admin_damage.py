@@ -1,4 +1,7 @@
-"""An administrator's request to give up the batches of a partition that are damaged everywhere (rule 52)."""
+"""An administrator's request to give up the batches of a partition that are damaged everywhere (rule 52).
+
+`Topics.give_up_damaged` in `serving/admin_topics.py` is the caller.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +24,10 @@ ELECTION_SECONDS_MAX: Final = 5.0
 async def give_up_damaged(
     image: MetadataImage, local: ReplicaManager, topic_id: bytes, number: int
 ) -> OffsetSet:
-    """Give up the damage that stops a partition whose last eligible replica is here. Return the offsets; none
-    if no damage stops it. Raises InvalidRequest if another replica may have them, and as
+    """Give up the damaged batches that stop a partition whose last eligible replica is on this broker.
+
+    Returns their offsets, which are none if the log is not damaged. Raises InvalidRequest if a stopped broker
+    may have the batches, BrokerNotReady while another replica may still lead, and the errors of
     `ReplicaManager.find`.
     """
     if image.feature_level < GIVING_UP_LEVEL:

@@ -2,7 +2,7 @@
 
 Each request is decided on the metadata image of this broker and applied item by item. If a partition has
 changed in the meantime, because the controller elected a leader or a leader changed the ISR, its item is
-decided again, up to ATTEMPTS_MAX times.
+decided again, up to ATTEMPTS_MAX times. `rpc/admin.py` is the caller, through `Topics.replicas`.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ came first.
 """
 
 PartitionKeys = Sequence[tuple[bytes, int]]
+"""Partitions, each as its topic's id and its number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,14 +102,15 @@ class Replicas:
     async def elect(
         self, name: str, partitions: Sequence[int], *, unclean: bool
     ) -> tuple[list[LedPartition], int]:
-        """Elect the preferred leaders of partitions that another replica leads; with `unclean`, any running
-        replica of partitions that have no leader. Return the partitions whose leader has changed.
+        """Elect the preferred leaders of partitions that another replica leads. With `unclean`, elect any
+        running replica of partitions that have no leader instead. Return the partitions whose leader has
+        changed, and the metadata version.
 
-        An empty list of partitions means all of the topic, an empty name all topics. The decision is based on
-        the latest metadata, so it needs a controller. Raises UnknownTopic, UnknownPartition, and as
-        `propose`.
+        An empty list of partitions means all of the topic, and an empty name all topics. The decision is
+        based on the latest metadata, so it needs a controller. Raises UnknownTopic, UnknownPartition, and the
+        errors of `propose`.
         """
-        await self._metadata.propose(Barrier())
+        await self._metadata.propose(Barrier())  # brings this broker's image up to date
         before = self._metadata.image
         if name:
             topic_id = self._find_topic_id(before, name)
@@ -124,8 +126,9 @@ class Replicas:
         return _changed_leaders(before, after, wanted), after.version
 
     async def drain(self, broker_id: int) -> tuple[list[LedPartition], list[LedPartition], int]:
-        """Hand the leadership of this broker's partitions to other replicas. Return those that were handed
-        over, and those that the broker still leads because no other replica is in sync.
+        """Hand the leadership of a broker's partitions to other replicas. Return the partitions that were
+        handed over, those that the broker still leads because no other replica is in sync, and the metadata
+        version.
 
         The broker stays a follower and becomes the least preferred leader. New topics may prefer it again.
         """
@@ -163,8 +166,8 @@ class Replicas:
         return self._metadata.image
 
     async def forget(self, broker_id: int, *, loses_records: bool) -> int:
-        """Make the cluster forget a broker's lost data directory (rule 46). Returns and raises as
-        `set_leaving`.
+        """Make the cluster forget a broker's lost data directory (rule 46). Return the metadata version.
+        Raises InvalidRequest; UnsupportedFormat before all brokers were upgraded.
         """
         await self._metadata.propose(Barrier())
         image = self._metadata.image
@@ -189,8 +192,9 @@ class Replicas:
             await self._metadata.propose(command)
 
     async def _propose_with_retries(self, decide: Callable[[MetadataImage], Sequence[Command]]) -> None:
-        """Propose the commands that `decide` returns, and repeat while any conflicts with a concurrent
-        change. After all were proposed, raise the first refusal that has another reason.
+        """Propose the commands that `decide` returns, and decide again while any of their items was overtaken
+        by a concurrent change. A refusal for another reason is raised once all commands of that attempt were
+        proposed.
         """
         overtaken: MillpondError | None = None
         for _ in range(ATTEMPTS_MAX):

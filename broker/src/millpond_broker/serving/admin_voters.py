@@ -4,6 +4,8 @@ A change of voters takes effect with its entry in the log, which itself needs a 
 Therefore changes that could leave the cluster without a majority are refused. A new voter must have created
 its log and have reached enough of the other voters before it is added; when one is removed, a majority of the
 rest must be running.
+
+`rpc/admin.py` is the caller, through `Broker.voters`. `broker.py` runs `Voters.regain`.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ ATTEMPTS_MAX: Final = 5
 
 
 class Voters:
-    """Adds and removes voters. `role` is None if this broker is the only voter and cannot be reached by
-    others.
+    """Adds and removes voters. `streams` and `role` are None if this broker runs alone, without a port for
+    other brokers.
     """
 
     def __init__(
@@ -122,6 +124,7 @@ class Voters:
         return self._metadata.log.leader
 
     async def _hand_over(self, leader: int) -> None:
+        """Ask the leader of the voters to resign, and wait until another voter leads."""
         await self._ask_broker(leader, HandOver(), HAND_OVER_SECONDS_MAX)
         try:
             async with asyncio.timeout(HAND_OVER_SECONDS_MAX):
