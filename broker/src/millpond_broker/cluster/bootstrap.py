@@ -61,7 +61,7 @@ ASK_SECONDS: Final = 0.25
 """The interval between two rounds of queries."""
 ANSWER_SECONDS_MAX: Final = 2.0
 """How long a voter may take to answer, including the connection."""
-TELL_SECONDS: Final = 10.0
+LOG_AGAIN_SECONDS: Final = 10.0
 """How often the log repeats which voters the bootstrap is waiting for, unless that changes."""
 
 
@@ -101,7 +101,7 @@ class _VoterAnswer:
     """The answer of another voter in this round."""
 
     peer: Peer
-    answer: BootstrapReply
+    reply: BootstrapReply
 
 
 class Bootstrap:
@@ -136,7 +136,7 @@ class Bootstrap:
 
         Raises NotADataDirectory if the directory was wiped, partly or completely; StorageFailed, StorageFull.
         """
-        if await on_disk(self._disk, directory, lambda: self._is_settled(directory)):
+        if await on_disk(self._disk, directory, lambda: self._needs_no_bootstrap(directory)):
             return
         if await on_disk(self._disk, directory, lambda: self._files.list(directory.partitions)):
             raise NotADataDirectory(
@@ -147,7 +147,7 @@ class Bootstrap:
         while not await self._round(directory):  # noqa: ASYNC110 - it polls the others, which send no event
             await asyncio.sleep(self._options.ask_seconds)
 
-    def _is_settled(self, directory: DataDirectory) -> bool:
+    def _needs_no_bootstrap(self, directory: DataDirectory) -> bool:
         """Whether the directory has a voter's metadata, or belongs to a cluster already."""
         path = directory.path
         return is_formatted(self._files, path) or read_cluster_record(self._files, path) is not None
@@ -174,32 +174,42 @@ class Bootstrap:
     async def _round(self, directory: DataDirectory) -> bool:
         """Query all other voters once. Return whether the bootstrap has ended."""
         others = [(voter, address) for voter, address in self._options.voters if voter != self._me]
-        said: dict[int, _VoterAnswer | str | NotADataDirectory] = {}
+        results: dict[int, _VoterAnswer | str | NotADataDirectory] = {}
 
         async def ask(broker_id: int, address: str) -> None:
-            said[broker_id] = await self._ask(directory, broker_id, address)
+            results[broker_id] = await self._ask(directory, broker_id, address)
 
         async with asyncio.TaskGroup() as tasks:
             for broker_id, address in others:
                 tasks.create_task(ask(broker_id, address), name=f"founding: broker {broker_id}")
-        for one in said.values():
-            if isinstance(one, NotADataDirectory):
-                raise one
-        told = {broker_id: one for broker_id, one in said.items() if isinstance(one, _VoterAnswer)}
-        if any(one.answer.without_you for one in told.values()):
+        answers: dict[int, _VoterAnswer] = {}
+        waits: dict[int, str] = {}  # why a voter has to be waited for
+        for broker_id, result in results.items():
+            if isinstance(result, NotADataDirectory):
+                raise result
+            if isinstance(result, str):
+                waits[broker_id] = result
+            else:
+                answers[broker_id] = result
+
+        # Is there a cluster already?
+        if any(answer.reply.without_you for answer in answers.values()):
             self._is_empty = False
             event(_log, logging.INFO, "founded_without_it", broker=self._me)
             return True
-        for one in told.values():
-            if one.answer.first is not None and await self._adopt(directory, one.peer, one.answer.first):
+        for answer in answers.values():
+            first = answer.reply.first
+            if first is not None and await self._adopt(directory, answer.peer, first):
                 return True
-        waits = {broker_id: one for broker_id, one in said.items() if isinstance(one, str)}
-        waits |= {
-            broker_id: one.answer.refused for broker_id, one in told.items() if one.answer.refused is not None
-        }
+
+        # If not, the voter with the lowest id founds it, once all others have said that they are empty.
+        for broker_id, answer in answers.items():
+            if answer.reply.refused is not None:
+                waits[broker_id] = answer.reply.refused
+        are_all_empty = not waits and all(answer.reply.first is None for answer in answers.values())
         founder = min(voter for voter, _ in self._options.voters)
-        if founder == self._me and not waits and all(one.answer.first is None for one in told.values()):
-            await self._found_cluster(directory, told)
+        if founder == self._me and are_all_empty:
+            await self._found_cluster(directory, answers)
             return True
         self._log_waits(waits or {founder: "it has not founded the cluster yet"})
         return False
@@ -221,8 +231,8 @@ class Bootstrap:
                     while True:
                         for message in await stream.receive():
                             match message:
-                                case Replied(_, BootstrapReply() as answer):
-                                    return _VoterAnswer(stream.peer, answer)
+                                case Replied(_, BootstrapReply() as reply):
+                                    return _VoterAnswer(stream.peer, reply)
                                 case Replied(_, Failed(reason)):
                                     return reason
                 finally:
@@ -240,20 +250,21 @@ class Bootstrap:
         if waits == self._last_waits and now < self._log_again_at:
             return
         self._last_waits = waits
-        self._log_again_at = now + TELL_SECONDS
+        self._log_again_at = now + LOG_AGAIN_SECONDS
         event(_log, logging.INFO, "founding_waits", brokers={str(key): text for key, text in waits.items()})
 
     # --- creating a cluster, and joining one -------------------------------------------------------------
 
-    async def _found_cluster(self, directory: DataDirectory, told: dict[int, _VoterAnswer]) -> None:
-        voters = tuple(
-            Voter(
-                voter, directory.directory_id if voter == self._me else told[voter].peer.directory_id, address
-            )
-            for voter, address in self._options.voters
-        )
+    async def _found_cluster(self, directory: DataDirectory, answers: dict[int, _VoterAnswer]) -> None:
+        """Create the cluster, binding each voter's id to the data directory that has answered."""
+        voters = []
+        for broker_id, address in self._options.voters:
+            if broker_id == self._me:
+                voters.append(Voter(broker_id, directory.directory_id, address))
+            else:
+                voters.append(Voter(broker_id, answers[broker_id].peer.directory_id, address))
         cluster_id = self._new_id()
-        await self._format(directory, _first_command(cluster_id, voters, REPLICATION_LEVEL))
+        await self._format(directory, _first_command(cluster_id, tuple(voters), REPLICATION_LEVEL))
         event(_log, logging.INFO, "cluster_founded", cluster=cluster_id.hex(), voters=len(voters))
 
     async def _adopt(self, directory: DataDirectory, peer: Peer, first: bytes) -> bool:

@@ -25,6 +25,7 @@ from millpond_broker.core.cluster.disk_latency import DiskReport
 from millpond_broker.core.cluster.internal_topics import grown_topics
 from millpond_broker.core.cluster.planner import PlanOptions, plan
 from millpond_broker.core.cluster.sessions import (
+    BrokerSession,
     Heartbeat,
     HeartbeatResult,
     Probe,
@@ -107,17 +108,21 @@ class Controller:
     # --- heartbeats -------------------------------------------------------------------------------------
 
     def beat(self, beat: HeartbeatRequest) -> HeartbeatReply:
-        """Answer the heartbeat of a broker."""
+        """Answer the heartbeat of a broker. If this broker is not the controller, the reply's `heard` is
+        None.
+        """
         log = self._metadata.log
         image = self._metadata.image
         current = self._term
         if current is None or not current.is_claimed:
             return HeartbeatReply(None, image.controller_epoch, image.version, log.leader)
         heard = current.heard(beat.heartbeat)
+        # Only digests of the same version can be compared, and either side may have skipped computing its
+        # own.
         differs = False
         if beat.digest and beat.heartbeat.applied_index == image.version:
-            own = self._digests.of(image)
-            differs = bool(own) and own != beat.digest
+            own_digest = self._digests.of(image)
+            differs = bool(own_digest) and own_digest != beat.digest
         everywhere = current.version_applied_by_others(beat.heartbeat.broker_id)
         time = current.time()
         disks = current.disks_of_others(beat.heartbeat.broker_id)
@@ -181,8 +186,12 @@ class _ControllerTerm:
             unsubscribe()
 
     async def _claim(self) -> None:
+        """Record in the metadata that this broker is the controller of this term. Raises Deposed."""
         command = ClaimController(broker_id=self._host.broker_id, term=self._epoch)
-        while not await self._try_to_propose(command) and not self._is_claim_applied():  # noqa: ASYNC110 - no event tells
+        while True:
+            is_accepted = await self._try_to_propose(command)
+            if is_accepted or self._is_claim_applied():
+                return
             await asyncio.sleep(COMMAND_BACKOFF.fixed_s)
 
     def _is_claim_applied(self) -> bool:
@@ -208,10 +217,10 @@ class _ControllerTerm:
         self._update_sessions()
         before = self._sessions.open.get(heartbeat.broker_id)
         heard = self._sessions.heard(heartbeat, self._now_ms())
-        is_news = before is None or not before.is_heard or before.feature_level != heartbeat.feature_level
-        is_news |= before is not None and tuple(before.logs.values()) != heartbeat.logs
-        is_news |= before is not None and before.is_slow != bool(heartbeat.disk and heartbeat.disk.is_slow)
-        if is_news or heard is HeartbeatResult.FENCED or self._followed.feature_level < FEATURE_LEVEL:
+        is_news = _is_news(heartbeat, before)
+        may_be_unfenced = heard is HeartbeatResult.FENCED
+        may_raise_level = self._followed.feature_level < FEATURE_LEVEL
+        if is_news or may_be_unfenced or may_raise_level:
             self._wake.set()
         return heard
 
@@ -221,11 +230,17 @@ class _ControllerTerm:
 
     def disks_of_others(self, asker: int) -> tuple[DiskReport, ...]:
         """Return what the live brokers except `asker` report about their disks."""
-        return tuple(each.disk for key, each in self._sessions.open.items() if each.disk and key != asker)
+        return tuple(
+            session.disk
+            for broker_id, session in self._sessions.open.items()
+            if session.disk and broker_id != asker
+        )
 
     def version_applied_by_others(self, asker: int) -> int:
         """Return the metadata version that all live brokers except `asker` have applied."""
-        applied = [session.applied_index for key, session in self._sessions.open.items() if key != asker]
+        applied = [
+            session.applied_index for broker_id, session in self._sessions.open.items() if broker_id != asker
+        ]
         return min(applied, default=self._metadata.image.version)
 
     def connection_closed(self, broker_id: int) -> None:
@@ -289,12 +304,15 @@ class _ControllerTerm:
             commands = plan(self._followed, self._sessions.open, self._now_ms(), self._host.plan)
             commands = commands or [*grown_topics(self._followed)]
             commands = commands or balancer.plan(self._followed, self._sessions.open, self._now_ms())
-            took = self._host.clock.monotonic() - started
+            planning_seconds = self._host.clock.monotonic() - started
             try:
                 results = [await self._try_to_propose(command) for command in commands]
             except Deposed:
                 return  # `Controller.run` ends the other tasks
-            await asyncio.sleep(took * (PLAN_SHARE - 1) if all(results) else COMMAND_BACKOFF.fixed_s)
+            if all(results):
+                await asyncio.sleep(planning_seconds * (PLAN_SHARE - 1))
+            else:
+                await asyncio.sleep(COMMAND_BACKOFF.fixed_s)
             await event_or_tick(self._wake, POLL_SECONDS)
 
     async def _try_to_propose(self, command: Command) -> bool:
@@ -320,3 +338,15 @@ class _ControllerTerm:
             )
             return False
         return True
+
+
+def _is_news(heartbeat: Heartbeat, before: BrokerSession | None) -> bool:
+    """Whether a heartbeat tells the planner something that the broker's session did not have `before`."""
+    if before is None or not before.is_heard:
+        return True
+    if before.feature_level != heartbeat.feature_level:
+        return True
+    if tuple(before.logs.values()) != heartbeat.logs:
+        return True
+    is_slow = bool(heartbeat.disk and heartbeat.disk.is_slow)
+    return before.is_slow != is_slow

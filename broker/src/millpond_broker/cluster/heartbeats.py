@@ -69,22 +69,27 @@ class MetadataLag:
     """Measures for how long this broker's metadata have been behind the controller's (rule 44)."""
 
     def __init__(self) -> None:
-        self._awaited: tuple[int, float] | None = None  # a version that is missing here, and since when
+        # The oldest version that the controller has reported and this broker lacks, and when it was reported.
+        self._awaited_version: int | None = None
+        self._awaited_since = 0.0
 
     def heard(self, version: int, own: int, now: float) -> None:
-        """Note the metadata version that the controller has reported."""
+        """Note the metadata version that the controller has reported. `own` is this broker's version."""
         self._clear_if_reached(own)
-        if self._awaited is None and version > own:
-            self._awaited = version, now
+        if self._awaited_version is None and version > own:
+            self._awaited_version = version
+            self._awaited_since = now
 
     def since(self, own: int, now: float) -> float:
         """Return for how many seconds this broker has been behind; 0 if it is not."""
         self._clear_if_reached(own)
-        return 0.0 if self._awaited is None else now - self._awaited[1]
+        if self._awaited_version is None:
+            return 0.0
+        return now - self._awaited_since
 
     def _clear_if_reached(self, own: int) -> None:
-        if self._awaited is not None and own >= self._awaited[0]:
-            self._awaited = None
+        if self._awaited_version is not None and own >= self._awaited_version:
+            self._awaited_version = None
 
 
 class BrokerReplaced(MetadataLogFailed):
@@ -121,7 +126,8 @@ class Lease:
 
     def end(self) -> None:
         """End the lease. Answers to heartbeats that were sent before do not renew it."""
-        self._until, self._ended_at = float("-inf"), self._clock.boottime()
+        self._until = float("-inf")
+        self._ended_at = self._clock.boottime()
 
     def awake(self) -> bool:
         """Record that this process is running. If the previous call was GAP_SECONDS_MAX or more ago, end the
@@ -163,7 +169,7 @@ class Heartbeats:
         self._disks = disks
         self._unreached = unreached
         # The metadata version that all other live brokers have, according to the last answer.
-        self._everywhere = 0
+        self._version_everywhere = 0
         # Each event is used once: it is set by the next answer and then replaced.
         self._answered = asyncio.Event()
         self._metadata = host.metadata
@@ -174,13 +180,11 @@ class Heartbeats:
         self._clock = host.clock
         self.readiness: Final = Readiness(host.clock, is_alone=host.streams is None)
         self._beat_here = beat_here
-        self._client = (
-            ControlClient(host.streams, host.metadata.controller_elsewhere, Purpose.CONTROLLER)
-            if host.streams
-            else None
-        )
+        self._client: ControlClient | None = None
+        if host.streams:
+            self._client = ControlClient(host.streams, host.metadata.controller_elsewhere, Purpose.CONTROLLER)
         self._under_way = 0
-        self._behind = MetadataLag()
+        self._metadata_lag = MetadataLag()
         self._answered_at = self._clock.monotonic()
         self._next_switch_at = float("-inf")
         """The earliest time at which this broker may switch its source of metadata again."""
@@ -192,7 +196,7 @@ class Heartbeats:
         """Whether this start has ever been unfenced. Until then, being replaced is no error: it registers
         again (rule 12).
         """
-        self._reported: object = None
+        self._last_situation: object = None
         """The facts whose change makes `_follow` send a heartbeat at once, as it last saw them."""
         self._wake = asyncio.Event()
 
@@ -229,12 +233,12 @@ class Heartbeats:
         """Return for how long the metadata here may have been outdated: the time since the controller's last
         answer, or since they fell behind the controller's, whichever is longer.
         """
-        behind = self._behind.since(self._metadata.image.version, self._clock.monotonic())
+        behind = self._metadata_lag.since(self._metadata.image.version, self._clock.monotonic())
         return max(self.readiness.unheard_seconds(), behind)
 
     async def known_everywhere(self, version: int) -> None:
         """Wait until all other live brokers have this metadata version. The caller sets the time-out."""
-        while self._everywhere < version:
+        while self._version_everywhere < version:
             await self._answered.wait()
 
     def _follow(self, image: MetadataImage) -> None:
@@ -243,10 +247,10 @@ class Heartbeats:
         broker = image.brokers.get(self._broker_id)
         if broker is not None and broker.incarnation == self._incarnation:
             self._was_unfenced |= broker.state is not BrokerState.FENCED
-        known = None if broker is None else (broker.epoch, broker.state, broker.since)
-        situation = (log.leader, log.term, image.controller_epoch, known, image.feature_level)
-        if situation != self._reported:
-            self._reported = situation
+        registration = None if broker is None else (broker.epoch, broker.state, broker.since)
+        situation = (log.leader, log.term, image.controller_epoch, registration, image.feature_level)
+        if situation != self._last_situation:
+            self._last_situation = situation
             self._wake.set()
         if self._client is not None:
             self._client.follow()
@@ -293,7 +297,7 @@ class Heartbeats:
         finally:
             self._under_way -= 1
         if answer is not None and answer.heard is not None:
-            by_itself |= bool(self._metadata.log.term)
+            by_itself |= bool(self._metadata.log.term)  # it may have become the controller meanwhile
             self._apply_answer(answer, image)
             # The time and the disks in a late answer are outdated: this process was paused.
             if self._clock.boottime() - sent_at < SESSION_SECONDS:
@@ -302,7 +306,7 @@ class Heartbeats:
                     self._disks.heard(answer.disks)
             in_session = answer.heard is HeartbeatResult.EXTENDED
             self.readiness.heard(_known_at(sent_at, by_itself=by_itself), in_session=in_session)
-            if answer.heard is HeartbeatResult.EXTENDED:
+            if in_session:
                 self._lease.extend(sent_at, by_itself=by_itself)
             # Unsettled: the image says that this broker is fenced, and the controller's answer does not.
             is_settled = broker.state is not BrokerState.FENCED or answer.heard is HeartbeatResult.FENCED
@@ -319,7 +323,7 @@ class Heartbeats:
         fenced and others lead until it has caught up.
         """
         now = self._clock.monotonic()
-        behind_seconds = self._behind.since(version, now)
+        behind_seconds = self._metadata_lag.since(version, now)
         doubted_seconds = max(behind_seconds, now - self._answered_at)
         if doubted_seconds > LATE_SECONDS_MAX and now >= self._next_switch_at:
             self._next_switch_at = now + SESSION_SECONDS
@@ -334,8 +338,8 @@ class Heartbeats:
     def _apply_answer(self, answer: HeartbeatReply, image: MetadataImage) -> None:
         """Take note of the controller's answer to a heartbeat that described `image`."""
         self._answered_at = self._clock.monotonic()
-        self._behind.heard(answer.version, self._metadata.image.version, self._answered_at)
-        self._everywhere = answer.everywhere
+        self._metadata_lag.heard(answer.version, self._metadata.image.version, self._answered_at)
+        self._version_everywhere = answer.everywhere
         self._answered.set()
         self._answered = asyncio.Event()
         if answer.differs:
@@ -347,8 +351,11 @@ class Heartbeats:
             self._lease.end()
 
     async def _ask(self, beat: HeartbeatRequest) -> HeartbeatReply | None:
+        """Pass a heartbeat to the controller, here or on another broker. Return its reply, or None."""
         if self._metadata.log.term:
-            return self._beat_here(beat) if await self._is_controller() else None
+            if await self._is_controller():
+                return self._beat_here(beat)
+            return None
         if self._client is None:
             return None
         try:

@@ -20,17 +20,19 @@ class Digests:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._known: tuple[MetadataImage | None, bytes] = (None, b"")
+        self._last_image: MetadataImage | None = None
+        self._last_digest = b""
         self._next_at = float("-inf")
 
     def of(self, image: MetadataImage) -> bytes:
         """Return the digest of the image, or b"" during the pause that follows each computation."""
-        if image is self._known[0]:
-            return self._known[1]
+        if image is self._last_image:
+            return self._last_digest
         started = self._clock.monotonic()
         if started < self._next_at:
             return b""
-        self._known = image, digest(image)
+        self._last_digest = digest(image)
+        self._last_image = image
         now = self._clock.monotonic()
         self._next_at = now + DIGEST_SHARE * (now - started)
-        return self._known[1]
+        return self._last_digest

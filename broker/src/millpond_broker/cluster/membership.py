@@ -80,7 +80,9 @@ class Membership:
 
     def _registration_in(self, image: MetadataImage) -> BrokerImage | None:
         broker = image.brokers.get(self.broker_id)
-        return broker if broker is not None and broker.incarnation == self.incarnation else None
+        if broker is None or broker.incarnation != self.incarnation:
+            return None
+        return broker
 
     # --- joining ------------------------------------------------------------------------------------------
 
@@ -114,7 +116,8 @@ class Membership:
                 return image
 
     async def _register(self, registration: RegisterBroker) -> None:
-        told = ""
+        """Propose the registration until it is accepted, with the logs that are found missing by then."""
+        logged_reason = ""
         is_plain = False
         while True:
             await self._wait_for_fencing()
@@ -122,12 +125,16 @@ class Membership:
                 lost = await self.partitions.recover_missing_logs(self._fetch_latest_metadata)
                 registration = replace(registration, cuts=(*registration.cuts, *lost))
                 is_plain = self.metadata.image.feature_level < REPLICATION_LEVEL
-                plain = replace(registration, feature_level=0, previous_epoch=0, cuts=())
-                await self.metadata.propose(plain if is_plain else registration, REGISTER_SECONDS_MAX)
+                command = registration
+                if is_plain:  # these fields exist only from REPLICATION_LEVEL on
+                    command = replace(registration, feature_level=0, previous_epoch=0, cuts=())
+                await self.metadata.propose(command, REGISTER_SECONDS_MAX)
             except (BrokerNotReady, OperationTimeout) as error:
-                if str(error) != told:
-                    told = str(error)
-                    event(_log, logging.INFO, "not_registered_yet", broker=self.broker_id, reason=told)
+                if str(error) != logged_reason:
+                    logged_reason = str(error)
+                    event(
+                        _log, logging.INFO, "not_registered_yet", broker=self.broker_id, reason=logged_reason
+                    )
                 await asyncio.sleep(REGISTER_BACKOFF.fixed_s)
             except UnsupportedFormat:
                 # Try again only if the plain form was chosen from an outdated image. That happens because a
@@ -168,11 +175,13 @@ class Membership:
 
     def _unshared_partitions_have_leaders(self, image: MetadataImage) -> bool:
         """Whether all partitions that only this broker can lead have a leader."""
-        return not any(
-            partition.leader is None and partition.replicas == (self.broker_id,) and not partition.is_offline
-            for topic in image.topics.values()
-            for partition in topic.partitions
-        )
+        for topic in image.topics.values():
+            for partition in topic.partitions:
+                if partition.leader is not None or partition.replicas != (self.broker_id,):
+                    continue
+                if not partition.is_offline:
+                    return False
+        return True
 
     # --- leaving ------------------------------------------------------------------------------------------
 
@@ -183,7 +192,9 @@ class Membership:
         and nothing is acknowledged any more. A broker that runs alone or has not registered returns True.
         """
         broker = self.registered()
-        if self.is_alone or broker is None or self.metadata.image.feature_level < REPLICATION_LEVEL:
+        if self.is_alone or broker is None:
+            return True
+        if self.metadata.image.feature_level < REPLICATION_LEVEL:
             return True
         # This function owns the two tasks: both have ended when it returns.
         leaving = asyncio.Task(self._leave(broker, seconds), name="leaving")
@@ -191,8 +202,9 @@ class Membership:
         try:
             await asyncio.wait((leaving, last), return_when=asyncio.FIRST_COMPLETED)
             is_last = last.done() and not leaving.done()
-            for ended in (task for task in (leaving, last) if task.done()):
-                ended.result()  # raises: a bug must not be taken for the absence of other brokers
+            for task in (leaving, last):
+                if task.done():
+                    task.result()  # raises: a bug must not be taken for the absence of other brokers
         finally:
             leaving.cancel()
             last.cancel()
@@ -227,14 +239,20 @@ class Membership:
             event(_log, logging.WARNING, "replicas_still_behind", broker=self.broker_id)
 
     def _should_wait_for_replicas(self, image: MetadataImage) -> bool:
+        """Whether some ISR needs this broker for its minimum, while a running replica could take its
+        place.
+        """
         others = self._other_running_brokers(image)
-        return any(
-            self.broker_id in partition.isr
-            and len(partition.isr) <= topic.min_insync_of(len(partition.replicas))
-            and not others.isdisjoint(set(partition.replicas).difference(partition.isr))
-            for topic in image.topics.values()
-            for partition in topic.partitions
-        )
+        for topic in image.topics.values():
+            for partition in topic.partitions:
+                if self.broker_id not in partition.isr:
+                    continue
+                if len(partition.isr) > topic.min_insync_of(len(partition.replicas)):
+                    continue
+                out_of_sync = set(partition.replicas).difference(partition.isr)
+                if not others.isdisjoint(out_of_sync):
+                    return True
+        return False
 
     async def _wait_until_last_broker(self) -> None:
         """Return once no other broker could take over: because none is running, according to the metadata or
@@ -242,7 +260,10 @@ class Membership:
         """
         failed_checks = 0
         while failed_checks < LEFT_ROUNDS and self._other_running_brokers(self.metadata.image):
-            failed_checks = 0 if await self._can_hand_over() else failed_checks + 1
+            if await self._can_hand_over():
+                failed_checks = 0
+            else:
+                failed_checks += 1
             await asyncio.sleep(LEFT_PAUSE_SECONDS)
 
     def _other_running_brokers(self, image: MetadataImage) -> frozenset[int]:
@@ -254,12 +275,12 @@ class Membership:
             return True
         image = self.metadata.image
         voters = image.voters.keys()
-        some = sorted(self._other_running_brokers(image).difference(voters))[:LEFT_ASKED_MAX]
-        asked = sorted({*some, *voters} - {self.broker_id})
+        non_voters = sorted(self._other_running_brokers(image).difference(voters))[:LEFT_ASKED_MAX]
+        asked = sorted({*non_voters, *voters} - {self.broker_id})
         answers = await asyncio.gather(*(self._answers_ping(self.streams, other) for other in asked))
-        there = {other for other, is_there in zip(asked, answers, strict=True) if is_there}
-        can_decide = 2 * len(voters & (there | {self.broker_id})) > len(voters)
-        return can_decide and not there.isdisjoint(self._other_running_brokers(self.metadata.image))
+        reachable = {other for other, has_answered in zip(asked, answers, strict=True) if has_answered}
+        has_majority = 2 * len(voters & (reachable | {self.broker_id})) > len(voters)
+        return has_majority and not reachable.isdisjoint(self._other_running_brokers(self.metadata.image))
 
     async def _answers_ping(self, streams: PeerStreams, broker_id: int) -> bool:
         address = self.metadata.address_of(broker_id)

@@ -36,11 +36,15 @@ async def give_up_damaged(
     partition = local.find(topic_id, number)
     me = local.broker_id
     lost = OffsetSet()
-    if partition.log is None or partition.log.corruption is None or topic_id not in image.topics:
+    is_damaged = partition.log is not None and partition.log.corruption is not None
+    if not is_damaged or topic_id not in image.topics:
         return lost
     state = image.topics[topic_id].partitions[number]
-    if state.replicas != (me,) and not (state.is_offline and state.elr == (me,)):
+    is_only_replica = state.replicas == (me,)
+    is_last_eligible = state.is_offline and state.elr == (me,)
+    if not is_only_replica and not is_last_eligible:
         raise BrokerNotReady(reason="another replica is about to be tried")
+    # A broker without a directory id has had its disk forgotten, so it has no records to ask for.
     others = [member for member in state.replicas if member != me and image.brokers[member].directory_id]
     for member in others:
         if image.brokers[member].is_lost:
@@ -50,11 +54,11 @@ async def give_up_damaged(
             )
     try:
         async with asyncio.timeout(GIVE_UP_SECONDS_MAX):
-            tried = None
+            tried_offset = None
             while (log := partition.log) is not None and log.corruption is not None:
-                if log.corruption.offset == tried:
+                if log.corruption.offset == tried_offset:
                     raise InvalidRequest(reason=f"the log is still damaged: {log.corruption.reason}")
-                tried = log.corruption.offset
+                tried_offset = log.corruption.offset
                 for part in await local.segment_repairer.give_up(partition, others):
                     lost.add(*part)
                 await local.reached(image.version)

@@ -82,12 +82,14 @@ class Replicas:
         def decide(image: MetadataImage) -> list[ReassignPartitions]:
             if topic_id not in image.topics:
                 raise UnknownTopic(topic=name)
-            each = [new_reassignment(image, topic_id, number, to) for number, to in replicas.items()]
+            commands = [
+                new_reassignment(image, topic_id, number, target) for number, target in replicas.items()
+            ]
             # A reassignment that is already under way is not proposed again: it would change nothing.
             partitions = image.topics[topic_id].partitions
             items = [
                 item
-                for command in each
+                for command in commands
                 for item in command.reassignments
                 if partitions[item.partition].target != item.replicas
             ]
@@ -171,10 +173,17 @@ class Replicas:
         """
         await self._metadata.propose(Barrier())
         image = self._metadata.image
-        if (broker := image.brokers.get(broker_id)) is None:
+        broker = image.brokers.get(broker_id)
+        if broker is None:
             raise InvalidRequest(reason=f"broker {broker_id} is not a member of the cluster")
-        gone = [each for key, each in image.brokers.items() if key not in members(image) and each.is_lost]
-        await self._reach_leaving_level(gone if broker in gone else ())
+        expected = members(image)
+        gone = [
+            other for other_id, other in image.brokers.items() if other_id not in expected and other.is_lost
+        ]
+        if broker in gone:
+            await self._reach_leaving_level(gone)
+        else:
+            await self._reach_leaving_level()
         await self._metadata.propose(
             ForgetBroker(broker_id, broker.directory_id, loses_records=loses_records)
         )
@@ -184,7 +193,7 @@ class Replicas:
         """Raise the feature level to LEAVING_LEVEL. Old brokers that are `gone` count as supporting it;
         otherwise they would block the level that is needed to forget them.
         """
-        supporters = tuple(BrokerStart(each.broker_id, each.epoch) for each in gone)
+        supporters = tuple(BrokerStart(broker.broker_id, broker.epoch) for broker in gone)
         while (level := self._metadata.image.feature_level) < LEAVING_LEVEL:
             command = RaiseFeatureLevel(level + 1, supporters)
             if why_not_raise(self._metadata.image, command):
@@ -227,32 +236,41 @@ class Replicas:
 
 
 def _all_partitions(image: MetadataImage) -> PartitionKeys:
-    return [(key, number) for key, topic in image.topics.items() for number in range(len(topic.partitions))]
+    return [
+        (topic_id, number)
+        for topic_id, topic in image.topics.items()
+        for number in range(len(topic.partitions))
+    ]
 
 
 def _existing_partitions(image: MetadataImage, wanted: Iterable[tuple[bytes, int]]) -> PartitionKeys:
     """Return the partitions whose topic still exists."""
-    return [key for key in wanted if key[0] in image.topics]
+    return [(topic_id, number) for topic_id, number in wanted if topic_id in image.topics]
 
 
 def _partitions_led_by(image: MetadataImage, broker_id: int) -> PartitionKeys:
     return [
-        (key, number)
-        for key, topic in image.topics.items()
+        (topic_id, number)
+        for topic_id, topic in image.topics.items()
         for number, partition in enumerate(topic.partitions)
         if partition.leader == broker_id
     ]
 
 
 def _with_leader(image: MetadataImage, key: tuple[bytes, int]) -> LedPartition:
-    topic = image.topics[key[0]]
-    return LedPartition(shown_name(topic), key[1], topic.partitions[key[1]].leader)
+    topic_id, number = key
+    topic = image.topics[topic_id]
+    return LedPartition(shown_name(topic), number, topic.partitions[number].leader)
 
 
 def _changed_leaders(
     before: MetadataImage, after: MetadataImage, wanted: PartitionKeys
 ) -> list[LedPartition]:
-    pairs = [
-        (_with_leader(before, key), _with_leader(after, key)) for key in _existing_partitions(after, wanted)
-    ]
-    return [now for then, now in pairs if now.leader not in (None, then.leader)]
+    """Return the `wanted` partitions that have a leader in `after`, and another one than in `before`."""
+    changed = []
+    for key in _existing_partitions(after, wanted):
+        old = _with_leader(before, key)
+        new = _with_leader(after, key)
+        if new.leader is not None and new.leader != old.leader:
+            changed.append(new)
+    return changed

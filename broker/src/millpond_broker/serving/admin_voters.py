@@ -108,15 +108,21 @@ class Voters:
         """If this broker's lost directory was a voter, remove that voter and add the new directory (rule 46).
         Both steps are repeated until they succeed, also after a restart.
         """
-        told = ""
+        logged_reason = ""
         me = self._broker_id
-        while (broker := self._metadata.image.brokers.get(me)) is not None and broker.regains_vote:
+        while True:
+            broker = self._metadata.image.brokers.get(me)
+            if broker is None or not broker.regains_vote:
+                return
             try:
-                await (self.remove(me) if me in self._metadata.image.voters else self.add(me))
+                if me in self._metadata.image.voters:
+                    await self.remove(me)
+                else:
+                    await self.add(me)
             except MillpondError as error:
-                if str(error) != told:
-                    told = str(error)
-                    event(_log, logging.WARNING, "vote_not_regained", broker=me, reason=told)
+                if str(error) != logged_reason:
+                    logged_reason = str(error)
+                    event(_log, logging.WARNING, "vote_not_regained", broker=me, reason=logged_reason)
                 await asyncio.sleep(REGAIN_VOTE_BACKOFF.fixed_s)
 
     @property
@@ -156,22 +162,25 @@ class Voters:
 
 def running_voters(image: MetadataImage) -> set[int]:
     """Return the voters that the controller considers alive."""
-    return {
-        key
-        for key, voter in image.voters.items()
-        if (broker := image.brokers.get(key)) is not None
-        and broker.state is not BrokerState.FENCED
-        and broker.directory_id == voter.directory_id
-    }
+    running = set()
+    for broker_id, voter in image.voters.items():
+        broker = image.brokers.get(broker_id)
+        if broker is None or broker.state is BrokerState.FENCED:
+            continue
+        if broker.directory_id == voter.directory_id:  # a new disk inherits no vote (rule 46)
+            running.add(broker_id)
+    return running
 
 
-def check_majority(voters: Iterable[int], there: set[int], how: str) -> None:
-    """Raise InvalidRequest unless `there` contains a majority of the voters."""
-    all_of_them = set(voters)
-    needed = len(all_of_them) // 2 + 1
-    found = len(all_of_them & there)
-    if found < needed:
+def check_majority(voters: Iterable[int], reachable: set[int], change: str) -> None:
+    """Raise InvalidRequest unless a majority of the voters is `reachable`. `change` begins the error's
+    text.
+    """
+    voter_ids = set(voters)
+    needed = len(voter_ids) // 2 + 1
+    reached = len(voter_ids & reachable)
+    if reached < needed:
         raise InvalidRequest(
-            reason=f"{how}, only {found} of {len(all_of_them)} voters could be reached, but a majority"
+            reason=f"{change}, only {reached} of {len(voter_ids)} voters could be reached, but a majority"
             f" needs {needed}"
         )
