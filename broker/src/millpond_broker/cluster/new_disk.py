@@ -4,6 +4,8 @@ The empty broker asks the voters whether there is a cluster, as every new one do
 that answers finds the id bound to another directory, checks that the new broker runs at the lost broker's
 address, and proposes to forget the old directory. The new broker then joins as a non-voter, and becomes a
 voter again by two ordinary changes of voters (`Voters.regain`).
+
+`cluster/peer_requests.py` is the caller, when it answers a bootstrap query.
 """
 
 from __future__ import annotations
@@ -23,14 +25,17 @@ from millpond_broker.peers.requests import Target, Unanswered, ask_once
 _log: Final = logging.getLogger(__name__)
 
 STEP_SECONDS_MAX: Final = 0.8
-"""The timeout of the ping, and of the proposal. Together they are shorter than the timeout of the new broker,
-which retries.
+"""The time-out of the ping, and that of the proposal. Together they are shorter than the time for which the
+new broker waits for its answer (`bootstrap.ANSWER_SECONDS_MAX`).
 """
 _MAY_FOLLOW: Final = BootstrapReply(None, without_you=True)
+"""Tells the new broker that a cluster exists, whose metadata it may follow without a vote."""
 
 
 def has_new_disk(image: MetadataImage, peer: Peer) -> bool:
-    """Whether a broker that has no metadata uses an id that the cluster knows with another directory."""
+    """Whether a broker that has no metadata uses an id that the cluster knows with another directory, or has
+    already replaced that directory and has yet to regain its vote.
+    """
     broker = image.brokers.get(peer.broker_id)
     if broker is None or image.feature_level < LEAVING_LEVEL:
         return False
@@ -43,8 +48,9 @@ async def answer_new_disk(metadata: Metadata, streams: PeerStreams, peer: Peer) 
     """
     broker = metadata.image.brokers[peer.broker_id]
     if broker.directory_id == peer.directory_id:
-        return _MAY_FOLLOW
-    # Otherwise an administrator has had the directory forgotten, and any address will do.
+        return _MAY_FOLLOW  # an earlier query has had the directory replaced
+    # The peer must answer at the lost broker's address. But if an administrator has had the old directory
+    # forgotten, its id is empty, and any address will do.
     if broker.directory_id:
         target = Target(broker.broker_id, broker.peer_address)
         try:

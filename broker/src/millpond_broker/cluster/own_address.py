@@ -1,7 +1,8 @@
 """Checks whether this broker can reach the address that it advertises to clients.
 
 Otherwise a wrong setting would show only at the clients, which are sent to that address and fail. If clients
-take another route than the broker itself, such as a forwarded port, the result is only a hint.
+take another route than the broker itself, such as a forwarded port, the result is only a hint. `app.py` runs
+the check.
 """
 
 from __future__ import annotations

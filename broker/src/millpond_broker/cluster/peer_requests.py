@@ -1,5 +1,8 @@
-"""This broker's identity towards other brokers, which of them it accepts, and its answers on control
-streams.
+"""This broker's identity towards other brokers, which of them it admits, and its answers on control streams.
+
+`PeerRequests` passes each question to the part that can answer it. Those parts come to exist one after
+another while the broker starts, and a question for a missing one is answered with `Failed`. `broker.py` hands
+the parts over, and connects `me`, `admit` and `serve` to the port for other brokers.
 """
 
 from __future__ import annotations
@@ -44,8 +47,8 @@ class VoterRole(Protocol):
     """Prepares this broker to become a voter, or makes it hand over leadership."""
 
     async def make_ready(self) -> Reply:
-        """Return Ready once this broker, which is about to become a voter, can reach the others; else
-        Failed.
+        """Prepare this broker to become a voter. Return `Ready`, with the voters that it reaches, or
+        `Failed`.
         """
 
     def hand_over(self) -> None:
@@ -53,8 +56,8 @@ class VoterRole(Protocol):
 
 
 class PeerRequests:
-    """Answers other brokers during one start. There are no metadata before `follow`, and no answers after
-    `leave`.
+    """Answers other brokers during one start of this one. It has no metadata before `follow`, and refuses
+    every question after `leave`.
     """
 
     def __init__(
@@ -86,7 +89,7 @@ class PeerRequests:
         self._lag_reader = None if partitions is None else LagReader(partitions)
 
     def serve_features(self, answer: Callable[[FeatureQuestion], Awaitable[Reply]]) -> None:
-        """Answer other brokers about work queues, schemas and transactions."""
+        """From now on, have `answer` serve the questions about queues, schemas, transactions and jobs."""
         self._serve_features = answer
 
     def leave(self) -> None:
@@ -124,7 +127,9 @@ class PeerRequests:
     # --- control streams ----------------------------------------------------------------------------------
 
     async def serve(self, stream: PeerStream) -> None:
-        """Answer the requests on a control stream until it is closed."""
+        """Answer the requests on a control stream until it is closed. If the stream has carried heartbeats,
+        the controller then checks whether their broker is still alive (rule 39).
+        """
         has_beaten = False
 
         def answer(peer: Peer, question: Question) -> Reply | Awaitable[Reply]:
@@ -171,6 +176,7 @@ class PeerRequests:
             if question.heartbeat.broker_id != peer.broker_id:
                 return Failed("the heartbeat has the id of another broker")
             return self._controller.beat(question)
+        # All that is left is a `Propose`.
         if question.envelope.proposer != peer.incarnation:
             return Failed("the proposal belongs to another broker")
         return self._propose(self._metadata, question)

@@ -3,6 +3,8 @@ heartbeats.
 
 This informs people and load balancers; the broker itself decides by its lease (rule 39). If the broker was
 suspended, it counts as out of touch for that time until the next answer.
+
+`cluster/heartbeats.py` records the answers. `broker.py` and `rpc/metadata.py` act on the results.
 """
 
 from __future__ import annotations
@@ -16,8 +18,8 @@ from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.system import Clock
 
 CURRENT_SECONDS_MAX: Final = 3.0
-"""The time since the last answered heartbeat was sent after which the metadata may be outdated: that of a
-session (rule 39). After that, this broker does not know which brokers are alive and which ones lead."""
+"""For how long the metadata count as current after the last answered heartbeat was sent: as long as a session
+(rule 39). After that, this broker does not know which brokers are alive and which ones lead."""
 UNREADY_SECONDS: Final = 5.0
 """How long a broker may be without a session before it is not ready. The time exceeds the fail-over of the
 controller, during which load balancers should not remove all brokers."""

@@ -1,6 +1,9 @@
 """Times this broker's disk while any disk of the cluster seems slow, and acts on the verdicts (rule 54).
 
 The reports travel in heartbeats and their answers. While all syncs are quick, nothing is timed or sent.
+
+`core/cluster/disk_latency.py` gives the verdicts. `broker.py` runs `SlowDisks.run`, and has the durations of
+syncs passed to `synced`. `cluster/heartbeats.py` calls `report` and `heard`.
 """
 
 from __future__ import annotations
@@ -19,15 +22,17 @@ from millpond_broker.storage.files import Files
 from millpond_broker.system import Blocking
 
 PAUSE_SECONDS: Final = 0.5
-"""Between two timed writes."""
+"""The pause between two timed writes."""
 TICK_MS: Final = 10
-"""A wait is counted in ticks of the event loop, so that a loop that is late counts less, not more."""
+"""A wait for the disk is counted in ticks of the event loop of this length. A busy loop then counts less
+time, not more, so it cannot make the disk look slow."""
 TIMING_MS: Final = 6000
-"""How long the disk is timed after the last reason for it."""
+"""For how long the disk is timed after the last slow sync here, or the last request of another broker."""
 KEPT_MS: Final = 3000
-"""How long a report counts. In that time, a new controller has heard from every live broker."""
+"""For how long another broker's report counts. In that time, a new controller has heard from every live
+broker."""
 HAND_OVER_MS: Final = 10_000
-"""Between two attempts of a slow controller to let another voter lead."""
+"""The pause between two attempts of a slow controller to let another voter lead."""
 CANNOT_WRITE: Final = frozenset(
     {HealthProblemKind.DISK_FULL, HealthProblemKind.DISK_RESERVE, HealthProblemKind.OPEN_FILES}
 )
@@ -71,7 +76,7 @@ class SlowDisks:
             self._asks_until_ms = self._times_until_ms
 
     def report(self) -> DiskReport | None:
-        """Return the report for a heartbeat."""
+        """Return the report for a heartbeat, or None if there is nothing to say."""
         pending_ms = 0 if self._began_ms is None else self._now_ms() - self._began_ms
         has_cause = self._now_ms() < self._asks_until_ms
         report = self._latency.report(self._host.broker_id, pending_ms, has_cause=has_cause)
@@ -108,6 +113,9 @@ class SlowDisks:
             self._wake.clear()
 
     def _act(self, others: Sequence[DiskReport]) -> None:
+        """Report a slow disk as a health problem. If this broker is the controller, let another voter
+        lead.
+        """
         report = self.report()
         metadata = self._host.metadata
         if report is None or not report.is_slow:

@@ -1,4 +1,9 @@
-"""`millpond broker --alone`: the last broker of a cluster continues as a cluster of its own (rule 47)."""
+"""`millpond broker --alone`: the last broker of a cluster continues as a cluster of its own (rule 47).
+
+Nothing is changed while another voter is running, or if records would be lost without the administrator's
+consent. `core/cluster/takeover.py` decides what is missing, and what the new metadata are. `cluster_setup.py`
+runs `Takeover` before the broker opens its metadata.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ _log: Final = logging.getLogger(__name__)
 ANSWER_SECONDS_MAX: Final = 3.0
 """How long another voter may take to answer before it counts as lost."""
 GAPS_SHOWN: Final = 100
+"""How many partitions with missing records the report names."""
 
 Logs = dict[tuple[bytes, int], TopicPartition]
 """The names of logs, by the id of their topic and their number."""
@@ -198,7 +204,9 @@ async def losses_of(
 
 
 def take_over(store: Store, old: MetadataImage, me: Voter, random_id: bytes) -> MetadataImage:
-    """Durably replace the Raft log by a snapshot of `old` with `me` as the only broker. Return that."""
+    """Durably replace the Raft log by a snapshot of `old` with `me` as the only broker. Return the new
+    image.
+    """
     term = max(store.raft_log.term, old.controller_epoch) + 1
     image = taken_over(old, me, random_id, store.raft_log.last_index + 1)
     store.raft_log.set_term(term, None)
@@ -207,7 +215,9 @@ def take_over(store: Store, old: MetadataImage, me: Voter, random_id: bytes) -> 
 
 
 def end_takeover(files: Files, directory: DataDirectory) -> None:
-    """At a start without `--alone`, clear the takeover mark so that it works again. Raises OSError."""
+    """At a start without `--alone`, clear the mark of an earlier takeover, so that a later `--alone` takes
+    over again. Raises OSError.
+    """
     record = read_cluster_record(files, directory.path)
     if record is not None and record.started_alone:
         write_cluster_record(files, directory.path, replace(record, started_alone=False))

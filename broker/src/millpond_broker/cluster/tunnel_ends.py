@@ -1,4 +1,8 @@
-"""Knows which connections to this broker's client port are tunnels, and whose (rule N3)."""
+"""Knows which connections to this broker's client port are tunnels, and from which clients (rule N3).
+
+The broker that carries a tunnel announces it with a `TunnelNotice`, which `cluster/peer_requests.py` passes
+here. The modules of `rpc/` ask `origin_of`, so that they go by the client's address instead of that broker's.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from millpond_broker.peers.control_messages import Coordinated, Failed, TunnelNo
 NOTICE_SECONDS: Final = 60.0
 """How long a notice holds. The broker that carries a tunnel repeats it, and may die without a word."""
 NOTICES_MAX: Final = 1 << 16
+"""The limit for the notices that are kept, which bounds their memory."""
 
 
 class TunnelEnds:

@@ -1,6 +1,7 @@
 """The messages of control streams. Each request has a number, which its reply repeats.
 
-Both sides can send requests, several at a time; replies come in any order.
+Both sides can send requests, several at a time; replies come in any order. `peers/requests.py` sends and
+matches them, `cluster/peer_requests.py` answers them, and `rpc/peers/control_codec.py` encodes them.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ class HeartbeatRequest:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
-    """The answer to a heartbeat. `heard` is None if the broker is not the controller. `version` is that of
-    its image (rule 44).
+    """The answer to a heartbeat. `heard` is None if the answering broker is not the controller. `version` is
+    the version of that broker's image (rule 44), and `leader` the leader of the voters as far as it knows.
     """
 
     heard: HeartbeatResult | None
@@ -53,8 +54,8 @@ class HeartbeatReply:
     version: int
     leader: int | None
     everywhere: int = 0
-    """All other live brokers have the metadata up to this version. A broker that stops waits for it (rule
-    12)."""
+    """All other live brokers have the metadata up to this version. A broker that stops waits until this
+    includes the hand-over of its leaderships (rule 12)."""
     differs: bool = False
     """Whether the controller has a different image of the same version, which means that one of them is
     corrupt."""
@@ -78,7 +79,7 @@ class Pong:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapQuery:
-    """Asks another configured voter whether it has metadata, sent by a voter that has none."""
+    """Sent by a broker without metadata, to ask a configured voter whether there is a cluster yet."""
 
     voters: tuple[tuple[int, str], ...]
     """The (broker id, host:port) of all configured voters, sorted by id."""
@@ -86,8 +87,10 @@ class BootstrapQuery:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapReply:
-    """Answers a `BootstrapQuery`. `first` is the encoded first command of the cluster; None if there is none
-    yet. `refused` is the reason why the two voters cannot bootstrap a cluster together, for the log.
+    """Answers a `BootstrapQuery`.
+
+    `first` is the encoded command that made the asking broker a voter, usually the cluster's first; None if
+    there is none. `refused` says, for the log, why the two cannot bootstrap a cluster together now.
     """
 
     first: bytes | None
@@ -167,7 +170,7 @@ class ReplicaFetch:
     partition: int
     offset: int
     skips_damage: bool = False
-    """Asks for the first undamaged batches after the offset, if that is damaged (rule 52)."""
+    """If the batch at the offset is damaged, asks for the first undamaged batches after it (rule 52)."""
     wants_keys: bool = False
     """Asks for idempotency keys below the offset instead (rule 71)."""
     wants_producers: bool = False
@@ -176,8 +179,10 @@ class ReplicaFetch:
 
 @dataclass(frozen=True, slots=True)
 class TunnelNotice:
-    """Says that the connection from `source`, if any, carries the bytes of the client at `origin`. Answered
-    by `Coordinated`, with the host:port to which the client port is bound (rule N3).
+    """Says that the connection from `source` carries the bytes of the client at `origin` (rule N3).
+
+    It is answered by `Coordinated`, with the host:port to which the client port is bound. A notice with an
+    empty `source` only asks for that address.
     """
 
     source: str
@@ -186,7 +191,9 @@ class TunnelNotice:
 
 @dataclass(frozen=True, slots=True)
 class Coordinated:
-    """Answers a `FeatureQuestion` or a `ReplicaFetch`: the result, or the refusal."""
+    """Answers a `FeatureQuestion`, a `ReplicaFetch` or a `TunnelNotice`: the encoded result, or the
+    refusal.
+    """
 
     reply: bytes
     refused: Refused | None = None

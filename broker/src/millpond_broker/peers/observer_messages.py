@@ -1,6 +1,7 @@
 """The messages by which voters send committed metadata commands to brokers that do not vote.
 
-The broker that opens the stream sends the position at which to start; everything else comes from the voter.
+The broker that opens the stream (`metadata/observer.py`) sends the position at which to start. Everything
+else comes from the voter (`metadata/observer_feed.py`).
 """
 
 from __future__ import annotations

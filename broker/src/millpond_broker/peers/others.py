@@ -1,4 +1,8 @@
-"""Requests to any other broker, by its id: over one control stream for each broker."""
+"""Sends requests to any other broker by its id, over one control stream for each broker.
+
+The features (queues, schemas, transactions, jobs) use this to reach coordinators and leaders elsewhere, and
+replicas to fetch from each other.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ class OtherBrokers:
     """Sends requests to other brokers, and opens a control stream to each on first use."""
 
     def __init__(self, streams: PeerStreams | None, address_of: Callable[[int], str | None]) -> None:
-        """`streams` is None if there are no others."""
+        """`streams` is None if there are no other brokers."""
         self._streams = streams
         self._address_of = address_of
         self._clients: dict[int, ControlClient] = {}

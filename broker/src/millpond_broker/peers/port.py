@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Any, Final, NoReturn, Protocol, runtime_checkable
 
 ROUND_TRIPS_TO_ASK: Final = 7
-"""The round trips until a new stream has its first answer: TCP, TLS, the handshake, a direct connection, the
-request.
+"""How many round trips pass until a new stream has its first answer. They are those of TCP, TLS, the
+handshake, the move to a direct connection, and the request.
 """
 
 
@@ -25,7 +25,7 @@ class Purpose(enum.Enum):
     CONTROL = "control"
     """Requests and replies that are rare, such as probes and the bootstrap of a cluster."""
     CONTROLLER = "controller"
-    """Like QUESTIONS, for heartbeats and proposals. Opening it hardly waits for a direct connection."""
+    """Heartbeats and proposals. Like QUESTIONS, but opening it waits only briefly for a direct connection."""
     QUESTIONS = "questions"
     """Like CONTROL, for frequent requests between brokers. Older brokers treat it as CONTROL."""
     REPLICATION = "replication"

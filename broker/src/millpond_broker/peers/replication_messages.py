@@ -3,7 +3,7 @@ broker.
 
 The follower opens the stream, identifies itself, and then reports the position of each of its replicas that
 follow this leader. The bytes of batches are passed on from the leader's disk to the follower's without being
-copied into messages.
+copied into messages. `replication/follower_stream.py` and `replication/leader_stream.py` are the two ends.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from millpond_broker.core.replication.messages import Acknowledgement, Answer, P
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The first message of a stream. A leader keeps only the stream with the greatest (epoch, number) (rule
-    37).
+    """The first message of a stream. Of one follower's streams, a leader keeps only that with the greatest
+    (broker_epoch, number) (rule 37).
     """
 
     broker_id: int
@@ -34,7 +34,7 @@ class PositionReported:
     report: PositionReport
 
 
-@dataclass(slots=True)  # every send makes four, and a frozen one takes five times as long
+@dataclass(slots=True)  # not frozen: each send makes four of these, and a frozen one takes five times as long
 class Acknowledged:
     """A follower's acknowledgement of how far it has replicated one partition."""
 
@@ -61,7 +61,7 @@ class Answered:
     answer: Answer
 
 
-@dataclass(slots=True)  # every send makes four, and a frozen one takes five times as long
+@dataclass(slots=True)  # not frozen: each send makes four of these, and a frozen one takes five times as long
 class Pushed:
     """More of the leader's log. `data` has whole batches in order as they are stored, each with the leader's
     frame; it is empty if only offsets are sent.

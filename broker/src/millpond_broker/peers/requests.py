@@ -2,7 +2,9 @@
 
 A `ControlChannel` is one stream: it numbers its own requests, and passes those of the other side to a
 handler. A `ControlClient` keeps a channel to the broker that is currently the target, and opens another when
-the target changes.
+the target changes. `ask_once` opens a stream for a single request.
+
+Nothing here repeats a request. After `Unanswered`, the caller decides whether that is safe.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ def refuse_requests(_peer: Peer, question: Question) -> Reply:
 
 
 class ControlChannel:
-    """One control stream. `run` receives its messages; everything ends with it."""
+    """One control stream. `run` receives its messages, and when it returns, all requests have ended."""
 
     def __init__(self, stream: PeerStream, answer: Answer) -> None:
         self._stream = stream
@@ -199,6 +201,7 @@ class ControlClient:
             await asyncio.wait(self._running)
 
     async def _open_channel(self) -> ControlChannel:
+        """Return the channel to the current target, opening it if need be. Raises Unanswered."""
         async with self._opening:
             target = self._target()
             if self._is_closed or target is None:
