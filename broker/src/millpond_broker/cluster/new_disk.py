@@ -54,14 +54,14 @@ async def answer_new_disk(metadata: Metadata, streams: PeerStreams, peer: Peer) 
     if broker.directory_id:
         target = Target(broker.broker_id, broker.peer_address)
         try:
-            there = await ask_once(streams, target, Ping(), STEP_SECONDS_MAX)
+            reply = await ask_once(streams, target, Ping(), STEP_SECONDS_MAX)
         except Unanswered as error:
             reason = (
                 f"broker {broker.broker_id} can come back with an empty directory only at its own address,"
                 f" {broker.peer_address}: {error}"
             )
             return BootstrapReply(None, reason)
-        if there != Pong(peer.incarnation):
+        if reply != Pong(peer.incarnation):
             return None
     try:
         command = ForgetBroker(broker.broker_id, broker.directory_id, peer.directory_id)

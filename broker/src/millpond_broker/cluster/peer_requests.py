@@ -101,7 +101,8 @@ class PeerRequests:
     def me(self) -> Peer:
         """Return this broker's current identity."""
         metadata = self._metadata
-        return replace(self._me, cluster_id=(metadata.image.cluster_id or b"") if metadata else b"")
+        cluster_id = metadata.image.cluster_id if metadata else None
+        return replace(self._me, cluster_id=cluster_id or b"")
 
     def admit(self, peer: Peer) -> str | None:
         """Return the reason to refuse a connection from or to the peer, or None. A peer without a cluster is
@@ -117,11 +118,19 @@ class PeerRequests:
             return f"it belongs to cluster {peer.cluster_id.hex()}, this broker to {image.cluster_id.hex()}"
         broker = image.brokers.get(peer.broker_id)
         voter = image.voters.get(peer.broker_id)
-        disk = broker.directory_id if broker else voter.directory_id if voter else peer.directory_id
-        if not disk:
+        if broker is not None:
+            bound_directory = broker.directory_id
+        elif voter is not None:
+            bound_directory = voter.directory_id  # a voter that has not registered yet
+        else:
+            bound_directory = peer.directory_id  # a new broker id may have any directory
+        if not bound_directory:
             return f"the data directory of broker {peer.broker_id} was forgotten; start it with an empty one"
-        if disk != peer.directory_id:
-            return f"broker id {peer.broker_id} belongs to data directory {disk}, not {peer.directory_id}"
+        if bound_directory != peer.directory_id:
+            return (
+                f"broker id {peer.broker_id} belongs to data directory {bound_directory}, not"
+                f" {peer.directory_id}"
+            )
         return None
 
     # --- control streams ----------------------------------------------------------------------------------
@@ -130,17 +139,17 @@ class PeerRequests:
         """Answer the requests on a control stream until it is closed. If the stream has carried heartbeats,
         the controller then checks whether their broker is still alive (rule 39).
         """
-        has_beaten = False
+        has_carried_heartbeats = False
 
         def answer(peer: Peer, question: Question) -> Reply | Awaitable[Reply]:
-            nonlocal has_beaten
-            has_beaten |= isinstance(question, HeartbeatRequest)
+            nonlocal has_carried_heartbeats
+            has_carried_heartbeats |= isinstance(question, HeartbeatRequest)
             return self._answer(peer, question)
 
         try:
             await ControlChannel(stream, answer).run()
         finally:
-            if has_beaten and self._controller is not None:
+            if has_carried_heartbeats and self._controller is not None:
                 self._controller.connection_closed(stream.peer.broker_id)
 
     def _answer(self, peer: Peer, question: Question) -> Reply | Awaitable[Reply]:
@@ -157,21 +166,17 @@ class PeerRequests:
         if not peer.cluster_id:
             return Failed("a broker without metadata can only send bootstrap queries")
         if isinstance(question, ReadyToVote | HandOver):
-            return self._change_seat(question)
+            return self._change_voter_role(question)
         if isinstance(question, FeatureQuestion):
-            return (
-                Failed("it has no queues") if self._serve_features is None else self._serve_features(question)
-            )
+            if self._serve_features is None:
+                return Failed("it has no queues")
+            return self._serve_features(question)
         if isinstance(question, TunnelNotice):
             return self._tunnel_ends.answer(question)
         if isinstance(question, LagQuery):
             return self._lags(question)
         if isinstance(question, ReplicaFetch):
-            return (
-                Failed("it has no partitions")
-                if self._partitions is None
-                else self._partitions.serve_fetch(question)
-            )
+            return self._serve_fetch(question)
         if isinstance(question, HeartbeatRequest):
             if question.heartbeat.broker_id != peer.broker_id:
                 return Failed("the heartbeat has the id of another broker")
@@ -182,28 +187,40 @@ class PeerRequests:
         return self._propose(self._metadata, question)
 
     async def _bootstrap(self, answer: AnswerBootstrap, peer: Peer, question: BootstrapQuery) -> Reply:
+        """Answer a broker that has no metadata. `answer` gives the ordinary reply."""
         metadata = self._metadata
-        if metadata is not None and not metadata.has_caught_up:
-            # The peer takes an answer as final. A voter's own disk never waits: the majority may need it.
+        if metadata is None:
+            reply = answer(peer, question)
+            if isinstance(reply, BootstrapReply) and (reply.first or reply.without_you):
+                # The metadata log was opened a moment ago, and may be outdated.
+                return BootstrapReply(None, "it is starting")
+            return reply
+        if not metadata.has_caught_up:
+            # The peer takes an answer as final, so it must not come from outdated metadata. The exception is
+            # a voter with the directory that the metadata know: catching up may need it for a majority.
             voter = metadata.image.voters.get(peer.broker_id)
             if voter is None or voter.directory_id != peer.directory_id:
                 return BootstrapReply(
                     None, "it has not caught up with a majority of the voters since its start"
                 )
-        if metadata is not None and metadata.streams is not None and has_new_disk(metadata.image, peer):
-            return await answer_new_disk(metadata, metadata.streams, peer) or answer(peer, question)
-        reply = answer(peer, question)
-        if metadata is None and isinstance(reply, BootstrapReply) and (reply.first or reply.without_you):
-            return BootstrapReply(None, "it is starting")  # its log was opened a moment ago
-        return reply
+        if metadata.streams is not None and has_new_disk(metadata.image, peer):
+            new_disk_reply = await answer_new_disk(metadata, metadata.streams, peer)
+            if new_disk_reply is not None:
+                return new_disk_reply
+        return answer(peer, question)
 
-    def _change_seat(self, question: ReadyToVote | HandOver) -> Reply | Awaitable[Reply]:
+    def _change_voter_role(self, question: ReadyToVote | HandOver) -> Reply | Awaitable[Reply]:
         if self._voter_role is None:
             return Failed("this broker runs as the only voter")
         if isinstance(question, ReadyToVote):
             return self._voter_role.make_ready()
         self._voter_role.hand_over()
         return Pong(self._me.incarnation)
+
+    def _serve_fetch(self, question: ReplicaFetch) -> Reply | Awaitable[Reply]:
+        if self._partitions is None:
+            return Failed("it has no partitions")
+        return self._partitions.serve_fetch(question)
 
     async def _lags(self, question: LagQuery) -> Reply:
         if self._lag_reader is None:

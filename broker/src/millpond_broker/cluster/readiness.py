@@ -32,7 +32,9 @@ async def features_enabled(metadata: Metadata) -> None:
     completes a new cluster. The first clients would otherwise be told to upgrade their brokers.
     """
     image = metadata.image
-    if image.brokers.keys() >= set(image.voters) and (len(image.brokers) == 1 or not image.topics):
+    have_all_voters_registered = image.brokers.keys() >= set(image.voters)
+    is_alone_or_new = len(image.brokers) == 1 or not image.topics
+    if have_all_voters_registered and is_alone_or_new:
         with suppress(TimeoutError):
             async with asyncio.timeout(FEATURES_SECONDS_MAX):
                 await metadata.wait(lambda image: image.feature_level >= FEATURE_LEVEL)
@@ -69,10 +71,10 @@ class Readiness:
 
     def why_not_ready(self) -> str | None:
         """Return the reason why this broker is not ready, or None."""
-        seconds = self.out_of_session_seconds()
+        out_of_session = self.out_of_session_seconds()
         unheard = self.unheard_seconds()
-        if seconds <= UNREADY_SECONDS:
+        if out_of_session <= UNREADY_SECONDS:
             return None
         if unheard > CURRENT_SECONDS_MAX:
             return f"out of touch: no controller has answered for {unheard:.0f} s"
-        return f"fenced for {seconds:.0f} s: it has left the cluster or is catching up"
+        return f"fenced for {out_of_session:.0f} s: it has left the cluster or is catching up"

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond_broker.cluster.controller import ControllerHost
 from millpond_broker.core.cluster.disk_latency import SLOW_MS_MIN, DiskLatency, DiskReport, Sample
@@ -38,6 +38,13 @@ CANNOT_WRITE: Final = frozenset(
 )
 
 
+class _HeardReport(NamedTuple):
+    """Another broker's report, and when it arrived."""
+
+    report: DiskReport
+    heard_at_ms: int
+
+
 class SlowDisks:
     """Finds out whether this broker's disk is slow, and learns which others are. `run` is its task."""
 
@@ -60,18 +67,26 @@ class SlowDisks:
         self._hand_over = hand_over
         self._latency = DiskLatency()
         self.is_stopping = False
-        # The reports of the other brokers by id, with the time of their arrival.
-        self._others: dict[int, tuple[DiskReport, int]] = {}
+        self._others: dict[int, _HeardReport] = {}
+        """The latest reports of the other brokers, by their ids."""
         self._was_sync_slow = False
         self._began_ms: int | None = None
-        self._times_until_ms = self._asks_until_ms = self._hands_over_at_ms = self._now_ms()
+        """When the timed write in progress began."""
+        now_ms = self._now_ms()
+        self._times_until_ms = now_ms
+        """Until when the disk is timed."""
+        self._asks_until_ms = now_ms
+        """Until when this broker has a cause of its own to ask the others to time their disks."""
+        self._hands_over_at_ms = now_ms
+        """The earliest time of the next attempt to let another voter lead."""
         self._wake = asyncio.Event()
 
     def synced(self, seconds: float) -> None:
         """Note how long a sync of logs took. Two long ones in a row are a reason to time the disk."""
         was_slow = self._was_sync_slow
         self._was_sync_slow = seconds * 1000 >= SLOW_MS_MIN
-        if was_slow and self._was_sync_slow and self._host.streams is not None:
+        is_second_in_a_row = was_slow and self._was_sync_slow
+        if is_second_in_a_row and self._host.streams is not None:  # a broker alone has nobody to compare with
             self._keep_timing()
             self._asks_until_ms = self._times_until_ms
 
@@ -80,20 +95,25 @@ class SlowDisks:
         pending_ms = 0 if self._began_ms is None else self._now_ms() - self._began_ms
         has_cause = self._now_ms() < self._asks_until_ms
         report = self._latency.report(self._host.broker_id, pending_ms, has_cause=has_cause)
-        if not self._latency.is_slow and any(each.is_slow for each, _ in self._others.values()):
-            kinds = {each.kind for each in self._partitions.health_monitor.current}
-            if self.is_stopping or kinds & CANNOT_WRITE:
+        if not self._latency.is_slow and any(heard.report.is_slow for heard in self._others.values()):
+            # The leaders must not count on this broker in place of the slow one, if it will not be writing.
+            problems = {problem.kind for problem in self._partitions.health_monitor.current}
+            if self.is_stopping or problems & CANNOT_WRITE:
                 return DiskReport(self._host.broker_id, 0, asks=False, is_slow=False, needs_relief=True)
         return report
 
     def heard(self, reports: Sequence[DiskReport]) -> None:
         """Take the other brokers' reports from the controller's answer."""
         now_ms = self._now_ms()
-        self._others = self._recent() | {each.broker_id: (each, now_ms) for each in reports}
-        known = [*(each for each, _ in self._others.values()), *filter(None, [self.report()])]
-        slow = frozenset(each.broker_id for each in known if each.is_slow)
-        self._partitions.avoid(slow, slow.union(each.broker_id for each in known if each.needs_relief))
-        if any(each.asks for each in reports):
+        self._others = self._recent() | {report.broker_id: _HeardReport(report, now_ms) for report in reports}
+        known = [heard.report for heard in self._others.values()]
+        own = self.report()
+        if own is not None:
+            known.append(own)
+        slow = frozenset(report.broker_id for report in known if report.is_slow)
+        unhealthy = slow.union(report.broker_id for report in known if report.needs_relief)
+        self._partitions.avoid(slow, unhealthy)
+        if any(report.asks for report in reports):
             self._keep_timing()
 
     async def run(self) -> None:
@@ -102,11 +122,11 @@ class SlowDisks:
             await self._wake.wait()
             while self._latency.is_slow or self._now_ms() < self._times_until_ms:
                 sample = await self._sample()
-                others = [each for each, _ in self._recent().values() if not each.needs_relief]
+                others = [heard.report for heard in self._recent().values() if not heard.report.needs_relief]
                 if sample is None:
                     self._latency.forget()
                 else:
-                    self._latency.add(sample, [each.sync_ms for each in others])
+                    self._latency.add(sample, [report.sync_ms for report in others])
                 self._act(others)
                 await asyncio.sleep(PAUSE_SECONDS)
             self._latency.forget()
@@ -124,8 +144,12 @@ class SlowDisks:
         self._partitions.health_monitor.report(
             HealthProblemKind.DISK_SLOW, reason=f"a sync takes {report.sync_ms:,} ms"
         )
-        has_relief = any(not each.is_slow and each.broker_id in metadata.image.voters for each in others)
-        if self._hand_over and metadata.log.term and has_relief and self._now_ms() >= self._hands_over_at_ms:
+        if self._hand_over is None or not metadata.log.term:
+            return
+        has_quick_voter = any(
+            not other.is_slow and other.broker_id in metadata.image.voters for other in others
+        )
+        if has_quick_voter and self._now_ms() >= self._hands_over_at_ms:
             self._hands_over_at_ms = self._now_ms() + HAND_OVER_MS
             self._hand_over()
 
@@ -156,8 +180,13 @@ class SlowDisks:
             file.write_at(0, [b"%20d\n" % self._now_ms()])
             file.sync()
 
-    def _recent(self) -> dict[int, tuple[DiskReport, int]]:
-        return {key: each for key, each in self._others.items() if self._now_ms() - each[1] < KEPT_MS}
+    def _recent(self) -> dict[int, _HeardReport]:
+        """Return the reports of other brokers that still count."""
+        return {
+            broker_id: heard
+            for broker_id, heard in self._others.items()
+            if self._now_ms() - heard.heard_at_ms < KEPT_MS
+        }
 
     def _keep_timing(self) -> None:
         self._times_until_ms = self._now_ms() + TIMING_MS

@@ -92,23 +92,28 @@ class Takeover:
                 raise DryRunEnded
             return
         try:
-            image, found, logs = await on_disk(self.disk, self.directory, self._inspect_data_directory)
+            image, all_gaps, logs = await on_disk(self.disk, self.directory, self._inspect_data_directory)
             await self._check_others_are_lost(image)
             alone.say(f"verifying all records in {path}")
-            found = sorted([*found, *await losses_of(self.files, self.directory, self.disk, image, logs)])
+            all_gaps = sorted(
+                [*all_gaps, *await losses_of(self.files, self.directory, self.disk, image, logs)]
+            )
             await self._check_others_are_lost(image)  # one may have started meanwhile
-            self._report_gaps_and_check_consent(alone, found)
+            self._report_gaps_and_check_consent(alone, all_gaps)
             await on_disk(self.disk, self.directory, lambda: self._rewrite_metadata(random_id))
         except (RaftLogDamaged, RaftLogFailed) as error:
             raise StorageFailed(path=str(path), reason=str(error)) from None
-        event(_log, logging.WARNING, "taken_over", broker=self.me.broker_id, partitions_in_doubt=len(found))
+        event(
+            _log, logging.WARNING, "taken_over", broker=self.me.broker_id, partitions_in_doubt=len(all_gaps)
+        )
 
     def _inspect_data_directory(self) -> tuple[MetadataImage, list[Gap], Logs]:
         """Return the metadata, what is missing according to them, and the logs on the disk."""
         if not is_formatted(self.files, self.directory.path):
             reason = "it has no metadata: only a broker that was a voter can go on alone"
             raise NotADataDirectory(path=str(self.directory.path), reason=reason)
-        with closing((store := Store.open(self.files, self.directory.path)).raft_log):
+        store = Store.open(self.files, self.directory.path)
+        with closing(store.raft_log):
             image = replayed(store)
         broker = image.brokers.get(self.me.broker_id)
         if broker is None or broker.directory_id != self.me.directory_id:
@@ -134,39 +139,45 @@ class Takeover:
                 return stream.peer.cluster_id == image.cluster_id
             return False
 
-        others = [each for each in voter_addresses(image) if each[0] != self.me.broker_id]
-        answers = await asyncio.gather(*(has_metadata(*each) for each in others))
-        if running := [
-            broker_id for (broker_id, _), is_there in zip(others, answers, strict=True) if is_there
-        ]:
+        others = [
+            (broker_id, address)
+            for broker_id, address in voter_addresses(image)
+            if broker_id != self.me.broker_id
+        ]
+        answers = await asyncio.gather(*(has_metadata(broker_id, address) for broker_id, address in others))
+        running = [
+            broker_id for (broker_id, _), is_running in zip(others, answers, strict=True) if is_running
+        ]
+        if running:
             raise InvalidRequest(
                 reason=f"broker {running[0]} of this cluster is running. Start this one without --alone; if"
                 " the two have no majority, stop both and take over with the one that has more"
             )
 
-    def _report_gaps_and_check_consent(self, alone: Alone, found: list[Gap]) -> None:
+    def _report_gaps_and_check_consent(self, alone: Alone, all_gaps: list[Gap]) -> None:
         alone.say(
             f"broker {self.me.broker_id} goes on alone. Whatever the others accepted after it had stopped or"
             " was cut off is missing: records, topics, and changes of rights."
         )
-        for gap in found[:GAPS_SHOWN]:
+        for gap in all_gaps[:GAPS_SHOWN]:
             alone.say(f"  {gap.partition} {gap.reason}")
-        if len(found) > GAPS_SHOWN:
-            alone.say(f"  and {len(found) - GAPS_SHOWN:,} more partitions")
-        if not found:
+        if len(all_gaps) > GAPS_SHOWN:
+            alone.say(f"  and {len(all_gaps) - GAPS_SHOWN:,} more partitions")
+        if not all_gaps:
             alone.say("  It was in sync for every partition, and its logs are whole.")
         if alone.is_dry_run:
             raise DryRunEnded
-        if found and not alone.loses_records:
+        if all_gaps and not alone.loses_records:
             raise InvalidRequest(
                 reason="nothing was changed; to go on without these records, add --lose-records"
             )
 
     def _rewrite_metadata(self, random_id: bytes) -> None:
         """Rewrite the metadata for the new cluster. After a crash, the same command repeats this."""
-        with closing((store := Store.open(self.files, self.directory.path)).raft_log):
+        store = Store.open(self.files, self.directory.path)
+        with closing(store.raft_log):
             image = take_over(store, replayed(store), self.me, random_id)
-        assert image.cluster_id is not None, "it has a new one"
+        assert image.cluster_id is not None, "the takeover has made a new cluster id"
         record = ClusterRecord(image.cluster_id, DirectoryRole.VOTER, started_alone=True)
         write_cluster_record(self.files, self.directory.path, record)
 
@@ -186,7 +197,7 @@ async def losses_of(
     journal = await on_disk(disk, directory, partial(Journal, files, directory))
     marks = await on_disk(disk, directory, partial(copies_in, files, directory.path))
     reason = "may lack the records of the last seconds before a crash: the journal was damaged"
-    found = [Gap("any partition", reason) for mark in marks if mark.name == DAMAGED_JOURNAL]
+    losses = [Gap("any partition", reason) for mark in marks if mark.name == DAMAGED_JOURNAL]
 
     def loss_of(log: Path) -> str | None:
         try:
@@ -199,8 +210,8 @@ async def losses_of(
         if topic_id in image.topics:
             read = partial(loss_of, directory.log_directory(name, topic_id.hex()))
             if (loss := await on_disk(disk, directory, read)) is not None:
-                found.append(Gap(f"{name.topic}-{number}", f"lacks records: {loss}", (topic_id, number)))
-    return found
+                losses.append(Gap(f"{name.topic}-{number}", f"lacks records: {loss}", (topic_id, number)))
+    return losses
 
 
 def take_over(store: Store, old: MetadataImage, me: Voter, random_id: bytes) -> MetadataImage:

@@ -43,7 +43,8 @@ class OtherBrokers:
         return answer.reply
 
     def _client(self, broker_id: int) -> ControlClient:
-        if (client := self._clients.get(broker_id)) is None:
+        client = self._clients.get(broker_id)
+        if client is None:
             assert self._streams is not None, "there are other brokers"
 
             def target() -> Target | None:

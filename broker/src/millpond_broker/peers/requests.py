@@ -63,7 +63,7 @@ class ControlChannel:
         self._answer = answer
         self._waiting: dict[int, asyncio.Future[Reply]] = {}  # at most QUESTIONS_MAX
         self._answering: set[asyncio.Task[None]] = set()  # at most QUESTIONS_MAX
-        self._asked = 0
+        self._last_number = 0
         self.is_over = False
 
     @property
@@ -90,8 +90,8 @@ class ControlChannel:
             raise Unanswered("the stream has ended", was_asked=False)
         if len(self._waiting) >= QUESTIONS_MAX:
             raise Unanswered(f"the limit of {QUESTIONS_MAX} unanswered requests is reached", was_asked=False)
-        self._asked += 1
-        number = self._asked
+        self._last_number += 1
+        number = self._last_number
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._waiting[number] = reply
         try:
@@ -115,8 +115,10 @@ class ControlChannel:
         for message in messages:
             if isinstance(message, Asked):
                 self._handle_request(message)
-            elif (waiting := self._waiting.get(message.number)) is not None and not waiting.done():
-                waiting.set_result(message.reply)
+            else:
+                reply = self._waiting.get(message.number)
+                if reply is not None and not reply.done():  # else its request has timed out or failed
+                    reply.set_result(message.reply)
 
     def _handle_request(self, asked: Asked) -> None:
         if len(self._answering) >= QUESTIONS_MAX:
@@ -150,6 +152,13 @@ class Target(NamedTuple):
     address: str
 
 
+class _OpenChannel(NamedTuple):
+    """A channel, and the broker to which it leads."""
+
+    target: Target
+    channel: ControlChannel
+
+
 class ControlClient:
     """Sends requests to the broker that `target` currently returns, on one stream."""
 
@@ -163,7 +172,7 @@ class ControlClient:
         self._target = target
         self._purpose = purpose
         self._opening = asyncio.Lock()
-        self._open: tuple[Target, ControlChannel] | None = None
+        self._open: _OpenChannel | None = None
         self._running: set[asyncio.Task[None]] = set()  # the current channel, and those that are ending
         self._is_closed = False
 
@@ -177,20 +186,20 @@ class ControlClient:
         give_up_at = loop.time() + seconds
         try:
             async with asyncio.timeout_at(give_up_at):
-                conversation = await self._open_channel()
+                channel = await self._open_channel()
         except TimeoutError:
             raise Unanswered(f"no stream within {seconds:.3g} s", was_asked=False) from None
-        return await conversation.ask(question, max(0.0, give_up_at - loop.time()))
+        return await channel.ask(question, max(0.0, give_up_at - loop.time()))
 
     def follow(self) -> None:
         """Stop waiting for replies of the previous target, if the target has changed."""
-        if self._open is not None and self._open[0] != self._target():
+        if self._open is not None and self._open.target != self._target():
             self.hang_up()
 
     def hang_up(self) -> None:
         """Close the stream. The next request opens another."""
         if self._open is not None:
-            self._open[1].close()
+            self._open.channel.close()
             self._open = None
 
     async def close(self) -> None:
@@ -206,28 +215,30 @@ class ControlClient:
             target = self._target()
             if self._is_closed or target is None:
                 raise Unanswered("no broker is known that could answer", was_asked=False)
-            if self._open is not None and self._open[0] == target and not self._open[1].is_over:
-                return self._open[1]
+            if self._open is not None:
+                open_target, channel = self._open
+                if open_target == target and not channel.is_over:
+                    return channel
             self.hang_up()
             try:
                 stream = await self._streams.open(*target, self._purpose, OPEN_SECONDS_MAX)
             except PeerUnreachable as error:
                 raise Unanswered(f"broker {target.broker_id}: {error}", was_asked=False) from None
-            conversation = ControlChannel(stream, refuse_requests)
+            channel = ControlChannel(stream, refuse_requests)
             # This object owns the task: `close` awaits it.
-            task = asyncio.Task(conversation.run(), name=f"control channel to broker {target.broker_id}")
+            task = asyncio.Task(channel.run(), name=f"control channel to broker {target.broker_id}")
             self._running.add(task)
             task.add_done_callback(self._running.discard)
-            self._open = target, conversation
+            self._open = _OpenChannel(target, channel)
             if self._is_closed:  # closed while the stream was opened
                 self.hang_up()
-            return conversation
+            return channel
 
 
 async def ask_once(streams: PeerStreams, target: Target, question: Question, seconds: float) -> Reply:
     """Send one request on a stream of its own, with a time-out for everything. Raises Unanswered."""
-    line = ControlClient(streams, lambda: target)
+    client = ControlClient(streams, lambda: target)
     try:
-        return await line.ask(question, seconds)
+        return await client.ask(question, seconds)
     finally:
-        await line.close()
+        await client.close()
