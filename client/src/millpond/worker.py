@@ -140,7 +140,7 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
         self._time_limit = time_limit
         self._begins_at_end = start == "end"
         self._stops_at_end = stop == "end"
-        self._taking = MessageSource(
+        self._source = MessageSource(
             connection,
             topics,
             WorkerOptions(
@@ -158,13 +158,13 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
             weights=weights_of(priorities),
         )
         if connection.telemetry.tracer is not None:
-            self._taking.take = traced(self._taking.take, connection.telemetry.tracer, group)
-        self._take = self._taking.take
+            self._source.take = traced(self._source.take, connection.telemetry.tracer, group)
+        self._take = self._source.take
         self._replies = Replies(lambda: Producer(connection)._opened())  # noqa: SLF001 - the equivalent of awaiting it
-        self._part = WorkerPart(self.run, self._taking.end)
-        self._unyielded = 0
+        self._part = WorkerPart(self.run, self._source.end)
+        self._calls_since_yield = 0
         self._is_closed = False
-        self._is_left_to_run = False
+        self._is_close_pending = False
         """Whether a handler has called `close`, which `run` then completes."""
         self._has_ended = asyncio.Event()
 
@@ -175,10 +175,10 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
             await catch_up(self._connection, deadline)
         for topic in self._topics:
             await self._connection.topic(topic, deadline)
-        tells_end = self._begins_at_end and not await begin_at_end(
+        sends_end_offsets = self._begins_at_end and not await begin_at_end(
             self._connection, self._group, self._topics
         )
-        await self._taking.open(begins_at_end=tells_end, stops_at_end=self._stops_at_end)
+        await self._source.open(begins_at_end=sends_end_offsets, stops_at_end=self._stops_at_end)
 
     async def close(self, timeout: Duration | None = None) -> None:
         """Stop taking messages, release those that have not started, and wait for running handlers.
@@ -194,9 +194,9 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
 
     async def _close(self, timeout: float | None, thread: int | None = None) -> None:
         """Close the worker. `thread`: the caller's thread, if that is not the event loop's."""
-        if self._taking.is_from_handler(thread):
-            self._is_left_to_run = True
-            self._taking.end()
+        if self._source.is_from_handler(thread):
+            self._is_close_pending = True
+            self._source.end()
             return
         if self._is_closed:  # another task is closing the worker, and may need some time
             with suppress(TimeoutError):
@@ -205,9 +205,9 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
             return
         self._is_closed = True
         self._connection.release(self)
-        self._taking.end()
+        self._source.end()
         try:
-            await self._taking.close(timeout)
+            await self._source.close(timeout)
         finally:  # also if this call is cancelled
             await self._replies.close()
             self._has_ended.set()
@@ -215,7 +215,7 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
     @property
     def finished(self) -> bool:
         """Whether no more messages will arrive: the worker is closed, or reached its end with stop="end"."""
-        return self._taking.is_over
+        return self._source.is_over
 
     def troubles(self) -> list[str]:
         """Return the problems that block the worker; none while it gets messages or is connected and idle.
@@ -223,7 +223,7 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
         For health checks: this may be called in any thread, even while the event loop is blocked. A handler
         that is still running after its time limit is one such problem.
         """
-        return self._taking.health_problems()
+        return self._source.health_problems()
 
     # --- messages --------------------------------------------------------------------------------------
 
@@ -259,27 +259,27 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
             handler, self._concurrency, self._time_limit, self._replies.send, arounds, **options
         )
         grace = seconds(grace, "grace")
-        if self._taking.is_over:
+        if self._source.is_over:
             await asyncio.sleep(0)  # a program that calls this in a loop must not block the event loop
             return
         await self  # opens the worker, if it is not open yet
-        with on_sigterm(self._taking.end, self._connection.loop):
-            await self._taking.run(work, grace)
-        if self._is_left_to_run:
+        with on_sigterm(self._source.end, self._connection.loop):
+            await self._source.run(work, grace)
+        if self._is_close_pending:
             await self._close(None)
 
     def __aiter__(self) -> Worker[K, V]:
         return self
 
     async def __anext__(self) -> Message[K, V]:
-        self._unyielded += 1
-        if self._unyielded >= YIELD_MESSAGES:
-            self._unyielded = 0
+        self._calls_since_yield += 1
+        if self._calls_since_yield >= YIELD_MESSAGES:
+            self._calls_since_yield = 0
             await asyncio.sleep(0)
         message = self._take()
         if message is None:
             await self
-            message = await self._taking.next()
+            message = await self._source.next()
             if message is None:
                 raise StopAsyncIteration
         return message
@@ -290,7 +290,7 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
         if self._is_closed:
             raise ClientClosed(what="worker")
         await self
-        return await self._taking.poll(max_messages, timeout)
+        return await self._source.poll(max_messages, timeout)
 
 
 def _check_choice(key: str, value: object, choices: tuple[object, ...]) -> None:

@@ -200,7 +200,7 @@ async def test_a_poll_that_is_cancelled_takes_no_messages_along(client: Client, 
     await send(client, two_partitions, b"1", b"2", partition=0)
     async with client.worker(two_partitions, group="g", concurrency=2) as worker:
         (first,) = await worker.poll(1, timeout=WAIT_SECONDS)
-        await until(lambda: worker._taking._prefetcher.ready)
+        await until(lambda: worker._source._prefetcher.ready)
         async with asyncio.TaskGroup() as tasks:
             polling = tasks.create_task(worker.poll(1))
             await asyncio.sleep(0)

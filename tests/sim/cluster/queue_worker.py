@@ -72,7 +72,7 @@ class WorkerProcess(SdkProcess):
                 async with client.worker(
                     STEADY, group=GROUP, concurrency=habits.concurrency, retries=habits.retries
                 ) as worker:
-                    self.worker_id = worker._taking._working._worker.worker_id
+                    self.worker_id = worker._source._streams._worker.worker_id
                     if habits.takes == "handler":
                         await self._handle_all(worker)
                     else:

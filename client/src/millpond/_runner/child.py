@@ -69,7 +69,7 @@ class _RemoteLease:
         return self.was_cancelled
 
     def note(self, *items: object) -> None:
-        """Pass something to the `Work.hear` of the worker's process."""
+        """Pass something to the `Work.on_note` of the worker's process."""
         self._child.send("note", self.number, *items)
 
     def defer(self, message: Message[Any, Any]) -> None:
@@ -126,7 +126,7 @@ class _Child:
         self._questions: dict[int, Future[None]] = {}
         self._leases: dict[int, _RemoteLease] = {}
         """The leases of the jobs that have not ended, by number."""
-        self._asked = 0
+        self._last_question = 0
 
     async def run(self, handler: Any, arounds: tuple[Any, ...], on_start: Any) -> None:
         """Run jobs until the worker closes the connection."""
@@ -140,9 +140,9 @@ class _Child:
             self._reply if setup.has_requests else None,
             (self._report_job_end, *arounds),
             on_start,
-            tell=self._report_failure,
+            on_failure=self._report_failure,
         )
-        handlers = await running.made(self, work)
+        handlers = await running.create_handlers(self, work)
         with selectors.DefaultSelector() as selector:
             selector.register(self._connection, selectors.EVENT_READ)
             loop.add_reader(self._connection, self._read_from_worker, selector, handlers)
@@ -208,8 +208,8 @@ class _Child:
         """Send a request to the worker's process, from any thread. Return a future for the answer."""
         answer: Future[None] = Future()
         with self._sending:
-            self._asked += 1
-            question = self._asked
+            self._last_question += 1
+            question = self._last_question
         self._questions[question] = answer
         self.send(what, question, *items)
         return answer
@@ -245,14 +245,14 @@ class _Child:
 
     def _add_job(self, number: int, data: bytes) -> None:
         try:
-            record, headers, facts, holder = _Unpickler(data, self._setup.main).load()
+            record, headers, attributes, lease_facts = _Unpickler(data, self._setup.main).load()
         except Exception as error:  # the program's own value
             self.send("settle", number, "nack", None, reason_of(error))
             self.send("ended", number, 0)
             return
         message = tuple.__new__(_Message, (*record, headers or NO_HEADERS))
-        vars(message).update(facts)
-        message.lease = self._leases[number] = _RemoteLease(self, number, holder)
+        vars(message).update(attributes)
+        message.lease = self._leases[number] = _RemoteLease(self, number, lease_facts)
         self._ready.append(message)
 
 
@@ -266,17 +266,17 @@ def main(*from_parent: str) -> None:
     signal.signal(signal.SIGINT, _ignore_stop_signal)
     with forks.guarded(), ExitStack() as stack:
         sockets = _system.join_parent(*from_parent)
-        for each in sockets:
-            stack.enter_context(each)
-            stack.enter_context(forks.private(each))
+        for inherited in sockets:
+            stack.enter_context(inherited)
+            stack.enter_context(forks.private(inherited))
         connection = sockets[0]
         connection.setblocking(True)
-        frames, found = Frames(), list[tuple[Any, ...]]()
-        while not found:
+        frames, first_messages = Frames(), list[tuple[Any, ...]]()
+        while not first_messages:
             if not (data := connection.recv(READ_BYTES)):
                 return
-            found += frames.add(data)
-        setup: Setup = found[0][0]
+            first_messages += frames.add(data)
+        setup: Setup = first_messages[0][0]
         sys.argv[:] = setup.main.pop("sys_argv")
         try:
             handler, arounds, on_start = _Unpickler(setup.functions, setup.main).load()

@@ -47,7 +47,7 @@ class Failures:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
-        self._told_at: dict[Place, float] = {}
+        self._logged_at: dict[Place, float] = {}
         self._counts: Counter[Place] = Counter()
         """The failures that were not logged. While there are any, `log_counts` is due."""
         self._timer: asyncio.TimerHandle | None = None
@@ -65,15 +65,15 @@ class Failures:
     ) -> None:
         now = self._loop.time()
         with self._lock:
-            if now < self._told_at.get(place, -math.inf) + AGAIN_SECONDS:
+            if now < self._logged_at.get(place, -math.inf) + AGAIN_SECONDS:
                 if not self._counts:
                     with suppress(RuntimeError):  # an abandoned thread has outlived the loop
                         self._loop.call_soon_threadsafe(self._start_timer)
                 self._counts[place] += 1
                 return
-            if len(self._told_at) >= PLACES_MAX:
-                self._told_at.clear()
-            self._told_at[place] = now
+            if len(self._logged_at) >= PLACES_MAX:
+                self._logged_at.clear()
+            self._logged_at[place] = now
         if error is not None and "\\ud" in (whole := described(error).traceback):
             error, text = None, f"\n{whole}"  # a file of UTF-8 would refuse half of a surrogate pair
         what = "message %s has failed at attempt %d%s"

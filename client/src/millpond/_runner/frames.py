@@ -62,6 +62,6 @@ class Frames:
             end = _LENGTH.size + _LENGTH.unpack_from(self._data)[0]
             if len(self._data) < end:
                 return
-            found = self._data[_LENGTH.size : end]
+            pickled = self._data[_LENGTH.size : end]
             del self._data[:end]
-            yield pickle.loads(found)  # noqa: S301 - from our own parent or child
+            yield pickle.loads(pickled)  # noqa: S301 - from our own parent or child

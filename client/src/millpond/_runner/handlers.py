@@ -94,9 +94,9 @@ class Work:
     """The hooks around the handler, the outermost first."""
     on_start: Callable[[], object] | None = None
     pool: Pool | None = None
-    tell: Callable[[Message[Any, Any], BaseException], None] | None = None
+    on_failure: Callable[[Message[Any, Any], BaseException], None] | None = None
     """Takes a failure in place of the log. Called in any thread."""
-    hear: Callable[..., None] | None = None
+    on_note: Callable[..., None] | None = None
     """Called with a message, and the note that its handler has sent from a process of the pool."""
 
 
@@ -132,8 +132,8 @@ class Handlers:
         """The context that each job starts with a copy of."""
         self._tasks = Tasks("worker")
         self._failures = Failures()
-        self._tell = work.tell or self._failures.tell
-        self._left = asyncio.Event()
+        self._on_failure = work.on_failure or self._failures.tell
+        self._executor_ended = asyncio.Event()
         """Set when an executor has ended."""
         self._is_finishing = False
         self._deadline = math.inf
@@ -263,7 +263,7 @@ class Handlers:
         self._report(message, error)
 
     def _report(self, message: Message[Any, Any], error: BaseException) -> None:
-        self._tell(message, error)
+        self._on_failure(message, error)
         free_variables(error)
 
     def _fail_soon(self, message: Message[Any, Any], error: BaseException) -> None:
@@ -282,7 +282,7 @@ class Handlers:
         self._on_executor_ended(failure)
 
     def _on_executor_ended(self, failure: BaseException | None) -> None:
-        self._left.set()
+        self._executor_ended.set()
         if failure is not None and self.failure is None:
             self.failure = failure
             self._source.failed()
@@ -290,16 +290,16 @@ class Handlers:
     def hurry(self, seconds: float) -> None:
         """Shorten the time that `finish` waits for handlers."""
         self._deadline = min(self._deadline, self._loop.time() + seconds)
-        self._left.set()
+        self._executor_ended.set()
 
     async def _wait_for_executors(self, seconds: float) -> None:
         """Wait until all executors have ended."""
         self._deadline = min(self._deadline, self._loop.time() + seconds)
         with suppress(TimeoutError):
             while self.executors:
-                self._left.clear()
+                self._executor_ended.clear()
                 async with asyncio.timeout_at(self._deadline):
-                    await self._left.wait()
+                    await self._executor_ended.wait()
 
     async def _close(self) -> None:
         """End `finish`."""

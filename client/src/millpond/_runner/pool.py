@@ -56,19 +56,19 @@ class _Child:
     def __init__(self) -> None:
         self.process: Process | None = None
         self.jobs: dict[int, _Job] = {}
-        self.earlier: dict[int, Message[Any, Any]] = {}
-        self.begun = 0
+        self.ended_messages: dict[int, Message[Any, Any]] = {}
+        self.jobs_begun = 0
         self.is_ready = False
-        self.cancels = False
+        self.is_async = False
         """Whether the handler is async, so that the process itself cancels it at the time limit."""
         self.is_alone = False
         """Whether its job may have killed an earlier process, and therefore runs alone."""
         self.is_retired = False
         """Whether the process was replaced, and gets no more jobs."""
         self.has_hung_jobs = False
-        self.strays: set[int] = set()
+        self.overrunning: set[int] = set()
         """Jobs that exceeded their time limit, and keep running until the other jobs have ended."""
-        self.unable = ""
+        self.start_error = ""
         self.pongs: dict[int, asyncio.Event] = {}
 
     def send(self, *items: object) -> None:
@@ -83,15 +83,15 @@ class ProcessHandlers(Handlers):
         super().__init__(source, work)
         assert work.pool is not None, "that is why"
         self._pool = work.pool
-        self._each = math.ceil(work.concurrency / work.pool.processes)
+        self._jobs_per_process = math.ceil(work.concurrency / work.pool.processes)
         """How many jobs one process runs at a time."""
-        self._setup = setup_of(work, self._each)
+        self._setup = setup_of(work, self._jobs_per_process)
         self._children: dict[_Child, asyncio.Task[None]] = {}
         self._suspects: deque[Message[Any, Any]] = deque()
         self._numbers = count(1)
         self._has_started = False
         self._failed_starts = 0
-        self._unable = ""
+        self._start_error = ""
 
     def start(self) -> None:
         super().start()
@@ -100,7 +100,7 @@ class ProcessHandlers(Handlers):
 
     @property
     def health_problems(self) -> list[str]:
-        return [f"a process cannot start: {self._unable}"] if self._failed_starts else []
+        return [f"a process cannot start: {self._start_error}"] if self._failed_starts else []
 
     # --- processes --------------------------------------------------------------------------------------
 
@@ -129,7 +129,7 @@ class ProcessHandlers(Handlers):
 
     def _on_child_exit(self, child: _Child, how: str) -> None:
         if not child.is_ready:
-            self._on_start_failure(child.unable or f"it {how}")
+            self._on_start_failure(child.start_error or f"it {how}")
         jobs = list(child.jobs.values())
         for job in jobs:
             message = job.message
@@ -137,7 +137,7 @@ class ProcessHandlers(Handlers):
             self._leave(job)
             if message.is_cancelled:
                 message.release()
-            elif len(jobs) + len(child.strays) > 1:
+            elif len(jobs) + len(child.overrunning) > 1:
                 if message.outcome is None:
                     self._suspects.append(message)
                     continue
@@ -146,14 +146,14 @@ class ProcessHandlers(Handlers):
             else:
                 self._fail_soon(message, ChildProcessError(f"the handler's process {how}"))
             self._log_job(job)
-        if child.is_ready and len(jobs) + len(child.strays) != 1 and (jobs or not child.is_retired):
+        if child.is_ready and len(jobs) + len(child.overrunning) != 1 and (jobs or not child.is_retired):
             _log.warning("a process of the pool %s, with %d jobs; another takes its place", how, len(jobs))
         if not child.is_retired:
             self._start_child()
         self.progress()
 
     def _on_start_failure(self, why: str) -> None:
-        self._failed_starts, self._unable = self._failed_starts + 1, why.strip().splitlines()[-1]
+        self._failed_starts, self._start_error = self._failed_starts + 1, why.strip().splitlines()[-1]
         if self._is_finishing:
             return
         if self._has_started:  # the program's files may be changing just now
@@ -185,7 +185,7 @@ class ProcessHandlers(Handlers):
                 if child.is_ready and not (child.is_retired or (child.is_alone and child.jobs))
             ]
             child = min(free, key=lambda each: len(each.jobs), default=None)
-            if child is None or len(child.jobs) >= self._each:
+            if child is None or len(child.jobs) >= self._jobs_per_process:
                 return
             child.is_alone = bool(self._suspects) and not child.jobs
             message = self._suspects.popleft() if child.is_alone else self._source.take()
@@ -210,8 +210,8 @@ class ProcessHandlers(Handlers):
         job = _Job(f"process {child.process.pid}", message, self._loop.time(), child=child, number=number)
         child.jobs[number], self.executors[job] = job, None
         child.send("job", number, data)
-        child.begun += 1
-        if self._pool.jobs_max is not None and child.begun >= self._pool.jobs_max:
+        child.jobs_begun += 1
+        if self._pool.jobs_max is not None and child.jobs_begun >= self._pool.jobs_max:
             self._retire(child)
 
     def _on_child_message(self, child: _Child, what: str, *items: Any) -> None:
@@ -225,27 +225,27 @@ class ProcessHandlers(Handlers):
                     job.message.put_back(limit)
                     self._end_job_if_settled(child, job)
             case "ended", (number, memory_bytes):
-                child.strays.discard(number)
+                child.overrunning.discard(number)
                 if (job := child.jobs.get(number)) is not None:
                     job.has_ended = True
                     if memory_bytes > (self._pool.memory_bytes_max or math.inf):
                         self._retire(child)
                     self._end_job_if_settled(child, job)
             case "note", (number, *note):
-                if (job := child.jobs.get(number)) is not None and self._work.hear is not None:
-                    self._work.hear(job.message, *note)
+                if (job := child.jobs.get(number)) is not None and self._work.on_note is not None:
+                    self._work.on_note(job.message, *note)
             case "failed", (message_id, attempt, DescribedError() as failure):
                 self._failures.log_remote_failure(message_id, attempt, failure)
             case (("durable" | "reply"), (question, number, *reply)):
                 self._tasks.start(self._answer_child_request(child, question, number, reply), what)
-            case "ready", (cancels,):
-                child.cancels = cancels
+            case "ready", (is_async,):
+                child.is_async = is_async
                 child.is_ready = True
                 self._has_started = True
                 self._failed_starts = 0
                 self.progress()
             case "unable", (why,):
-                child.unable = why
+                child.start_error = why
             case "pong", (number,):
                 child.pongs.pop(number).set()
 
@@ -256,9 +256,9 @@ class ProcessHandlers(Handlers):
     def _end_job(self, child: _Child, job: _Job) -> None:
         assert job.message is not None, "a job has one"
         del child.jobs[job.number]
-        child.earlier[job.number] = job.message
-        if len(child.earlier) > min(SETTLED_MAX, 2 * self._each):
-            del child.earlier[next(iter(child.earlier))]
+        child.ended_messages[job.number] = job.message
+        if len(child.ended_messages) > min(SETTLED_MAX, 2 * self._jobs_per_process):
+            del child.ended_messages[next(iter(child.ended_messages))]
         self._leave(job)
         self._log_job(job)
         if child.is_retired:
@@ -276,7 +276,7 @@ class ProcessHandlers(Handlers):
         """Send a reply on behalf of a process, or wait until an outcome is durable."""
         job = child.jobs.get(number)
         error = None
-        message = child.earlier.get(number) if job is None else job.message
+        message = child.ended_messages.get(number) if job is None else job.message
         try:
             if message is None:
                 raise LeaseLost(id=f"{number} of its pool")
@@ -301,7 +301,7 @@ class ProcessHandlers(Handlers):
 
     async def _kill_cancelled_job(self, child: _Child, job: _Job) -> None:
         """Kill the process of a cancelled job that does not end, as soon as its other jobs have."""
-        await asyncio.sleep(CANCEL_SECONDS if child.cancels else 0.0)
+        await asyncio.sleep(CANCEL_SECONDS if child.is_async else 0.0)
         if job in self.executors:
             job.is_to_be_killed = child.has_hung_jobs = True
             self._retire(child)
@@ -313,7 +313,7 @@ class ProcessHandlers(Handlers):
 
     async def _stop_job(self, child: _Child, job: _Job, message: Message[Any, Any]) -> None:
         """Stop a job. The other jobs of its process may finish first, unless the process is blocked."""
-        await asyncio.sleep(CANCEL_SECONDS if child.cancels else 0.0)
+        await asyncio.sleep(CANCEL_SECONDS if child.is_async else 0.0)
         pong = asyncio.Event()
         if job in self.executors and len(child.jobs) > 1:
             child.pongs[job.number] = pong
@@ -327,7 +327,7 @@ class ProcessHandlers(Handlers):
         self._retire(child)
         if pong.is_set():
             self._fail_soon(message, self._time_limit_error())
-            child.strays.add(job.number)
+            child.overrunning.add(job.number)
             self._end_job(child, job)
         else:
             self._kill(child)
@@ -340,10 +340,10 @@ class ProcessHandlers(Handlers):
             self._release_unfinished_messages()
             while self._suspects:
                 self._suspects.pop().release()
-            for child, living in self._children.items():
+            for child, child_task in self._children.items():
                 child.has_hung_jobs |= bool(child.jobs)
                 child.jobs.clear()
-                self._retire(child) if child.is_ready else living.cancel()
+                self._retire(child) if child.is_ready else child_task.cancel()
             try:
                 await asyncio.wait(self._children.values()) if self._children else None
             finally:
@@ -356,7 +356,11 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
         receipt = message.lease.receipt(message)
     except InvalidRequest:
         receipt = None
-    facts = {"own_id": message.id, "expires_at": message.expires_at, "trace": getattr(message, "trace", None)}
+    attributes = {
+        "own_id": message.id,
+        "expires_at": message.expires_at,
+        "trace": getattr(message, "trace", None),
+    }
     slots: list[int | str | None] = []
     for has_rate in False, True:
         try:
@@ -364,11 +368,11 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
         except InvalidRequest as refusal:
             slots.append(refusal.reason)
     lease = message.lease
-    holder = LeaseFacts(
+    lease_facts = LeaseFacts(
         lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, slots
     )
-    found = (*message[:6],), message.headers or None, facts, holder
-    return pickle.dumps(found, pickle.HIGHEST_PROTOCOL)
+    contents = (*message[:6],), message.headers or None, attributes, lease_facts
+    return pickle.dumps(contents, pickle.HIGHEST_PROTOCOL)
 
 
 def _settle(message: Message[Any, Any], verdict: Verdict, delay: float | None, reason: str) -> None:

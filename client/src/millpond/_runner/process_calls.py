@@ -37,7 +37,9 @@ class _CallLease(LocalHolder):
         return self.is_stopped
 
     def settle(self, message: Message[Any, Any]) -> None:
-        self.call.done.get_loop().call_soon(self._end, message)  # after `Work.tell`, which follows a failure
+        self.call.done.get_loop().call_soon(
+            self._end, message
+        )  # after `Work.on_failure`, which follows a failure
 
 
 class ProcessCalls:
@@ -48,7 +50,8 @@ class ProcessCalls:
     def __init__(self, work: Work) -> None:
         handler = partial(_run_async if is_asynchronous(work.handler) else _run_plain, work.handler)
         self._handlers = ProcessHandlers(
-            self, replace(work, handler=handler, arounds=(in_trace,), tell=self._fail, hear=self._hear)
+            self,
+            replace(work, handler=handler, arounds=(in_trace,), on_failure=self._fail, on_note=self._on_note),
         )
         self._has_started = False
         self._numbers = count()
@@ -133,7 +136,7 @@ class ProcessCalls:
     def _fail(self, message: Message[Any, Any], error: BaseException) -> None:
         _lease_of(message).outcome = None, error
 
-    def _hear(self, message: Message[Any, Any], kind: str, data: Any) -> None:
+    def _on_note(self, message: Message[Any, Any], kind: str, data: Any) -> None:
         lease = _lease_of(message)
         if lease.is_stopped:
             return

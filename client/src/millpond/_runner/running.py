@@ -69,7 +69,7 @@ def validate_run_arguments(
     return Work(handler, concurrency, limit_s, reply, arounds, on_start, pool)
 
 
-async def made(source: Source, work: Work) -> Handlers:
+async def create_handlers(source: Source, work: Work) -> Handlers:
     """Create the task, thread or process handlers for `work`. Without a pool, call `on_start` first."""
     if work.pool is not None:
         from millpond._runner.pool import ProcessHandlers  # noqa: PLC0415 - it loads multiprocessing

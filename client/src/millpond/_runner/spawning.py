@@ -33,7 +33,7 @@ _PROGRAM: Final = (
     "from millpond._runner.child import main; "
     "main(*sys.argv[2:])"
 )
-_OF_MAIN: Final = ("sys_argv", "init_main_from_name", "init_main_from_path")
+_MAIN_MODULE_KEYS: Final = ("sys_argv", "init_main_from_name", "init_main_from_path")
 
 
 def setup_of(work: Work, concurrency: int) -> Setup:
@@ -46,10 +46,10 @@ def setup_of(work: Work, concurrency: int) -> Setup:
             f"for run_in='process', the handler and its hooks must be functions of a module: {error}"
         ) from error
     has_method = multiprocessing.get_start_method(allow_none=True) is not None
-    found = multiprocessing.spawn.get_preparation_data("millpond")
+    preparation = multiprocessing.spawn.get_preparation_data("millpond")
     if not has_method:  # that call has fixed it, and the program may want to choose
         multiprocessing.set_start_method(None, force=True)
-    main: dict[str, Any] = {name: found[name] for name in _OF_MAIN if name in found}
+    main: dict[str, Any] = {name: preparation[name] for name in _MAIN_MODULE_KEYS if name in preparation}
     has_requests = work.reply is not None
     tells_memory = work.pool.memory_bytes_max is not None
     return Setup(main, functions, concurrency, work.limit_s, has_requests, tells_memory)
@@ -85,9 +85,9 @@ class Process:
             writer = None
             try:
                 reader, writer = await asyncio.open_connection(sock=ours, limit=READ_BYTES)
-                made = cls(family, reader, writer)
-                made.send(setup)
-                yield made
+                process = cls(family, reader, writer)
+                process.send(setup)
+                yield process
             finally:
                 if writer is not None:
                     writer.transport.abort()
@@ -113,7 +113,7 @@ class Process:
         if self._process.returncode is None:
             self._family.kill()
 
-    async def listen(self, hear: Callable[[tuple[Any, ...]], None]) -> str:
+    async def listen(self, on_message: Callable[[tuple[Any, ...]], None]) -> str:
         """Pass on the process's messages until it has ended. Return how, as in "was killed by SIGSEGV"."""
         frames = Frames()
         poll_timer = self._loop.call_later(POLL_SECONDS, lambda: None)
@@ -132,7 +132,7 @@ class Process:
             with suppress(ConnectionError):
                 while data := await self._reader.read(READ_BYTES):
                     for items in frames.add(data):
-                        hear(items)
+                        on_message(items)
             was_told_to_end = self._kill_at is not None
             self.end()
             while (status := self._process.poll()) is None:  # noqa: ASYNC110 - it is ending, or is killed
@@ -143,5 +143,5 @@ class Process:
             self._family.kill()
         if status >= 0:
             return f"ended with status {status}"
-        names = {each.value: each.name for each in signal.Signals}
+        names = {member.value: member.name for member in signal.Signals}
         return f"was killed by {names.get(-status, f'signal {-status}')}"

@@ -44,7 +44,7 @@ class ThreadHandlers(Handlers):
         """The number of messages handled by threads that have exited."""
         self._threads = 0
         self._ahead = 0
-        self._counted, self._counted_at = 0, self._loop.time()
+        self._done_at_sample, self._sampled_at = 0, self._loop.time()
         self._release_timer: asyncio.TimerHandle | None = None
         self._awaited: dict[int, Future[Any]] = {}
         """By thread: what it waits for on the event loop."""
@@ -65,10 +65,10 @@ class ThreadHandlers(Handlers):
         now = self._loop.time()
         done = self._count_done()
         concurrency = self._work.concurrency
-        if now - self._counted_at >= AHEAD_SECONDS:
-            self._ahead = int((done - self._counted) * AHEAD_SECONDS / (now - self._counted_at))
-            self._counted = done
-            self._counted_at = now
+        if now - self._sampled_at >= AHEAD_SECONDS:
+            self._ahead = int((done - self._done_at_sample) * AHEAD_SECONDS / (now - self._sampled_at))
+            self._done_at_sample = done
+            self._sampled_at = now
         room = concurrency + (self._ahead and min(self._ahead, self._source.ahead_max)) - (self._given - done)
         while room > 0 and (message := self._source.take()) is not None:
             room -= 1

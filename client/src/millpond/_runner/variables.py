@@ -27,14 +27,14 @@ def free_variables(*errors: BaseException, sparing: BaseException | None = None)
 
 def _finished_frames(errors: Iterable[BaseException]) -> set[FrameType]:
     """Return the frames of the tracebacks, and those of their callers, which they keep alive too."""
-    found: set[FrameType] = set()
+    frames: set[FrameType] = set()
     for error in _with_related(errors):
         for innermost, _ in walk_tb(error.__traceback__):
             frame: FrameType | None = innermost
-            while frame is not None and frame not in found and _has_finished(frame):
-                found.add(frame)
+            while frame is not None and frame not in frames and _has_finished(frame):
+                frames.add(frame)
                 frame = frame.f_back
-    return found
+    return frames
 
 
 def _has_finished(frame: FrameType) -> bool:
@@ -47,13 +47,13 @@ def _has_finished(frame: FrameType) -> bool:
 def _with_related(errors: Iterable[BaseException]) -> Iterator[BaseException]:
     """Yield the exceptions with their causes, their contexts and the members of their groups, each once."""
     seen: set[int] = set()
-    left: list[BaseException | None] = list(errors)
-    while left:
-        error = left.pop()
+    pending: list[BaseException | None] = list(errors)
+    while pending:
+        error = pending.pop()
         if error is None or id(error) in seen:
             continue
         seen.add(id(error))
         yield error
-        left += [error.__cause__, error.__context__]
+        pending += [error.__cause__, error.__context__]
         if isinstance(error, BaseExceptionGroup):
-            left += error.exceptions
+            pending += error.exceptions

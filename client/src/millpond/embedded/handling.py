@@ -10,7 +10,7 @@ from typing import Any
 from millpond._core.worker.messages import Message
 from millpond._runner import forks
 from millpond._runner.handlers import Handlers, Work
-from millpond._runner.running import made
+from millpond._runner.running import create_handlers
 from millpond._runner.waiters import Waiters
 from millpond.embedded.work import Group, WorkerState
 
@@ -45,7 +45,7 @@ class Handling:
         self._waiters, self._over = Waiters(self._loop), asyncio.Event()
         try:
             with forks.guarded():
-                self._handlers = handlers = await made(self, work)
+                self._handlers = handlers = await create_handlers(self, work)
                 self._worker.listeners[self._schedule_progress] = None
                 try:
                     handlers.start()

@@ -46,7 +46,7 @@ class Worker(Closing, Generic[K, V]):
 
     def _stop_taking_messages(self) -> None:
         with suppress(ClientClosed, ForkedClient):
-            self._thread.call(self._inner._taking.end)  # noqa: SLF001 - one worker with two surfaces
+            self._thread.call(self._inner._source.end)  # noqa: SLF001 - one worker with two surfaces
 
     @property
     def finished(self) -> bool:
@@ -61,7 +61,7 @@ class Worker(Closing, Generic[K, V]):
         return self
 
     def __next__(self) -> Message[K, V]:
-        message = self._thread.run(self._inner._taking.next)  # noqa: SLF001 - one worker with two surfaces
+        message = self._thread.run(self._inner._source.next)  # noqa: SLF001 - one worker with two surfaces
         if message is None:
             raise StopIteration
         return message

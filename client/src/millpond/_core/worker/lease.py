@@ -92,8 +92,8 @@ class Lease:
         "end",
         "failures",
         "fresh_until",
+        "is_in_inbox",
         "is_last",
-        "is_named",
         "is_suspect",
         "left",
         "message_bytes",
@@ -130,7 +130,7 @@ class Lease:
         self.left = end - start
         """The number of messages without a durable outcome."""
         self._inbox = inbox
-        self.is_named = False
+        self.is_in_inbox = False
         """Whether the lease is in `Inbox.leases`."""
         self._acknowledged: list[int] = []
         """Acknowledged offsets, until they are collected."""
@@ -180,9 +180,9 @@ class Lease:
         # Store the outcome before signalling, so that a concurrent `collect` cannot miss it.
         if message.outcome is _ACK:
             self._acknowledged.append(message[2])
-            if self.is_named:
+            if self.is_in_inbox:
                 return
-            self.is_named = True
+            self.is_in_inbox = True
             self._inbox.leases.append(self)
             if self.slot is None:
                 self._inbox.wake()
@@ -194,7 +194,7 @@ class Lease:
 
     def collect(self) -> list[int]:
         """Take the offsets that were acknowledged since the last time. Threads may add to them meanwhile."""
-        self.is_named = False
+        self.is_in_inbox = False
         offsets = self._acknowledged[:]
         del self._acknowledged[: len(offsets)]
         return [offset + self.shift for offset in offsets] if self.shift else offsets

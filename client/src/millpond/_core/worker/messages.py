@@ -352,10 +352,10 @@ def _limit_of(slots: int, key: str | bytes) -> Limit:
 
 def delay_of(delay: Duration) -> float:
     """Convert the `delay` argument to seconds. Raises TypeError and ValueError."""
-    found = seconds(delay, "delay")
-    if not 0 <= found <= DELAY_SECONDS_MAX:
+    delay_s = seconds(delay, "delay")
+    if not 0 <= delay_s <= DELAY_SECONDS_MAX:
         raise ValueError(f"delay must be from 0 seconds to a hundred years, not {delay}")
-    return float(found)
+    return float(delay_s)
 
 
 def reply_of(result: object, error: BaseException | None) -> tuple[bytes | None, str | None]:

@@ -41,7 +41,7 @@ CREDIT_BYTES: Final = 12 << 20
 BYTES_LEVEL: Final = 11
 """The feature level from which all brokers keep to a credit in bytes."""
 
-PLAIN: Final = {"normal": 1.0}
+DEFAULT_WEIGHTS: Final = {"normal": 1.0}
 
 
 class Prefetcher:
@@ -55,7 +55,7 @@ class Prefetcher:
         loop: Loop,
         wake: Callable[[], None],
         hurry: Callable[[], None] | None = None,
-        weights: Mapping[str, float] = PLAIN,
+        weights: Mapping[str, float] = DEFAULT_WEIGHTS,
         order: str = "none",
         keyless_order: bool = True,
     ) -> None:
@@ -74,30 +74,30 @@ class Prefetcher:
         """The number of messages that the program waits for, which may exceed `concurrency`."""
         self.waiting = 0
         """How many handlers or loops wait for a message."""
-        self._is_forgotten = False
+        self._is_suspended = False
         """Whether messages were released since the program last waited for one. Prefetching stops then."""
-        self._others = 0
+        self._taken_outside_ready = 0
         """The number of messages taken that no `Tier.taken` counts."""
         self._settled = 0
         self.outcomes: Counter[str] = Counter()
         """The number of messages with each verdict."""
         self._pace = 0.0
         """The recent rate of messages taken, per second."""
-        self._paced = 0
-        self._paced_at = 0.0
-        self._only: Tier | None = None
+        self._pace_baseline = 0
+        self._pace_updated_at = 0.0
+        self._only_tier: Tier | None = None
         """If not None, no other tier has messages."""
         self.has_suspects = False
         """Whether there may be messages that several workers have died with."""
-        self._alone: Message[Any, Any] | None = None
+        self._running_suspect: Message[Any, Any] | None = None
         """The suspected message that was taken last. Nothing else begins before it has an outcome."""
         self._held_since: float | None = None
         """Since when other messages are held back because a suspected message is next."""
-        self._favourite: Tier | None = None
+        self._tier_to_ask: Tier | None = None
         """The tier with a backlog that is asked next, when handlers are too slow to ask for all tiers."""
-        self._overdue: Tier | None = None
+        self._overdue_tier: Tier | None = None
         """The tier that is next whatever its weight; see STARVATION_SECONDS."""
-        self._overdue_from = 0
+        self._overdue_after_served = 0
         """How many messages must have reached handlers before a tier can be overdue again."""
 
     # --- what handlers do -----------------------------------------------------------------------------
@@ -107,7 +107,7 @@ class Prefetcher:
         if self.has_suspects:
             return self._take_with_suspects(clock)
         while True:
-            tier = self._only
+            tier = self._only_tier
             if tier is None or not tier.ready.count:
                 tier = self._next_tier()
                 if tier is None:
@@ -118,8 +118,8 @@ class Prefetcher:
             message = ready.made.popleft()  # as `Ready.popleft`, without its call for each message
             ready.count -= 1
             tier.taken += 1
-            if tier is self._favourite:
-                self._favourite = self._overdue = None
+            if tier is self._tier_to_ask:
+                self._tier_to_ask = self._overdue_tier = None
             if not ready.may_expire or message.expires_at is None or clock() < message.expires_at:
                 return message
             message.expire()
@@ -128,9 +128,9 @@ class Prefetcher:
         """Take a message while there are suspects. A suspect is handled alone, so that no other message is
         affected if it kills this worker too.
         """
-        if self._alone is not None and self._alone.outcome is None:
+        if self._running_suspect is not None and self._running_suspect.outcome is None:
             return None
-        self._alone = None
+        self._running_suspect = None
         tier = next((tier for tier in self.tiers if tier.suspects), None)
         if tier is None:
             self.has_suspects = False
@@ -141,9 +141,9 @@ class Prefetcher:
         if self.working and now - self._held_since < HOLD_SECONDS:
             return None
         self._held_since = None
-        self._alone = tier.suspects.popleft()
-        self._others += 1
-        return self._alone
+        self._running_suspect = tier.suspects.popleft()
+        self._taken_outside_ready += 1
+        return self._running_suspect
 
     def _next_tier(self) -> Tier | None:
         """Choose among the tiers with ready messages, by weighted round robin."""
@@ -151,10 +151,10 @@ class Prefetcher:
         if not tiers:
             return None
         if len(tiers) == 1:
-            self._only = tiers[0]
-            return self._only
-        if self._overdue in tiers:
-            return self._overdue
+            self._only_tier = tiers[0]
+            return self._only_tier
+        if self._overdue_tier in tiers:
+            return self._overdue_tier
         for tier in tiers:
             tier.turn += tier.weight
         best = max(tiers, key=lambda tier: tier.turn)
@@ -164,17 +164,21 @@ class Prefetcher:
     def leased(self, stream: Stream, leased: Leased, now: Now) -> None:
         """Handle a lease from a broker."""
         stream.tier.leased(stream, leased, now)
-        if stream.tier is not self._only:
-            self._only = None
+        if stream.tier is not self._only_tier:
+            self._only_tier = None
         self.has_suspects = self.has_suspects or bool(stream.tier.suspects)
         if self.is_paused:  # the messages were in flight; other workers must not wait for them
             self._release_all(stream.tier)
-        elif stream.credit and self._counts_bytes_alone and stream.tier.ready.size_bytes() > READY_BYTES_MAX:
+        elif (
+            stream.credit
+            and self._may_ignore_byte_credit
+            and stream.tier.ready.size_bytes() > READY_BYTES_MAX
+        ):
             stream.tier.revoke()
             self.inbox.hurry()
 
     @property
-    def _counts_bytes_alone(self) -> bool:
+    def _may_ignore_byte_credit(self) -> bool:
         """Whether brokers may ignore the credit in bytes."""
         return self.inbox.feature_level() < BYTES_LEVEL
 
@@ -203,7 +207,7 @@ class Prefetcher:
     @property
     def _taken(self) -> int:
         """The number of messages that the program got, or that were settled without it."""
-        return self._others + sum([tier.taken for tier in self.tiers])
+        return self._taken_outside_ready + sum([tier.taken for tier in self.tiers])
 
     @property
     def working(self) -> int:
@@ -221,14 +225,14 @@ class Prefetcher:
             if not (all_of_them or (is_late and tier.ready.count > soon)):
                 continue
             tier.revoke()  # otherwise the brokers would send them again
-            self._is_forgotten = True
+            self._is_suspended = True
             if all_of_them:
                 self._release_all(tier)
             while tier.ready.count > soon and now - tier.waits_since(now) >= AHEAD_SECONDS:
                 self._release_next(tier)
 
     def _release_next(self, tier: Tier) -> None:
-        self._paced += 1  # a released message does not count towards the pace
+        self._pace_baseline += 1  # a released message does not count towards the pace
         tier.released += 1
         tier.taken += 1
         tier.ready.popleft().put_back()
@@ -237,11 +241,11 @@ class Prefetcher:
         while tier.ready.count:
             self._release_next(tier)
         while tier.suspects:
-            self._others += 1
+            self._taken_outside_ready += 1
             tier.suspects.popleft().put_back()
         for partition in tier.partitions.values():
             for message in [] if partition.order is None else partition.order.reset():
-                self._others += 1
+                self._taken_outside_ready += 1
                 message.put_back()
 
     # --- outcomes -------------------------------------------------------------------------------------
@@ -305,7 +309,7 @@ class Prefetcher:
 
     def begin(self, now: float) -> None:
         """In ordered partitions, mark as ready the messages that are due and not blocked by earlier ones."""
-        self._only = None
+        self._only_tier = None
         for tier in self.tiers:
             for partition in tier.partitions.values():
                 if partition.order is not None:
@@ -330,15 +334,15 @@ class Prefetcher:
         self.collect(now)
         tier = stream.tier
         room = self._prefetch_capacity(stream.tier, now)
-        streams = ready_bytes = 0
-        for each in self.tiers:
-            if each.streams:
-                streams += len(each.streams)
-                ready_bytes += each.ready.size_bytes()
-        credit_bytes = min(READY_BYTES_MAX, CREDIT_BYTES // max(1, streams))
+        stream_count = ready_bytes = 0
+        for any_tier in self.tiers:
+            if any_tier.streams:
+                stream_count += len(any_tier.streams)
+                ready_bytes += any_tier.ready.size_bytes()
+        credit_bytes = min(READY_BYTES_MAX, CREDIT_BYTES // max(1, stream_count))
         if ready_bytes >= READY_BYTES_MAX and tier.ready.count:
             room = 0
-        elif room * tier.message_bytes > credit_bytes and self._counts_bytes_alone:
+        elif room * tier.message_bytes > credit_bytes and self._may_ignore_byte_credit:
             room = max(1, credit_bytes // tier.message_bytes)
         return tier.request(stream, room, credit_bytes, now)
 
@@ -357,8 +361,8 @@ class Prefetcher:
         """
         self._update_pace(now)
         if self.waiting or self.asked:
-            self._is_forgotten = False
-        if self.is_paused or self._is_forgotten:
+            self._is_suspended = False
+        if self.is_paused or self._is_suspended:
             return 0
         free = max(self.asked, self.concurrency - self.working)
         busy = [each for each in self.tiers if each is tier or each.ready.count or each.has_backlog]
@@ -378,11 +382,11 @@ class Prefetcher:
         return room if room >= window * REFILL else 0
 
     def _update_pace(self, now: float) -> None:
-        if now - self._paced_at >= AHEAD_SECONDS:
-            pace = (self._taken - self._paced) / (now - self._paced_at)
+        if now - self._pace_updated_at >= AHEAD_SECONDS:
+            pace = (self._taken - self._pace_baseline) / (now - self._pace_updated_at)
             self._pace = max(pace, self._pace / 2)  # a process may be without processor time for a moment
-            self._paced = self._taken
-            self._paced_at = now
+            self._pace_baseline = self._taken
+            self._pace_updated_at = now
             self._find_overdue_tier(now)
 
     def _find_overdue_tier(self, now: float) -> None:
@@ -391,28 +395,30 @@ class Prefetcher:
             if served != tier.served or not (tier.ready.count or tier.has_backlog):
                 tier.served = served
                 tier.served_at = now
-                if tier is self._overdue:
-                    self._overdue = None
+                if tier is self._overdue_tier:
+                    self._overdue_tier = None
         tier = min(self.tiers, key=lambda each: each.served_at)
         served = sum([it.served for it in self.tiers])
         if (
-            self._overdue is None
-            and served >= self._overdue_from
+            self._overdue_tier is None
+            and served >= self._overdue_after_served
             and now - tier.served_at >= STARVATION_SECONDS
         ):
-            self._favourite = self._overdue = tier
-            self._overdue_from = served + 2
+            self._tier_to_ask = self._overdue_tier = tier
+            self._overdue_after_served = served + 2
 
     def _next_tier_to_ask(self) -> Tier:
         """Choose among the tiers with a backlog, by weighted round robin. There must be one."""
-        self._favourite = self._overdue if self._overdue and self._overdue.has_backlog else self._favourite
-        if self._favourite is None or not self._favourite.has_backlog:
+        self._tier_to_ask = (
+            self._overdue_tier if self._overdue_tier and self._overdue_tier.has_backlog else self._tier_to_ask
+        )
+        if self._tier_to_ask is None or not self._tier_to_ask.has_backlog:
             tiers = [tier for tier in self.tiers if tier.has_backlog]
             for tier in tiers:
                 tier.ask_turn += tier.weight
-            self._favourite = max(tiers, key=lambda tier: tier.ask_turn)
-            self._favourite.ask_turn -= sum([tier.weight for tier in tiers])
-        return self._favourite
+            self._tier_to_ask = max(tiers, key=lambda tier: tier.ask_turn)
+            self._tier_to_ask.ask_turn -= sum([tier.weight for tier in tiers])
+        return self._tier_to_ask
 
     @property
     def pace(self) -> float:
@@ -423,7 +429,7 @@ class Prefetcher:
     def is_hungry(self) -> bool:
         """Whether handlers wait, so that other brokers are to be asked soon."""
         has_room = self.asked > 0 or self.working < self.concurrency
-        if self.is_paused or self._is_forgotten:
+        if self.is_paused or self._is_suspended:
             return False
         return has_room and any(tier.is_hungry for tier in self.tiers)
 

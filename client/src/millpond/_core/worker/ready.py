@@ -17,7 +17,7 @@ from millpond._core.worker.messages import Message
 from millpond.wire.companions import EXPIRES
 from millpond.wire.record import NO_HEADERS, Record, mark_steering
 
-TOGETHER: Final = 250
+MESSAGES_PER_FILL: Final = 250
 """How many `Message` objects are created at once."""
 
 
@@ -41,16 +41,16 @@ class Part(NamedTuple):
 
     def messages(self) -> list[Message[Any, Any]]:
         """Create the messages of this part."""
-        made = _create_messages(self.batch, self.first, self.last, self.lease, self.now)
+        messages = _create_messages(self.batch, self.first, self.last, self.lease, self.now)
         if self.ttl_ms:
-            _apply_queue_ttl(made, self.ttl_ms, self.now)
-        return made
+            _apply_queue_ttl(messages, self.ttl_ms, self.now)
+        return messages
 
 
 class Ready:
     """A queue of messages: objects at the front, followed by parts of batches that are not converted yet."""
 
-    __slots__ = ("_parts", "_sized", "_sized_bytes", "_sizes", "count", "made", "may_expire")
+    __slots__ = ("_parts", "_sized_bytes", "_sized_count", "_sizes", "count", "made", "may_expire")
 
     def __init__(self) -> None:
         self.made: Final[deque[Message[Any, Any]]] = deque()
@@ -62,23 +62,23 @@ class Ready:
         """The number of messages in `made` and `_parts`."""
         self._sizes: deque[tuple[int, int]] = deque()
         """How many messages were added, and the bytes of each. `size_bytes` removes those that have left."""
-        self._sized = self._sized_bytes = 0
+        self._sized_count = self._sized_bytes = 0
 
     def _count_in(self, count: int, lease: Lease) -> None:
         self.count += count
         self._sizes.append((count, lease.message_bytes))
-        self._sized += count
+        self._sized_count += count
         self._sized_bytes += count * lease.message_bytes
 
     def size_bytes(self) -> int:
         """Estimate the memory that the messages take."""
-        while self._sized > self.count:
-            count, each = self._sizes.popleft()
-            gone = min(count, self._sized - self.count)
-            if gone < count:
-                self._sizes.appendleft((count - gone, each))
-            self._sized -= gone
-            self._sized_bytes -= gone * each
+        while self._sized_count > self.count:
+            count, message_bytes = self._sizes.popleft()
+            removed = min(count, self._sized_count - self.count)
+            if removed < count:
+                self._sizes.appendleft((count - removed, message_bytes))
+            self._sized_count -= removed
+            self._sized_bytes -= removed * message_bytes
         return self._sized_bytes
 
     def add(self, part: Part) -> None:
@@ -99,9 +99,9 @@ class Ready:
     def fill(self) -> None:
         """Create the next messages. There must be some."""
         part = self._parts.popleft()
-        if part.last - part.first > TOGETHER:
-            self._parts.appendleft(part._replace(first=part.first + TOGETHER))
-            part = part._replace(last=part.first + TOGETHER)
+        if part.last - part.first > MESSAGES_PER_FILL:
+            self._parts.appendleft(part._replace(first=part.first + MESSAGES_PER_FILL))
+            part = part._replace(last=part.first + MESSAGES_PER_FILL)
         self.made.extend(part.messages())
 
     def popleft(self) -> Message[Any, Any]:
@@ -159,16 +159,16 @@ def _create_messages(
         (letter,) = columns  # redriven dead letters are leased one by one
         rows = [record := revived(Record(*letter))]
         lease.shift = lease.start - record.offset
-    made: list[Message[Any, Any]] = list(map(tuple.__new__, repeat(Message), rows))
-    for message in made:
+    messages: list[Message[Any, Any]] = list(map(tuple.__new__, repeat(Message), rows))
+    for message in messages:
         message.lease = lease
     for index, error in part.errors.items():
-        made[index].bad = error
+        messages[index].bad = error
     if has_headers and not lease.partition.has_letters:  # dead letters do not expire
-        for message in made:
+        for message in messages:
             if (text := message.headers.get(EXPIRES)) is not None and text.isdigit():
                 message.expires_at = now.s + (int(text) - now.ms) / 1000
-    return made
+    return messages
 
 
 def _apply_queue_ttl(messages: Iterable[Message[Any, Any]], ttl_ms: int, now: Now) -> None:

@@ -43,9 +43,9 @@ HUNGRY_SECONDS: Final = 0.02
 """After this time without a message, all brokers are asked for messages."""
 REFILL: Final = 0.25
 """The smallest grant of credit, as a fraction of the window, since many small leases are expensive."""
-MANY: Final = 1_000
+LARGE_ROOM: Final = 1_000
 """With room for this many messages, all brokers are asked at once, each for its share."""
-FAIR_MANY: Final = 12
+FAIR_LARGE_ROOM: Final = 12
 """The same with fair turns, where the keys of one broker must not wait for a whole credit of another."""
 CREDIT_MAX: Final = 10_000
 """The most credit on one stream. A broker ignores more, and the worker would wait for it in vain."""
@@ -227,7 +227,10 @@ class Stream:
     @property
     def has_successors(self) -> bool:
         """Whether messages from this broker wait behind others of their key."""
-        return any(each.order is not None and each.order.has_successors for each in self.partitions.values())
+        return any(
+            partition.order is not None and partition.order.has_successors
+            for partition in self.partitions.values()
+        )
 
     def is_deserted(self, view: ClusterView) -> bool:
         """Whether the cluster has given the broker up, and another one leads in its place."""
@@ -292,8 +295,8 @@ class Tier:
         """(time, total number of messages received by then), for each arrival."""
         self.taken = 0
         """The number of messages taken from `ready`."""
-        self._came = 0
-        self._numbers = 0
+        self._arrived = 0
+        self._last_number = 0
 
     # --- streams --------------------------------------------------------------------------------------
 
@@ -343,8 +346,8 @@ class Tier:
         return opened
 
     def _next_number(self) -> int:
-        self._numbers += 1
-        return self._numbers
+        self._last_number += 1
+        return self._last_number
 
     def _drop(self, partition: Partition) -> None:
         """Drop a partition whose topic was deleted."""
@@ -446,7 +449,7 @@ class Tier:
                 number = self._next_number()
                 stream.sent[number] = partition, outcome
                 outcomes.append((number, partition.handle, outcome))
-        are_many = room >= (max(FAIR_MANY, len(self.streams)) if self.is_fair else MANY)
+        are_many = room >= (max(FAIR_LARGE_ROOM, len(self.streams)) if self.is_fair else LARGE_ROOM)
         room = min(CREDIT_MAX, room // len(self.streams) if are_many else room)
         credit = room - stream.credit
         if credit < max(1, room * REFILL) or not (are_many or self._may_grant_credit(stream, now)):
@@ -491,7 +494,7 @@ class Tier:
         if partition is None:
             return
         partition.failing_since = None
-        order = self._follow(partition, leased)
+        order = self._adopt_queue_settings(partition, leased)
         if leased.batches:
             partition.batches = self._decode_batches(partition, leased.batches, order)
         start = leased.start
@@ -539,7 +542,7 @@ class Tier:
             partition.keys = {}
         self._record_arrival_time(now.s)
 
-    def _follow(self, partition: Partition, leased: Leased) -> str:
+    def _adopt_queue_settings(self, partition: Partition, leased: Leased) -> str:
         """Adopt the order and the turns that a lease names, and return the order."""
         order = self._order if leased.order == "none" else leased.order
         if order != partition.order_name:
@@ -547,12 +550,12 @@ class Tier:
             # old order.
             partition.order = None if order == "none" else KeyOrder()
             partition.order_name, partition.earlier = order, list(partition.leases.values())
-            self.is_ordered = any(each.order is not None for each in self.partitions.values())
+            self.is_ordered = any(other.order is not None for other in self.partitions.values())
         if leased.is_fair != partition.is_fair:
-            for each in self.partitions.values():  # idle ones would never hear of a change
-                if each.topic_id == partition.topic_id:
-                    each.is_fair = leased.is_fair
-            self.is_fair = any(each.is_fair for each in self.partitions.values())
+            for other in self.partitions.values():  # idle ones would never hear of a change
+                if other.topic_id == partition.topic_id:
+                    other.is_fair = leased.is_fair
+            self.is_fair = any(other.is_fair for other in self.partitions.values())
         return order
 
     def returned(self, stream: Stream, credit: int) -> None:
@@ -571,10 +574,12 @@ class Tier:
 
     def _record_arrival_time(self, now: float) -> None:
         """Record the arrival time of the messages that have just become ready."""
-        came = self._came
-        self._came = self.taken + self.ready.count
-        if self._came > came and not self.is_ordered:  # with an order, none is released for being late
-            self._arrivals.append((now, self._came))
+        arrived_before = self._arrived
+        self._arrived = self.taken + self.ready.count
+        if (
+            self._arrived > arrived_before and not self.is_ordered
+        ):  # with an order, none is released for being late
+            self._arrivals.append((now, self._arrived))
 
     def waits_since(self, now: float) -> float:
         """When the oldest ready message arrived."""
@@ -587,13 +592,13 @@ class Tier:
         partition.keys = {}
         batches = []
         view = memoryview(data)
-        at = 0
+        position = 0
         end = len(data)
         size_bytes = records = 0
-        while at < end:
-            size = parse_header(view, at).size_bytes
-            batch = parse_batch(view[at : at + size])
-            at += size
+        while position < end:
+            size = parse_header(view, position).size_bytes
+            batch = parse_batch(view[position : position + size])
+            position += size
             size_bytes += decoded_bytes(batch)
             records += batch.header.record_count
             batches += _decode_batch(partition, batch, reading)
@@ -607,10 +612,10 @@ class Tier:
 
     def answered(self, stream: Stream, settled: Settled, now: float) -> None:
         """Handle a broker's confirmation that an outcome is durable."""
-        found = stream.sent.pop(settled.number, None)
-        if found is None:
+        sent = stream.sent.pop(settled.number, None)
+        if sent is None:
             return
-        partition, outcome = found
+        partition, outcome = sent
         lease = outcome.lease
         lease.answered(outcome.start, outcome.end, settled.lost)
         if not lease.left:
@@ -632,10 +637,10 @@ class Tier:
         lease.cancelled += (offset,)
         if (message := self.ready.remove(lease, offset)) is not None:
             return message
-        for at, each in enumerate(self.suspects):
-            if each.is_cancelled:
-                del self.suspects[at]
-                return each
+        for index, suspect in enumerate(self.suspects):
+            if suspect.is_cancelled:
+                del self.suspects[index]
+                return suspect
         return None if partition.order is None else partition.order.remove(offset)
 
     @property
@@ -646,13 +651,13 @@ class Tier:
 
 
 def _decode_batch(partition: Partition, batch: Batch, reading: Reading) -> list[RecordBatch[Any, Any]]:
-    made = []
+    parts = []
     for part in open_batch(
         FetchedBatch(partition.cursor, 0, 0, batch, batch.header.base_offset, None), reading
     ):
         assert not isinstance(part, Refused), "what cannot be read is delivered with its error"
-        made.append(_with_all_offsets(part, batch.header) if part.errors else part)
-    return made
+        parts.append(_with_all_offsets(part, batch.header) if part.errors else part)
+    return parts
 
 
 def _with_all_offsets(part: RecordBatch[Any, Any], header: BatchHeader) -> RecordBatch[Any, Any]:

@@ -14,7 +14,7 @@ from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import Prefetcher
 from millpond._runner import forks
 from millpond._runner.handlers import Handlers, Work
-from millpond._runner.running import made
+from millpond._runner.running import create_handlers
 from millpond._runner.waiters import Waiters
 from millpond._runtime.tasks import Tasks
 from millpond._transport.connection import Connection
@@ -24,7 +24,7 @@ from millpond._transport.worker.watchdog import Pulse, unwatch, watch
 
 DURABLE_SECONDS: Final = 10.0
 """How long a closing worker waits for its outcomes to become durable."""
-APART_SECONDS: Final = 10.0
+DISCONNECTED_SECONDS: Final = 10.0
 """A worker is unhealthy after this long without a connection to every leader."""
 STUCK_SECONDS: Final = 30.0
 """A worker is unhealthy if outcomes are pending and none has become durable for this long."""
@@ -71,8 +71,8 @@ class MessageSource:
             concurrency,
             reading,
             loop=_Loop(self._loop),
-            wake=lambda: self._call_on_loop(self._working.wake),
-            hurry=lambda: self._call_on_loop(self._working.hurry),
+            wake=lambda: self._call_on_loop(self._streams.wake),
+            hurry=lambda: self._call_on_loop(self._streams.hurry),
             weights=weights,
             order=options.order,
             keyless_order=options.keyless_order,
@@ -82,10 +82,10 @@ class MessageSource:
         self._prefetcher.outcomes = connection.telemetry.counters.outcomes
         self.take: Callable[[], Message[Any, Any] | None] = partial(self._prefetcher.take, self._loop.time)
         """Return a message if one is ready. This is the hot path."""
-        self._working = WorkerStreams(
+        self._streams = WorkerStreams(
             connection, self._prefetcher, topics, options, self._progress, cancelled=self._stop_cancelled
         )
-        self.name_process = self._working.name_process
+        self.name_process = self._streams.name_process
         self._waiters = Waiters(self._loop)
         self._running: dict[Handlers, None] = {}
         self._changed = asyncio.Event()
@@ -102,11 +102,11 @@ class MessageSource:
                 self._connection, self._group, self._topics, self._prefetcher, stops=stops_at_end
             )
             if begins_at_end:
-                self._working.begin = end.offsets
+                self._streams.begin = end.offsets
             if stops_at_end:
                 self._tasks.start(self._end_when_reached(end.reached()), "queue-end")
-        self._pulse = self._working.pulse = watch(f"a worker of group {self._group!r}")
-        self._working.start()
+        self._pulse = self._streams.pulse = watch(f"a worker of group {self._group!r}")
+        self._streams.start()
 
     async def _end_when_reached(self, reached: Awaitable[None]) -> None:
         await reached
@@ -132,15 +132,15 @@ class MessageSource:
     async def wait(self) -> None:
         """Wait until there may be a message, or `wake_all` is called. Raises ClientClosed."""
         self._prefetcher.waiting += 1
-        self._working.wake()
+        self._streams.wake()
         try:
-            if self._working.refusal is None:
+            if self._streams.refusal is None:
                 await self._waiters.wait()
         finally:
             self._prefetcher.waiting -= 1
         self._connection.check()
-        if self._working.refusal is not None:
-            raise self._working.refusal
+        if self._streams.refusal is not None:
+            raise self._streams.refusal
 
     def wake_all(self) -> None:
         """Wake all tasks that are in `wait`."""
@@ -157,35 +157,35 @@ class MessageSource:
 
     async def poll(self, messages_max: int, timeout: float) -> list[Message[Any, Any]]:
         """Return up to this many messages, and at least one unless `timeout` seconds pass without any."""
-        found: list[Message[Any, Any]] = []
+        messages: list[Message[Any, Any]] = []
         if self._prefetcher.ready or self.is_over:
             # A program that polls constantly must not keep outcomes from being sent. A caller cancelled here
             # has taken nothing yet: messages that no caller gets would stay with this worker.
             await asyncio.sleep(0)
-            found = self._take(messages_max)
-            if found or self.is_over:
-                return found
+            messages = self._take(messages_max)
+            if messages or self.is_over:
+                return messages
         self._prefetcher.asked += messages_max
         try:
             async with asyncio.timeout(timeout):
-                while not (found or self.is_over):
+                while not (messages or self.is_over):
                     await self.wait()
-                    found = self._take(messages_max)
+                    messages = self._take(messages_max)
         except TimeoutError:
             pass
         finally:
             self._prefetcher.asked -= messages_max
-        return found
+        return messages
 
     def _take(self, messages_max: int) -> list[Message[Any, Any]]:
-        found: list[Message[Any, Any]] = []
-        while len(found) < messages_max and (message := self.take()) is not None:
-            found.append(message)
-        return found
+        messages: list[Message[Any, Any]] = []
+        while len(messages) < messages_max and (message := self.take()) is not None:
+            messages.append(message)
+        return messages
 
     def let_acks_wait(self) -> None:
         """Say that a message is recognized if it comes again, so that plain acknowledgements may wait."""
-        self._working.are_acks_idle = True
+        self._streams.are_acks_idle = True
 
     def look_ahead(self, is_wanted: bool) -> None:
         """Say whether to ask for messages before a handler is free for them."""
@@ -196,7 +196,7 @@ class MessageSource:
         self._prefetcher.is_paused = is_paused or self.is_over
         if is_paused:
             self._prefetcher.give_back(self._loop.time(), all_of_them=True)
-        self._working.hurry()
+        self._streams.hurry()
 
     # --- news -----------------------------------------------------------------------------------------
 
@@ -210,7 +210,7 @@ class MessageSource:
     def _progress(self) -> None:
         """Wake waiters and handlers, after messages arrived, or outcomes were sent or became durable."""
         self._changed.set()
-        if self._working.refusal is not None:
+        if self._streams.refusal is not None:
             self._over.set()
             self._waiters.wake_all()
         self._waiters.wake(self._prefetcher.ready)
@@ -230,20 +230,20 @@ class MessageSource:
     async def run(self, work: Work, grace: float) -> None:
         """Handle messages until there are no more. Raises why the worker cannot go on."""
         with forks.guarded():
-            await self._run(await made(self, work), grace)
+            await self._run(await create_handlers(self, work), grace)
 
     async def _run(self, handlers: Handlers, grace: float) -> None:
         self._running[handlers] = None
         self._prefetcher.waiting += 1
         try:
             handlers.start()
-            while not (self.is_over or handlers.failure or self._working.refusal):
+            while not (self.is_over or handlers.failure or self._streams.refusal):
                 self._over.clear()
                 await self._over.wait()
         finally:
             self._prefetcher.waiting -= 1
             await self._finish(handlers, grace)
-        if (failure := handlers.failure or self._working.refusal) is not None:
+        if (failure := handlers.failure or self._streams.refusal) is not None:
             raise failure
 
     async def _finish(self, handlers: Handlers, grace: float) -> None:
@@ -292,7 +292,7 @@ class MessageSource:
                 await self._changed.wait()
             await self.flush(DURABLE_SECONDS if deadline is None else max(0.0, deadline - self._loop.time()))
         finally:  # also if this call is cancelled
-            await self._working.close()
+            await self._streams.close()
             await self._tasks.stop()
             if self._pulse is not None:
                 unwatch(self._pulse)
@@ -302,12 +302,12 @@ class MessageSource:
     def health_problems(self) -> list[str]:
         """Describe what blocks the worker. May be called in any thread."""
         found = [each for handlers in list(self._running) for each in handlers.health_problems]
-        found += [f"topic {name!r} was deleted" for name in self._working.missing]
+        found += [f"topic {name!r} was deleted" for name in self._streams.missing]
         if self._pulse is not None and (blocked_s := self._pulse.blocked_s):
             found.append(f"the event loop has been blocked for {blocked_s:.0f} s")
-        elif (apart_s := self._loop.time() - self._working.heard_at) >= APART_SECONDS:
-            reason = self._working.last_error or "some partitions have no leader"
+        elif (apart_s := self._loop.time() - self._streams.heard_at) >= DISCONNECTED_SECONDS:
+            reason = self._streams.last_error or "some partitions have no leader"
             found.append(f"no messages for {apart_s:.0f} s: {reason}")
-        elif (stuck_s := self._loop.time() - self._working.settled_at) >= STUCK_SECONDS:
+        elif (stuck_s := self._loop.time() - self._streams.settled_at) >= STUCK_SECONDS:
             found.append(f"no outcome has become durable for {stuck_s:.0f} s")
         return found

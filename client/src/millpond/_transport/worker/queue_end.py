@@ -59,31 +59,31 @@ class QueueEnd:
 
     async def reached(self) -> None:
         """Wait until all messages before the end, and all redriven ones, are settled or await a retry."""
-        left = {partition: end for partition, end in self.offsets.items() if end}
-        pause = POLL_SECONDS
-        while left:
-            count = len(left)
-            for partition, end in list(left.items()):
+        unfinished = {partition: end for partition, end in self.offsets.items() if end}
+        pause_s = POLL_SECONDS
+        while unfinished:
+            count_before = len(unfinished)
+            for partition, end in list(unfinished.items()):
                 if await self._count_unsettled(*partition, end) == _NOTHING:
-                    del left[partition]
-            pause = POLL_SECONDS if len(left) < count else min(POLL_SECONDS_MAX, 1.5 * pause)
-            if left:
-                await asyncio.sleep(pause)
+                    del unfinished[partition]
+            pause_s = POLL_SECONDS if len(unfinished) < count_before else min(POLL_SECONDS_MAX, 1.5 * pause_s)
+            if unfinished:
+                await asyncio.sleep(pause_s)
         with suppress(Forbidden):  # dead letters with rights of their own, from which it gets nothing
             await self._wait_for_redriven()
 
     async def _wait_for_redriven(self) -> None:
         clock = self._connection.loop.time
-        left: dict[tuple[bytes, int], _UnsettledCounts | None] = dict.fromkeys(self._letters)
-        pause = POLL_SECONDS
+        unfinished: dict[tuple[bytes, int], _UnsettledCounts | None] = dict.fromkeys(self._letters)
+        pause_s = POLL_SECONDS
         moved_at = clock()
-        while left and clock() < moved_at + REDRIVEN_SECONDS:
-            counts = {partition: await self._count_unsettled(*partition, None) for partition in left}
-            if counts != left or any(count is None or count.leased for count in counts.values()):
+        while unfinished and clock() < moved_at + REDRIVEN_SECONDS:
+            counts = {partition: await self._count_unsettled(*partition, None) for partition in unfinished}
+            if counts != unfinished or any(count is None or count.leased for count in counts.values()):
                 moved_at = clock()
-            if left := {partition: count for partition, count in counts.items() if count != _NOTHING}:
-                await asyncio.sleep(pause)
-                pause = min(POLL_SECONDS_MAX, 1.5 * pause)
+            if unfinished := {partition: count for partition, count in counts.items() if count != _NOTHING}:
+                await asyncio.sleep(pause_s)
+                pause_s = min(POLL_SECONDS_MAX, 1.5 * pause_s)
 
     async def _count_unsettled(
         self, topic_id: bytes, partition: int, end: int | None
@@ -143,9 +143,9 @@ async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]
     await catch_up(connection, deadline)
     for name in topics:
         known = connection.view.topics
-        found = [known[tier] for tier in tiers(name, known) if tier in known]
+        priority_topics = [known[tier] for tier in tiers(name, known) if tier in known]
         # The ends come first: they then lie before all that is sent after another worker has begun.
-        answers = await list_offsets(connection, _offset_questions(found), deadline)
+        answers = await list_offsets(connection, _offset_questions(priority_topics), deadline)
         ends = {key: answer.high_watermark for key, answer in answers.items()}
         states = (await work.describe(connection, group, dict.fromkeys(ends, 0), deadline)).values()
         if not any(state.begun for state in states):

@@ -54,9 +54,9 @@ IDLE_ACKS_SECONDS: Final = 0.04
 FAIR_GATHER_SECONDS: Final = 0.001
 """The shorter pause with fair turns, where a request can ask for only a few messages."""
 
-TELL_AFTER_SECONDS: Final = 5.0
+WARN_AFTER_SECONDS: Final = 5.0
 """How long a worker may lack a stream to some leader before a warning is logged."""
-TELL_AGAIN_SECONDS: Final = 60.0
+WARN_AGAIN_SECONDS: Final = 60.0
 
 _log: Final = logging.getLogger("millpond")
 
@@ -67,7 +67,7 @@ _VERDICTS: Final = {
     Verdict.REJECT: pb.VERDICT_REJECT,
     Verdict.EXPIRE: pb.VERDICT_EXPIRE,
 }
-_UNDONE: Final = (Verdict.RELEASE, Verdict.EXPIRE)
+_NO_WORK_DONE: Final = (Verdict.RELEASE, Verdict.EXPIRE)
 """Outcomes of messages on which no work was done."""
 _ORDERS: Final = {"none": pb.ORDER_NONE, "key": pb.ORDER_KEY, "strict": pb.ORDER_STRICT}
 _ORDER_NAMES: Final = {number: name for name, number in _ORDERS.items()}
@@ -151,9 +151,9 @@ class WorkerStreams:
         """When an outcome last became durable, or none was waiting for that."""
         self.missing: list[str] = []
         """The worker's topics that no longer exist."""
-        self._unfair = ""
+        self._unfair_reason = ""
         """Why the worker does not get the fair turns that it asks for."""
-        self._told_at = -TELL_AGAIN_SECONDS
+        self._warned_at = -WARN_AGAIN_SECONDS
         self._prefetch_timer: asyncio.TimerHandle | None = None
         self.pulse: Pulse | None = None
 
@@ -263,15 +263,15 @@ class WorkerStreams:
         for name in set(missing).difference(self.missing):
             _log.warning("topic %r was deleted; a worker of group %r waits for it", name, self._group)
         self.missing = missing
-        if (unfair := self._why_unfair()) and unfair != self._unfair:
+        if (unfair := self._why_unfair()) and unfair != self._unfair_reason:
             _log.warning("a worker of group %r goes on, but %s", self._group, unfair)
-        self._unfair = unfair
+        self._unfair_reason = unfair
         if self._prefetcher.is_settled:
             self.settled_at = now
         if self._prefetcher.is_connected:
             self.heard_at = now
-        elif now - self.heard_at >= TELL_AFTER_SECONDS and now - self._told_at >= TELL_AGAIN_SECONDS:
-            self._told_at = now
+        elif now - self.heard_at >= WARN_AFTER_SECONDS and now - self._warned_at >= WARN_AGAIN_SECONDS:
+            self._warned_at = now
             reason = self.last_error or "some of its partitions have no leader"
             _log.warning("a worker of group %r gets no messages: %s; trying again", self._group, reason)
 
@@ -377,7 +377,7 @@ class WorkerStreams:
             self.settled_at = now.s
         for settled in response.settled:  # first, because a message that was given back may come again
             lost = _decode_ranges(settled.lost) if settled.lost else ()
-            if lost and (sent := stream.sent.get(settled.number)) and sent[1].verdict not in _UNDONE:
+            if lost and (sent := stream.sent.get(settled.number)) and sent[1].verdict not in _NO_WORK_DONE:
                 _log_lost_leases(sent[0], lost)
             dead = _decode_ranges(settled.dead) if settled.dead else ()
             tier.answered(stream, Settled(settled.number, lost, dead), now.s)
@@ -422,8 +422,8 @@ class WorkerStreams:
 
     def _receive_notices(self, stream: Stream, response: pb.WorkResponse, now: float) -> None:
         if response.cancelled:
-            for each in response.cancelled:
-                self._prefetcher.cancel(stream, each.handle, each.ticket, each.offset)
+            for cancelled in response.cancelled:
+                self._prefetcher.cancel(stream, cancelled.handle, cancelled.ticket, cancelled.offset)
             self._cancelled()
         for handle, count in response.missed.items() if response.missed else ():
             if (partition := stream.partitions.get(handle)) is not None:
@@ -467,24 +467,25 @@ def _log_lost_leases(partition: Partition, ranges: Sequence[tuple[int, int]]) ->
 
 
 def _decode_ranges(ranges: Iterable[pb.OffsetRange]) -> list[tuple[int, int]]:
-    return [(each.start, each.end) for each in ranges]
+    return [(offsets.start, offsets.end) for offsets in ranges]
 
 
 def _encode_request(request: Request) -> pb.WorkRequest:
     return pb.WorkRequest(
         start=[
             pb.WorkStart(
-                handle=each.handle,
-                topic_id=each.topic_id,
-                partition=each.partition,
+                handle=subscription.handle,
+                topic_id=subscription.topic_id,
+                partition=subscription.partition,
                 held=[
-                    pb.HeldMessages(ticket=ticket, start=start, end=end_) for ticket, start, end_ in each.held
+                    pb.HeldMessages(ticket=ticket, start=start, end=end)
+                    for ticket, start, end in subscription.held
                 ],
-                begin=each.begin,
-                redriven_only=each.is_redriven,
-                leader_epoch=each.leader_epoch,
+                begin=subscription.begin,
+                redriven_only=subscription.is_redriven,
+                leader_epoch=subscription.leader_epoch,
             )
-            for each in request.start
+            for subscription in request.start
         ],
         credit=request.credit,
         credit_bytes=request.credit_bytes,

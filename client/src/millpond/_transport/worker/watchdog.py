@@ -30,7 +30,7 @@ BEAT_SECONDS: Final = 1.0
 
 _log: Final = logging.getLogger("millpond")
 
-_OURS: Final = tuple(
+_LIBRARY_DIRECTORIES: Final = tuple(
     f"{directory}{os.sep}" for directory in (Path(__file__).parents[2], Path(asyncio.__file__).parent)
 )
 
@@ -42,12 +42,12 @@ class Pulse:
     what: str
     thread: int
     at: float
-    is_told: bool = False
+    is_reported: bool = False
 
     def beat(self) -> None:
         """Record that the event loop is running."""
         self.at = time.monotonic()
-        self.is_told = False
+        self.is_reported = False
 
     @property
     def blocked_s(self) -> float:
@@ -95,12 +95,12 @@ class _Watchdog:
             checked_at = now
             for pulse in list(self.pulses):
                 if (
-                    not pulse.is_told
+                    not pulse.is_reported
                     and (blocked_s := pulse.blocked_s)
                     and _warn_if_program_blocks(pulse, blocked_s)
                 ):
                     for other in list(self.pulses):  # one line is enough for all workers of the loop
-                        other.is_told = other.is_told or other.thread == pulse.thread
+                        other.is_reported = other.is_reported or other.thread == pulse.thread
 
 
 def _warn_if_program_blocks(pulse: Pulse, blocked_s: float) -> bool:
@@ -121,13 +121,13 @@ def _blocking_location(frame: FrameType | None) -> str | None:
     """Describe the program's function that asyncio or millpond has called, with its current line. None if no
     such function runs: then the machine is slow.
     """
-    found = None
-    while frame is not None and not frame.f_code.co_filename.startswith(_OURS):
-        found = frame
+    outermost = None
+    while frame is not None and not frame.f_code.co_filename.startswith(_LIBRARY_DIRECTORIES):
+        outermost = frame
         frame = frame.f_back
-    if found is None or found.f_code.co_filename == selectors.__file__:
+    if outermost is None or outermost.f_code.co_filename == selectors.__file__:
         return None
-    return f"{found.f_code.co_qualname} ({found.f_code.co_filename}, line {found.f_lineno})"
+    return f"{outermost.f_code.co_qualname} ({outermost.f_code.co_filename}, line {outermost.f_lineno})"
 
 
 _watchdog = _Watchdog()

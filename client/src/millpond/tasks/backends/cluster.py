@@ -565,7 +565,7 @@ class _ClusterWorker:
     """The worker of a cluster, as a `LaneWorker`."""
 
     def __init__(self, worker: Worker[Any, Any]) -> None:
-        source = worker._taking  # noqa: SLF001 - it is not for programs
+        source = worker._source  # noqa: SLF001 - it is not for programs
         source.name_process(worker_name())
         source.let_acks_wait()
         self.run = worker.run
