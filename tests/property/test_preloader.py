@@ -12,7 +12,7 @@ from millpond.wire.errors import BrokerNotReady, OperationTimeout
 from millpond_broker.keys.leader import PartitionKeys
 from millpond_broker.queues.backup import Restoring
 from millpond_broker.queues.message_keys import KEEP_SECONDS
-from millpond_broker.replication.preloader import COMING_MAX, FRESH_SECONDS, WAIT_SECONDS_MAX, Preloader
+from millpond_broker.replication.preloader import FRESH_SECONDS, LOADING_MAX, WAIT_SECONDS_MAX, Preloader
 from millpond_broker.storage.page_cache import BLOCK_BYTES
 from tests.sim.cluster.process import _Crowded
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
@@ -399,11 +399,11 @@ def test_more_readers_than_a_partition_serves_at_once_all_get_their_turn():
 
         async def read(offset):
             while not preloader.is_cached(offset, 1, (woken := asyncio.Event()).set):
-                coming.append(len(preloader._coming))
+                coming.append(len(preloader._loading))
                 await woken.wait()
 
-        await asyncio.wait_for(asyncio.gather(*map(read, range(3 * COMING_MAX))), 10)
-        assert max(coming) == COMING_MAX
+        await asyncio.wait_for(asyncio.gather(*map(read, range(3 * LOADING_MAX))), 10)
+        assert max(coming) == LOADING_MAX
 
     play(story, brokers=1, voters=1)
 

@@ -13,8 +13,7 @@ import pytest
 
 from millpond_broker.core.metadata.commands import InSyncMember
 from millpond_broker.core.replication.follower import Follower, FollowerEffects, FollowerState
-from millpond_broker.core.replication.follower_progress import Follower as Known
-from millpond_broker.core.replication.follower_progress import Followers
+from millpond_broker.core.replication.follower_progress import FollowerProgress, Followers
 from millpond_broker.core.replication.isr import AlterOutcome, InSync, Member, WantedIsr
 from millpond_broker.core.replication.leader import Leader
 from millpond_broker.core.replication.messages import (
@@ -126,7 +125,7 @@ def divergence_is_not_looked_for(
     return answer
 
 
-def whoever_has_a_session_may_join(self: Leader[Any], follower: Known, now_ms: int) -> None:
+def whoever_has_a_session_may_join(self: Leader[Any], follower: FollowerProgress, now_ms: int) -> None:
     """Rule 10: at or past the high watermark, and the start of the epoch."""
     _review(self, follower, now_ms)
     follower.is_joining |= (

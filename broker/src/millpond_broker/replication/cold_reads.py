@@ -54,7 +54,7 @@ class ColdReads:
     def __init__(self, disk: Blocking, clock: Clock) -> None:
         self.clock: Final = clock
         self._disk = disk
-        # Up to PER_STREAM for each stream, COMING_MAX + 1 for each partition, and one for each waiting task.
+        # Up to PER_STREAM for each stream, LOADING_MAX + 1 for each partition, and one for each waiting task.
         self._due: dict[Job, None] = {}
         self._wake = asyncio.Event()
 

@@ -90,18 +90,18 @@ class Following:
         self._machine = machine
         self._callbacks = callbacks
         self.known_in_epoch = known_in
-        self._is_holding = False
+        self._is_push_waiting = False
         # Whether the leader was told a log start that is behind, because the true one was not durable.
-        self._owes_start = False
+        self._owes_log_start = False
         # Sends a message to the leader; None while there is no stream.
         self._send: Callable[[Any], None] | None = None
-        self._again: asyncio.TimerHandle | None = None
+        self._retry_timer: asyncio.TimerHandle | None = None
         self._retries = 0
         self._is_withdrawn = False
         self._was_eligible = False
         self._write_error = ""
         # The high watermark that readers were last woken for.
-        self._shown = machine.high_watermark
+        self._shown_high_watermark = machine.high_watermark
         self.settled_below = 0
         """How far compaction may remove tombstones, as the leader has reported (rule 43)."""
 
@@ -155,7 +155,7 @@ class Following:
         if (log := self._partition.log) is not None:
             if isinstance(answer, Serving):
                 answer = self._limit_deletion(answer, log)
-            turn = self._machine.answered(answer, log.epochs)
+            effects = self._machine.answered(answer, log.epochs)
             if self.state is FollowerState.FOLLOWING:
                 self.known_in_epoch = self.leader_epoch
                 if isinstance(answer, Serving) and (answer.leader_epoch, answer.session) == (
@@ -163,7 +163,7 @@ class Following:
                     self.session,
                 ):
                     self._callbacks.on_served(log, answer)
-            self._apply_effects(turn)
+            self._apply_effects(effects)
 
     def pushed(self, push: Push, data: bytes) -> bool:
         """Append the data that the leader has pushed. Return False if they have to wait for `push_again`."""
@@ -186,9 +186,9 @@ class Following:
             self._log_failure("push_refused", error)
             self._interrupt_and_retry()
             return True
-        turn = self._machine.pushed(push, parsed.bounds)
-        if not turn.append:
-            self._apply_effects(turn)
+        effects = self._machine.pushed(push, parsed.bounds)
+        if not effects.append:
+            self._apply_effects(effects)
             return True
         if log.last_epoch is None or push.cleaned_to < log.copied_cleaned_to:
             log.copied_cleaned_to = push.cleaned_to
@@ -199,7 +199,7 @@ class Following:
             elif push.compacted_to is None and log.options.compaction is not None:
                 log.adopt_compacted(push.high_watermark)  # no leader compacts beyond it
             if not log.prepare_replica(parsed):
-                self._is_holding = True
+                self._is_push_waiting = True
                 self._callbacks.request_writes()
                 return False
             log.append_replica(parsed)
@@ -241,11 +241,11 @@ class Following:
 
     def written(self, log: Log, error: MillpondError | None) -> None:
         """Go on after the log has done postponed writes, or has failed to."""
-        if self._owes_start and error is None:
-            self._owes_start = False
+        if self._owes_log_start and error is None:
+            self._owes_log_start = False
             self._apply_effects(self._machine.start_stored(log.position()))
-        if self._is_holding:
-            self._is_holding = False
+        if self._is_push_waiting:
+            self._is_push_waiting = False
             if error is not None:
                 self._handle_log_failure(log, error)
             self._callbacks.push_again()
@@ -281,11 +281,11 @@ class Following:
 
     def saw(self, partition_epoch: int, floor: int, *, is_member: bool) -> None:
         """Pass on newer metadata of the same leader epoch, as `Follower.saw`."""
-        turn = self._machine.saw(partition_epoch, floor, is_member=is_member)
-        if turn.report is not None and self._send is None:
+        effects = self._machine.saw(partition_epoch, floor, is_member=is_member)
+        if effects.report is not None and self._send is None:
             self._machine.interrupted()  # the report is sent once there is a stream
         else:
-            self._apply_effects(turn)
+            self._apply_effects(effects)
 
     def check_leader(self, *, is_eligible: bool) -> None:
         """Report the position again when this replica enters the ELR. If the stream has silently stopped
@@ -295,7 +295,7 @@ class Following:
             self._interrupt_and_retry()
         self._was_eligible = is_eligible
 
-    def lacks_less(self) -> None:
+    def producer_state_fetched(self) -> None:
         """Tell the leader that this replica has fetched producers or idempotency keys (rule 16)."""
         if self.state in (FollowerState.REPORTING, FollowerState.FOLLOWING):
             self._interrupt_and_retry()
@@ -311,56 +311,56 @@ class Following:
                 self._apply_effects(self._machine.withdraw())
 
     def _send_position_later(self) -> None:
-        if self._again is None and not self._is_withdrawn:
+        if self._retry_timer is None and not self._is_withdrawn:
             pause_s = POSITION_BACKOFF.pause_s(self._retries)
-            self._again = asyncio.get_running_loop().call_later(pause_s, self._send_position)
+            self._retry_timer = asyncio.get_running_loop().call_later(pause_s, self._send_position)
             self._retries += 1
 
     def _cancel_retry(self) -> None:
-        if self._again is not None:
-            self._again.cancel()
-            self._again = None
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
+            self._retry_timer = None
 
     def _interrupt_and_retry(self) -> None:
         self._apply_effects(self._machine.interrupted())
         self._send_position_later()
 
-    def _apply_effects(self, turn: FollowerEffects) -> None:
+    def _apply_effects(self, effects: FollowerEffects) -> None:
         """Carry out the effects that the machine asks for, in order."""
         partition = self._partition
-        if self._machine.high_watermark != self._shown:
-            self._shown = self._machine.high_watermark
+        if self._machine.high_watermark != self._shown_high_watermark:
+            self._shown_high_watermark = self._machine.high_watermark
             partition.wake_watchers()
-        while turn.trim_to is not None:
+        while effects.trim_to is not None:
             log = partition.log
             assert log is not None, "the log is not being truncated"
-            self._send_to_leader(turn)
+            self._send_to_leader(effects)
             try:
-                log.trim(turn.trim_to)
+                log.trim(effects.trim_to)
             except MillpondError as error:
                 self._handle_log_failure(log, error)
                 return
-            turn = self._machine.trimmed(log.position())
-        if turn.acknowledge or turn.report:
-            self._send_to_leader(turn)
-        if turn.cut_to is not None:
-            event(_log, logging.INFO, "log_cut", log=str(partition.name), offset=turn.cut_to)
-            self._callbacks.truncate(turn.cut_to, turn.sets_aside)
-        if turn.empty_at is not None:
-            event(_log, logging.WARNING, "log_emptied", log=str(partition.name), offset=turn.empty_at)
-            self._callbacks.clear(turn.empty_at, turn.sets_aside)
-        if turn.begin_later:
+            effects = self._machine.trimmed(log.position())
+        if effects.acknowledge or effects.report:
+            self._send_to_leader(effects)
+        if effects.cut_to is not None:
+            event(_log, logging.INFO, "log_cut", log=str(partition.name), offset=effects.cut_to)
+            self._callbacks.truncate(effects.cut_to, effects.sets_aside)
+        if effects.empty_at is not None:
+            event(_log, logging.WARNING, "log_emptied", log=str(partition.name), offset=effects.empty_at)
+            self._callbacks.clear(effects.empty_at, effects.sets_aside)
+        if effects.begin_later:
             self._send_position_later()
-        if turn.fault is not None:
-            self._handle_fault(turn.fault)
+        if effects.fault is not None:
+            self._handle_fault(effects.fault)
 
-    def _send_to_leader(self, turn: FollowerEffects) -> None:
+    def _send_to_leader(self, effects: FollowerEffects) -> None:
         send, (topic_id, number) = self._send, self._partition.key
         if send is None:
             return
-        if turn.report is not None:
+        if effects.report is not None:
             cleaned_to = 0 if (log := self._partition.log) is None else log.copied_cleaned_to
-            report = replace(turn.report, write_error=self._write_error, cleaned_to=cleaned_to)
+            report = replace(effects.report, write_error=self._write_error, cleaned_to=cleaned_to)
             if log is not None and log.producers.lacks_any_below:
                 report = replace(
                     report,
@@ -368,8 +368,8 @@ class Following:
                     lacks_producers=log.producers.lacks_below > 0,
                 )
             send(PositionReported(topic_id, number, self._with_stored_start(report)))
-        if turn.acknowledge is not None:
-            send(Acknowledged(topic_id, number, self._with_stored_start(turn.acknowledge)))
+        if effects.acknowledge is not None:
+            send(Acknowledged(topic_id, number, self._with_stored_start(effects.acknowledge)))
 
     def _with_stored_start(self, message: ToLeader) -> ToLeader:
         """Return the message with a log start that no crash can undo (rule 7)."""
@@ -379,8 +379,8 @@ class Following:
             or message.log_start <= log.stored_start
         ):
             return message
-        if not self._owes_start:
-            self._owes_start = True
+        if not self._owes_log_start:
+            self._owes_log_start = True
             self._callbacks.request_writes()
         return replace(message, log_start=log.stored_start)
 

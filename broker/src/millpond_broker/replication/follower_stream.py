@@ -51,13 +51,13 @@ by then.
 """
 FORMER_LEADER_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause between attempts that only find out whether a former leader can be reached again."""
-TAKEN_BYTES_MAX: Final = 256 << 10
+CREDIT_BYTES_MAX: Final = 256 << 10
 """The received bytes after which credit is returned: a small part of a partition's share of the window."""
-TAKEN_BYTES_MIN: Final = 16 << 10
+CREDIT_BYTES_MIN: Final = 16 << 10
 """From this many received bytes on, credit is returned together with an acknowledgement. Less is not worth a
 message, which costs as much as the acknowledgement.
 """
-TAKEN_SECONDS_MAX: Final = 0.5
+CREDIT_SECONDS_MAX: Final = 0.5
 """The time after which that much credit is returned in any case. Less waits for more, since the leader does
 not miss it.
 """
@@ -78,11 +78,11 @@ class StreamToLeader:
         self._followings: dict[Key, Following] = {}
         self._stream: PeerStream | None = None
         # Pushes that wait for the disk of their partition. They keep their credit, which bounds them.
-        self._held: dict[Key, list[Pushed]] = {}
+        self._waiting_pushes: dict[Key, list[Pushed]] = {}
         # Bytes that were received on this stream and not yet returned as credit.
-        self._taken: dict[Key, int] = {}
-        self._taken_bytes = 0
-        self._returning: asyncio.TimerHandle | None = None
+        self._credit_due: dict[Key, int] = {}
+        self._credit_due_bytes = 0
+        self._credit_timer: asyncio.TimerHandle | None = None
         self._retry_now = asyncio.Event()
         # Whether any message has come on this stream.
         self._has_heard = False
@@ -127,13 +127,15 @@ class StreamToLeader:
 
     def push_again(self, key: Key) -> None:
         """Offer a partition the pushes that it has not taken."""
-        for message in self._held.pop(key, ()):
+        for message in self._waiting_pushes.pop(key, ()):
             self._push(key, message)
 
     def _push(self, key: Key, message: Pushed) -> None:
         following = self._followings.get(key)
-        if key in self._held or (following is not None and not following.pushed(message.push, message.data)):
-            self._held.setdefault(key, []).append(message)
+        if key in self._waiting_pushes or (
+            following is not None and not following.pushed(message.push, message.data)
+        ):
+            self._waiting_pushes.setdefault(key, []).append(message)
         elif message.data:
             self._count_received(key, len(message.data))
 
@@ -184,7 +186,7 @@ class StreamToLeader:
             self._failing_since = self._now()  # it is tried again even if it has lost its partitions by now
         finally:
             self._stream = None
-            self._held.clear()
+            self._waiting_pushes.clear()
             self._reset_credit()
             stream.close()
             for following in list(self._followings.values()):
@@ -207,12 +209,14 @@ class StreamToLeader:
     # --- credit (rule 38) -----------------------------------------------------------------------------
 
     def _count_received(self, key: Key, size_bytes: int) -> None:
-        self._taken[key] = self._taken.get(key, 0) + size_bytes
-        self._taken_bytes += size_bytes
-        if self._taken_bytes >= TAKEN_BYTES_MAX:
+        self._credit_due[key] = self._credit_due.get(key, 0) + size_bytes
+        self._credit_due_bytes += size_bytes
+        if self._credit_due_bytes >= CREDIT_BYTES_MAX:
             self._return_credit()
-        elif self._returning is None and self._taken_bytes >= TAKEN_BYTES_MIN:
-            self._returning = asyncio.get_running_loop().call_later(TAKEN_SECONDS_MAX, self._return_credit)
+        elif self._credit_timer is None and self._credit_due_bytes >= CREDIT_BYTES_MIN:
+            self._credit_timer = asyncio.get_running_loop().call_later(
+                CREDIT_SECONDS_MAX, self._return_credit
+            )
 
     def _send(self, message: FromFollower) -> None:
         """Send a message of a partition, together with the credit that is due."""
@@ -220,24 +224,24 @@ class StreamToLeader:
             self._stream.send(message)
             if message.__class__ is PositionReported and self._reported_at is None:
                 self._reported_at = self._now()
-            if self._taken_bytes >= TAKEN_BYTES_MIN:
+            if self._credit_due_bytes >= CREDIT_BYTES_MIN:
                 self._return_credit()
 
     def _return_credit(self) -> None:
-        taken = self._reset_credit()
+        credit_due = self._reset_credit()
         if self._stream is not None:
-            for key, size_bytes in taken.items():
+            for key, size_bytes in credit_due.items():
                 self._stream.send(CreditReturned(*key, size_bytes))
 
     def _reset_credit(self) -> dict[Key, int]:
         """Return the credit that is due, and reset it."""
-        if self._returning is not None:
-            self._returning.cancel()
-            self._returning = None
-        taken = self._taken
-        self._taken = {}
-        self._taken_bytes = 0
-        return taken
+        if self._credit_timer is not None:
+            self._credit_timer.cancel()
+            self._credit_timer = None
+        credit_due = self._credit_due
+        self._credit_due = {}
+        self._credit_due_bytes = 0
+        return credit_due
 
 
 class StreamsToLeaders:

@@ -63,11 +63,11 @@ class HealthMonitor:
     def __init__(self) -> None:
         # At most one entry for each kind and partition.
         self._reported: dict[tuple[HealthProblemKind, str], Symptom] = {}
-        self._seen: list[Symptom] = []
+        self._found_by_check: list[Symptom] = []
         # Partitions that are led here with too few in-sync replicas, and the number of checks in a row that
         # found it.
-        self._few: dict[Key, int] = {}
-        self._unreached: dict[int, int] = {}  # likewise, by broker id
+        self._too_few_checks: dict[Key, int] = {}
+        self._unreached_checks: dict[int, int] = {}  # likewise, by broker id
         self._checks = 0
         # The elections in doubt, at most one for each partition, with the last check that reports each.
         self._doubts: dict[Symptom, int] = {}
@@ -115,12 +115,12 @@ class HealthMonitor:
             ):
                 seen += _log_problems(partition)
             if leader is not None and not leader.in_sync.has_enough:
-                few[partition.key] = checks = self._few.get(partition.key, 0) + 1
+                few[partition.key] = checks = self._too_few_checks.get(partition.key, 0) + 1
                 if checks > FEW_CHECKS_MIN:
                     seen.append(_too_few_in_sync_problem(partition, leader.in_sync.committed))
-        self._few = few
-        if seen != self._seen:
-            self._seen = seen
+        self._too_few_checks = few
+        if seen != self._found_by_check:
+            self._found_by_check = seen
             self._update()
 
     def check_space(self, reserve: Reserve, partitions: Iterable[Partition]) -> None:
@@ -147,8 +147,10 @@ class HealthMonitor:
         """Report the running brokers that this one cannot connect to (rule 51), unless they have only just
         come back.
         """
-        self._unreached = {each: self._unreached.get(each, 0) + 1 for each in sorted(unreached)}
-        if names := [f"broker {each}" for each, checks in self._unreached.items() if checks > FEW_CHECKS_MIN]:
+        self._unreached_checks = {each: self._unreached_checks.get(each, 0) + 1 for each in sorted(unreached)}
+        if names := [
+            f"broker {each}" for each, checks in self._unreached_checks.items() if checks > FEW_CHECKS_MIN
+        ]:
             self.report(HealthProblemKind.PEER_UNREACHABLE, reason=", ".join(names))
         else:
             self.clear(HealthProblemKind.PEER_UNREACHABLE)
@@ -184,7 +186,7 @@ class HealthMonitor:
 
     def _update(self) -> None:
         before = self._current
-        self._current = summary((*self._reported.values(), *self._seen))
+        self._current = summary((*self._reported.values(), *self._found_by_check))
         was, now = ({problem.kind for problem in problems} for problems in (before, self._current))
         for problem in self._current:
             if problem.kind not in was:

@@ -107,10 +107,12 @@ class Requests:
         self._returning[partition] = partition_epoch
         self._wake.set()
 
-    def _queue_resignation(self, partition: Partition, wish: _Resignation) -> None:
+    def _queue_resignation(self, partition: Partition, resignation: _Resignation) -> None:
         before = self._given_up.get(partition)
-        if partition.state is not State.CLOSED and (before is None or wish.leaves or not before.leaves):
-            self._given_up[partition] = wish
+        if partition.state is not State.CLOSED and (
+            before is None or resignation.leaves or not before.leaves
+        ):
+            self._given_up[partition] = resignation
 
     def forget(self, partition: Partition) -> None:
         """Drop the requests of a partition that was removed from this broker."""
@@ -188,13 +190,13 @@ class Requests:
         image = self._metadata.image
         items = []
         asked = []
-        for partition, wish in list(self._given_up.items())[:CHANGES_MAX]:
+        for partition, resignation in list(self._given_up.items())[:CHANGES_MAX]:
             del self._given_up[partition]  # first, so that a new request in the meantime is kept
             state = state_in(image, partition.key)
-            if state is not None and not wish.is_applied(state, me, partition.floor):
+            if state is not None and not resignation.is_applied(state, me, partition.floor):
                 seen = state.partition_epoch
-                items.append(GiveUp(partition.topic_id, partition.name.partition, seen, wish.leaves))
-                asked.append((partition, wish))
+                items.append(GiveUp(partition.topic_id, partition.name.partition, seen, resignation.leaves))
+                asked.append((partition, resignation))
         if not items:
             return
         try:

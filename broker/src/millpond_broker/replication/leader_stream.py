@@ -52,14 +52,14 @@ PUSH_COST_BYTES: Final = TURN_BYTES // 50
 
 PUSH_BACKOFF: Final = Backoff.fixed(0.2)
 """The pause before a push is repeated whose data could not be read."""
-TELL_SECONDS: Final = 2.0
+ANNOUNCE_SECONDS: Final = 2.0
 """How long a new high watermark waits for batches that can carry it. Separate messages were a third of all
 messages of a busy partition. The delay does no harm: a new leader determines it again."""
-TELL_RACKS_SECONDS: Final = 0.01
+ANNOUNCE_RACKS_SECONDS: Final = 0.01
 """The delay before followers learn a new high watermark if brokers have racks. It is short, because consumers
 may read from followers.
 """
-TELL_INTERNAL_SECONDS: Final = 2.0
+ANNOUNCE_INTERNAL_SECONDS: Final = 2.0
 """The delay for internal topics, which nobody reads from followers, whatever the racks."""
 
 
@@ -341,8 +341,10 @@ class StreamsToFollowers:
         self._throttle = throttle
         # One stream for each other broker.
         self._current: dict[int, StreamToFollower] = {}
-        self._owed = _HighWatermarkNotifier(lambda: TELL_RACKS_SECONDS if has_racks() else TELL_SECONDS)
-        self._owed_internal = _HighWatermarkNotifier(lambda: TELL_INTERNAL_SECONDS)
+        self._notifier = _HighWatermarkNotifier(
+            lambda: ANNOUNCE_RACKS_SECONDS if has_racks() else ANNOUNCE_SECONDS
+        )
+        self._internal_notifier = _HighWatermarkNotifier(lambda: ANNOUNCE_INTERNAL_SECONDS)
 
     async def serve(self, stream: PeerStream) -> None:
         """Serve a stream that another broker has opened, until it is closed."""
@@ -375,12 +377,12 @@ class StreamsToFollowers:
     def announce_high_watermark(self, partition: Partition) -> None:
         """Send a new high watermark soon, unless batches carry it before."""
         if self._current:
-            (self._owed_internal if is_internal(partition.topic_id) else self._owed).add(partition)
+            (self._internal_notifier if is_internal(partition.topic_id) else self._notifier).add(partition)
 
     def close(self) -> None:
         """Cancel the timers."""
-        self._owed.close()
-        self._owed_internal.close()
+        self._notifier.close()
+        self._internal_notifier.close()
 
 
 class _HighWatermarkNotifier:
@@ -389,29 +391,29 @@ class _HighWatermarkNotifier:
     def __init__(self, seconds: Callable[[], float]) -> None:
         self._seconds = seconds
         # For each partition, the first new high watermark since the timer last fired.
-        self._since: dict[Partition, int] = {}
-        self._telling: asyncio.TimerHandle | None = None
+        self._unannounced: dict[Partition, int] = {}
+        self._timer: asyncio.TimerHandle | None = None
 
     def add(self, partition: Partition) -> None:
         """Note that the high watermark of this partition has moved."""
-        if partition not in self._since:
-            self._since[partition] = partition.high_watermark
-        if self._telling is None:
-            self._telling = asyncio.get_running_loop().call_later(self._seconds(), self._notify_followers)
+        if partition not in self._unannounced:
+            self._unannounced[partition] = partition.high_watermark
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(self._seconds(), self._notify_followers)
 
     def _notify_followers(self) -> None:
-        self._telling = None
-        since = self._since
-        self._since = {}
-        for partition, high_watermark in since.items():
+        self._timer = None
+        unannounced = self._unannounced
+        self._unannounced = {}
+        for partition, high_watermark in unannounced.items():
             partition.owe(high_watermark)
             if partition.leader is not None and partition.high_watermark > high_watermark:
                 self.add(partition)
 
     def close(self) -> None:
         """Cancel the timer."""
-        if self._telling is not None:
-            self._telling.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
 
 def _refuses_writes(partition: Partition) -> bool:

@@ -269,9 +269,9 @@ class Partition:
         if self.log is not None:
             self.log.options = settings.log_options
             self.log.set_partition(self.name)
-        self._follow_key_setting()
+        self._start_or_drop_key_index()
 
-    def _follow_key_setting(self) -> None:
+    def _start_or_drop_key_index(self) -> None:
         if self.options.keys is None and self.keys is not None:
             self.keys = None
             self.wake_watchers()
@@ -301,7 +301,7 @@ class Partition:
             first_offset=log.first_offset,
             settled_below=0 if log.options.compaction is None else log.compacted.settled_below,
         )
-        self._follow_key_setting()
+        self._start_or_drop_key_index()
 
     def follow(self, following: Following, error: NotLeader) -> None:
         """Follow a leader. Requests that only a leader can serve are refused with `error`."""
@@ -554,21 +554,21 @@ class Partition:
                 leader.advance(log.log_start, log.log_end, log.durable_end, now_ms, first_offset=first)
             )
 
-    def _apply_effects(self, step: LeaderEffects[AckReceiver]) -> None:
+    def _apply_effects(self, effects: LeaderEffects[AckReceiver]) -> None:
         """Carry out the effects that the `Leader` machine asks for."""
         leader = self.leader
         assert leader is not None, "only a leader has effects"
-        for answer in step.written:
+        for answer in effects.written:
             answer.settle(self._lease_expired_error(Outcome.UNKNOWN))
-        for answer in step.committed:
+        for answer in effects.committed:
             answer.settle(None)
-        for answer in step.too_few:
+        for answer in effects.too_few:
             answer.settle(leader.too_few)
-        if step.wanted is not None:
-            self._host.alter(self, step.wanted)
-        if step.push_to:
-            self._host.push(self, step.push_to)
-        if step.high_watermark_moved:
+        if effects.wanted is not None:
+            self._host.alter(self, effects.wanted)
+        if effects.push_to:
+            self._host.push(self, effects.push_to)
+        if effects.high_watermark_moved:
             if self._watchers:
                 self.wake_watchers()
             self._host.announce_high_watermark(self)
@@ -614,8 +614,8 @@ class Partition:
                 lacks_keys_below=report.lacks_keys_below if must_fetch else 0,
                 lacks_producers=must_fetch and has_producers and can_serve_all,
             )
-        answer, step = self.leader.position_reported(report, self.log.epochs, self._monotonic_ms())
-        self._apply_effects(step)
+        answer, effects = self.leader.position_reported(report, self.log.epochs, self._monotonic_ms())
+        self._apply_effects(effects)
         if isinstance(answer, Serving) and (has_keys or has_producers):
             return replace(answer, has_keys=has_keys, has_producers=has_producers)
         return answer

@@ -188,7 +188,7 @@ class ProducerStateFetcher:
 
 def _tell_leader(partition: Partition) -> None:
     if partition.following is not None:
-        partition.following.lacks_less()
+        partition.following.producer_state_fetched()
 
 
 def _is_in_use(partition: Partition, producers: Producers) -> bool:

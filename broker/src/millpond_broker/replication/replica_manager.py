@@ -200,7 +200,7 @@ class ReplicaManager:
             clock=clock,
             name=options.incarnation.hex(),
             sources=view.sources_of_batches,
-            place_again=self._place_again,
+            assign_role_again=self._assign_role_again,
         )
         self.scrubber = Scrubber(
             options.scrub,
@@ -234,7 +234,7 @@ class ReplicaManager:
             ),
             resign_if_damaged=self._repair.resign_if_damaged,
             log_failed=self._log_failed,
-            place_again=self._place_again,
+            assign_role_again=self._assign_role_again,
         )
 
         # The manager is the `PartitionHost` of its partitions. Their calls go straight to the parts, since
@@ -543,7 +543,7 @@ class ReplicaManager:
         partition.configure(self._settings_of(topic))
         self._roles.assign(partition, topic, state)
 
-    def _place_again(self, key: Key) -> None:
+    def _assign_role_again(self, key: Key) -> None:
         """Assign a replica's role again from the same image, after something has happened to its log."""
         state = self._view.state_of(key)
         if state is not None and self._view.is_registered:
@@ -597,7 +597,9 @@ class ReplicaManager:
             if self._held.get(partition.key) is partition:
                 del self._held[partition.key]
             self._roles.forget(partition)
-            self._place_again(partition.key)  # the partition may have been assigned here again meanwhile
+            self._assign_role_again(
+                partition.key
+            )  # the partition may have been assigned here again meanwhile
         elif log is None:  # it could not be opened
             state = self._view.state_of(partition.key)
             if state is not None:
@@ -606,7 +608,7 @@ class ReplicaManager:
             if log.failure is None and partition.state is not State.CLOSED:
                 self._adopt_log(partition, log, work)
             if log.failure is None:  # asked again, since a follower that has resumed may have used the log
-                self._place_again(partition.key)
+                self._assign_role_again(partition.key)
             else:
                 self._handle_failure_after_task(partition)
         self._close_idle_files_if_needed()
@@ -633,7 +635,7 @@ class ReplicaManager:
             if has_lost_files_of_a_copy or isinstance(partition.error, CorruptBatch):
                 damage.corrupt_in = state.partition_epoch
         if damage.corrupt_in is not None:
-            self._place_again(partition.key)  # the replica starts over
+            self._assign_role_again(partition.key)  # the replica starts over
         elif damage.is_gone:
             self._repair.reopen(partition)
 
@@ -657,14 +659,14 @@ class ReplicaManager:
         elif partition.damage.corrupt_in is None:
             self._repair.reopen(partition)
         else:
-            self._place_again(partition.key)
+            self._assign_role_again(partition.key)
 
     def _handle_scrubbed_damage(self, partition: Partition) -> None:
         """Start the repair of a log in which the scrubber has found damage."""
         if partition.log is not None and partition.log.failure is not None:
             self._log_failed(partition)
         else:
-            self._place_again(partition.key)
+            self._assign_role_again(partition.key)
 
     def _follow_again(self, partition: Partition) -> None:
         """Bring back a replica that has stayed out because it could not write."""
@@ -673,4 +675,4 @@ class ReplicaManager:
         if partition.following is not None:
             partition.following.resume()
             self._stalls.withdraw_if_stalled(partition)
-        self._place_again(partition.key)
+        self._assign_role_again(partition.key)

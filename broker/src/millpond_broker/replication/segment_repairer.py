@@ -71,10 +71,10 @@ class SegmentRepairer:
         clock: Clock,
         name: str,
         sources: Callable[[Key], Sequence[int]],
-        place_again: Callable[[Key], None],
+        assign_role_again: Callable[[Key], None],
     ) -> None:
         """`name` is unique to this start of the broker. `sources` returns the brokers to ask for batches of a
-        partition, and `place_again` gives a replica its role again.
+        partition, and `assign_role_again` gives a replica its role again.
         """
         self._files = files
         self._others = others
@@ -84,7 +84,7 @@ class SegmentRepairer:
         self._clock = clock
         self._name = name
         self._sources = sources
-        self._place_again = place_again
+        self._assign_role_again = assign_role_again
         self._cases: dict[Partition, _RepairAttempts] = {}  # at most the partitions of this broker
         self._consents: dict[Partition, _Consent] = {}  # likewise
         self._repairs = 0
@@ -121,12 +121,12 @@ class SegmentRepairer:
             raise InvalidRequest(reason="another request is giving up the damaged records")
         consent = self._consents[partition] = _Consent(others, asyncio.get_running_loop().create_future())
         try:
-            self._place_again(partition.key)
+            self._assign_role_again(partition.key)
             self._wake.set()
             return await consent.done
         finally:
             del self._consents[partition]
-            self._place_again(partition.key)
+            self._assign_role_again(partition.key)
 
     async def run(self) -> None:
         """Repair logs until cancelled."""
@@ -157,7 +157,7 @@ class SegmentRepairer:
                 _answer(consent, InvalidRequest(reason=f"nothing was given up: {error}"))
             case.due_at = self._clock.monotonic() + REPAIR_BACKOFF.pause_s(case.attempts)
             case.attempts += 1
-            self._place_again(partition.key)
+            self._assign_role_again(partition.key)
 
     def _can_repair_now(self, partition: Partition, log: Log) -> bool:
         """Whether the log is still the damaged one, and nothing else is about to change it."""

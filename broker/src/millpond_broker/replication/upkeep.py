@@ -47,10 +47,10 @@ class Upkeep:
         *,
         resign_if_damaged: Callable[[Partition], bool],
         log_failed: Callable[[Partition], None],
-        place_again: Callable[[Key], None],
+        assign_role_again: Callable[[Key], None],
     ) -> None:
         """`resign_if_damaged` handles damage in a leader's log, and `log_failed` a log that is out of
-        service. `place_again` gives a replica its role again.
+        service. `assign_role_again` gives a replica its role again.
         """
         self._held = held
         self._view = view
@@ -59,7 +59,7 @@ class Upkeep:
         self._key_windows = key_windows
         self._resign_if_damaged = resign_if_damaged
         self._log_failed = log_failed
-        self._place_again = place_again
+        self._assign_role_again = assign_role_again
 
     async def run(self, is_needed: IsNeeded) -> None:
         """Do one round of upkeep over all partitions, yielding to other tasks in between."""
@@ -99,7 +99,7 @@ class Upkeep:
                 if partition.log is not None and partition.log.failure is not None:
                     self._log_failed(partition)
                 elif partition.state is State.OFFLINE:
-                    self._place_again(partition.key)
+                    self._assign_role_again(partition.key)
             if self._clock.monotonic() >= turn_until:
                 await asyncio.sleep(0)
                 turn_until = self._clock.monotonic() + TURN_SECONDS

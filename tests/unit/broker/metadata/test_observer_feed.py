@@ -44,8 +44,8 @@ async def test_a_partition_that_is_written_to_tells_its_high_watermark_with_the_
     said: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rule 7: a follower's only lags. Rule 38: credit travels with what is said anyway."""
-    monkeypatch.setattr(leader_stream, "TELL_SECONDS", 60.0)
-    monkeypatch.setattr(follower_stream, "TAKEN_SECONDS_MAX", 60.0)
+    monkeypatch.setattr(leader_stream, "ANNOUNCE_SECONDS", 60.0)
+    monkeypatch.setattr(follower_stream, "CREDIT_SECONDS_MAX", 60.0)
     async with brokers() as cluster:
         await written_to(cluster, said, 10)
         leader = cluster.leader()

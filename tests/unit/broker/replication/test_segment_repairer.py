@@ -65,7 +65,7 @@ def notice(node: Node, offset: int) -> None:
     with suppress(CorruptBatch):
         node.log().read(offset, 1, len(VALUES))
     assert node.log().corruption is not None
-    node.partitions._place_again(node.partition().key)
+    node.partitions._assign_role_again(node.partition().key)
 
 
 async def scrub(node: Node) -> None:

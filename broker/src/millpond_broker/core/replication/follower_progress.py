@@ -39,7 +39,7 @@ KEYS_WAIT_NEEDED_MS: Final = 2000
 
 
 @dataclass(slots=True)
-class Follower:
+class FollowerProgress:
     """The leader's record of one follower: its session and its progress. Without a session, nothing is sent
     to it, and it counts with its last known state.
     """
@@ -140,7 +140,7 @@ class Followers:
         self._leader_epoch = leader_epoch
         self._waits_for_sync = waits_for_sync
         self._ends = ends
-        self._by_id: dict[int, Follower] = {}
+        self._by_id: dict[int, FollowerProgress] = {}
         self.all = self._by_id.values()
         self.roll_call = 0
         """The number of the latest roll call."""
@@ -150,13 +150,13 @@ class Followers:
         for gone in self._by_id.keys() - replicas:
             del self._by_id[gone]
         for new in replicas - self._by_id.keys():
-            self._by_id[new] = Follower(new, whole_from=self._ends.settled_below)
+            self._by_id[new] = FollowerProgress(new, whole_from=self._ends.settled_below)
 
     def replicated_end(self) -> int:
         """Return the offset below which every replica has everything, whether it is in sync or not."""
         return min((follower.end for follower in self.all), default=self._ends.high_watermark)
 
-    def is_stuck(self, follower: Follower) -> bool:
+    def is_stuck(self, follower: FollowerProgress) -> bool:
         """Whether a follower has failed to write records that it still lacks. With nothing left to write,
         only a new record can show whether it has room again.
         """
@@ -241,7 +241,7 @@ class Followers:
         ends = self._ends
         return OutOfRange(epoch, session, ends.log_start, ends.log_end, ends.first_offset)
 
-    def _open_session(self, follower: Follower, report: PositionReport) -> None:
+    def _open_session(self, follower: FollowerProgress, report: PositionReport) -> None:
         ends = self._ends
         end = report.fetch_offset
         if self._waits_for_sync:
@@ -283,7 +283,9 @@ class Followers:
         if follower is not None:
             follower.close()
 
-    def _follower_of_session(self, sender: Member, leader_epoch: int, session: int) -> Follower | None:
+    def _follower_of_session(
+        self, sender: Member, leader_epoch: int, session: int
+    ) -> FollowerProgress | None:
         """Return the follower if this is its open session. Messages of other sessions are outdated (rule
         37).
         """
@@ -354,7 +356,7 @@ class Followers:
         follower.told_roll_call = push.roll_call or follower.told_roll_call
         follower.is_owed = False
 
-    def _needs_push(self, follower: Follower) -> bool:
+    def _needs_push(self, follower: FollowerProgress) -> bool:
         ends = self._ends
         return follower.has_session and (
             follower.next_offset < ends.log_end

@@ -173,7 +173,7 @@ class InSync:
             and standing.broker_epoch == broker_epoch
         )
 
-    def shuns(self, broker_id: int) -> bool:
+    def is_avoided(self, broker_id: int) -> bool:
         """Whether a replica is slow, and the ISR is large enough without it (rule 54)."""
         committed = self.committed
         return broker_id in committed.avoided and committed.is_enough(committed.isr)

@@ -25,7 +25,7 @@ from typing import Final, Generic, TypeVar
 
 from millpond.wire.errors import NotEnoughReplicas, NotEnoughReplicasAfterAppend
 from millpond_broker.core.metadata.commands import InSyncMember
-from millpond_broker.core.replication.follower_progress import AppendTimes, Ends, Follower, Followers
+from millpond_broker.core.replication.follower_progress import AppendTimes, Ends, FollowerProgress, Followers
 from millpond_broker.core.replication.isr import AlterOutcome, Committed, InSync, Member, WantedIsr
 from millpond_broker.core.replication.messages import (
     Acknowledgement,
@@ -326,7 +326,7 @@ class Leader(Generic[W]):
         """Remove lagging members, and repeat unanswered requests. Called several times a second."""
         return self._step(now_ms, self.in_sync.tick(now_ms), is_tick=True)
 
-    def _is_lagging(self, follower: Follower, now_ms: int) -> bool:
+    def _is_lagging(self, follower: FollowerProgress, now_ms: int) -> bool:
         """Whether a follower lags too far behind (rule 9), or does not answer a roll call (rule 49)."""
         silent_since_ms = follower.silent_since_ms
         if silent_since_ms is not None and now_ms - silent_since_ms > self.term.replica_lag_ms_max:
@@ -435,7 +435,7 @@ class Leader(Generic[W]):
             self._followers.newly_due(),
         )
 
-    def _review_isr_candidate(self, follower: Follower, now_ms: int) -> None:
+    def _review_isr_candidate(self, follower: FollowerProgress, now_ms: int) -> None:
         """Determine whether a replica may join the ISR (rule 10). Commits then wait for it, so that it does
         not fall behind while another change is in progress. It may not lag more than a member: otherwise a
         replica that was removed for lagging would return at once, and block the high watermark again.
@@ -446,7 +446,7 @@ class Leader(Generic[W]):
             follower.has_session
             and broker_id not in self.in_sync.committed.isr
             and self.in_sync.is_eligible(broker_id, follower.broker_epoch)
-            and not self.in_sync.shuns(broker_id)
+            and not self.in_sync.is_avoided(broker_id)
             and not self._is_lagging(follower, now_ms)
         )
         follower.is_joining = may_join and (follower.is_joining or self._has_caught_up(follower))
@@ -455,7 +455,7 @@ class Leader(Generic[W]):
         is_slow = broker_id in self.in_sync.committed.slow
         follower.is_awaited = may_join and is_slow and follower.end >= self.epoch_start
 
-    def _has_caught_up(self, follower: Follower) -> bool:
+    def _has_caught_up(self, follower: FollowerProgress) -> bool:
         """Whether a follower has caught up, including deleted records (rule 7), which it would restore if it
         were elected.
         """
