@@ -1,31 +1,42 @@
 """Decides which records a replica may be the last to have, so that it must not just delete them (rule 5).
 
-A leader has every acknowledged record, unless it or a predecessor was elected in doubt. The metadata have the
-latest such epoch as `PartitionImage.recovering_epoch`.
+A leader has every acknowledged record, unless it or a predecessor was elected *in doubt*: without proof that
+it had them all. The metadata have the leader epoch of the latest such election as
+`PartitionImage.recovering_epoch`.
+
+The callers are `last_copies`, `roles` and `replica_manager` in `replication/`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.metadata.topic_changes import changed_topics
 
 
 def predates_doubt(epoch: int, recovering_epoch: int | None) -> bool:
-    """Whether the leader may lack acknowledged records that a leader of this epoch had."""
+    """Whether there was an election in doubt after this leader epoch. The current leader may then lack
+    acknowledged records that the leader of this epoch had.
+    """
     return recovering_epoch is not None and epoch < recovering_epoch
 
 
 def elections_in_doubt(
     before: MetadataImage | None, image: MetadataImage, broker_id: int
 ) -> Iterator[tuple[TopicImage, int]]:
-    """Yield the partitions, by topic and number, whose election in doubt this broker is to report now. All
-    replicas and the controller do, since any of them may die next. `before` is None for the first image of a
-    start, in which only the broker's own election is certain to be new.
+    """Yield the partitions, by topic and number, whose election in doubt this broker is to report now.
+
+    All replicas and the controller report such an election, since any of them may die next. `before` is the
+    previous image, or None for the first image of a start. In that first image, only an election of this
+    broker itself is certain to be new.
     """
-    for topic_id in image.topics if before is None else changed_topics(before, image):
-        if (topic := image.topics.get(topic_id)) is None:
+    topic_ids: Iterable[bytes] = image.topics
+    if before is not None:
+        topic_ids = changed_topics(before, image)
+    for topic_id in topic_ids:
+        topic = image.topics.get(topic_id)
+        if topic is None:
             continue
         old = None if before is None else before.topics.get(topic_id)
         for number, state in topic.changed_since(old):
@@ -42,16 +53,18 @@ def elections_in_doubt(
 class SharedEndSearch:
     """Finds the offset up to which another replica has the batches of a log, by asking about single offsets.
 
-    It goes back from the end in growing steps and then bisects. So one question is enough if nothing is
-    missing, and it hardly matters that retention has taken the other replica's first records.
+    The search goes back from the end in doubling steps until it finds a shared batch, and then bisects. So
+    one question is enough if nothing is missing, and it hardly matters that retention has taken the other
+    replica's first records.
     """
 
     def __init__(self, log_start: int, log_end: int) -> None:
         self.shared_end = log_start
         """The other replica is known to have what lies below, or to have deleted it by retention."""
         self._lacks_from = log_end
+        """The other replica is known to lack this offset, or it is the log end."""
         self._step: int | None = 1
-        """None once a shared batch was found."""
+        """How far the next question goes back from `_lacks_from`. None once a shared batch was found."""
 
     @property
     def next_offset(self) -> int | None:

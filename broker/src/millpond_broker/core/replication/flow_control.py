@@ -1,11 +1,12 @@
-"""The credit of one replication stream, which determines which partition may push next, and how much (rule
-38).
+"""Decides which partition may push next on a replication stream, and how much (rule 38).
 
-Credit limits the bytes that were sent but not received yet. The follower returns it for every push, including
-dropped ones. Answers and pushes without batches need none and are not tracked here, so they never wait for
-data.
+*Credit* limits the bytes that were sent but not received yet. The follower returns credit for every push,
+including dropped ones. Answers and pushes without batches need no credit and are not tracked here, so they
+never wait for data.
 
     outstanding <= window + one batch: while any credit is left, one more batch may pass, whatever its size
+
+Each stream in `replication/leader_stream.py` has one `Credit`.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ class Credit(Generic[K]):
     partition_bytes_max: Final[int]
     """The limit for one partition, which leaves room for the others."""
     outstanding_bytes: int = 0
+    """The bytes that were pushed, and whose credit the follower has not returned yet."""
     # Partitions that are ready or have outstanding bytes; at most those of the stream.
     _partitions: defaultdict[K, _PartitionCredit] = field(
         default_factory=lambda: defaultdict(_PartitionCredit)
@@ -60,18 +62,20 @@ class Credit(Generic[K]):
             self.turns.append(key)
 
     def unclaimed(self, key: K) -> int:
-        """Return how many bytes the partition may push at once: none while others wait for their turn."""
+        """Return how many bytes the partition may push without waiting for a turn: 0 if others wait."""
         if self.turns:
             return 0
         window_bytes = self.window_bytes - self.outstanding_bytes
         left_bytes = self.partition_bytes_max
         if key in self._partitions:
             left_bytes -= self._partitions[key].outstanding_bytes
-        return min(left_bytes, window_bytes) if left_bytes > 0 < window_bytes else 0
+        if left_bytes <= 0 or window_bytes <= 0:
+            return 0
+        return min(left_bytes, window_bytes)
 
     def take(self) -> NextPush[K] | None:
-        """Return the next partition that may push, which is then no longer ready. None if there is none, or
-        no credit.
+        """Return the partition whose turn it is, which is then no longer ready. Partitions that have used up
+        their share are passed over. Return None if no ready partition has credit.
         """
         window_bytes = self.window_bytes - self.outstanding_bytes
         if window_bytes <= 0:
@@ -94,7 +98,9 @@ class Credit(Generic[K]):
             self.outstanding_bytes += size_bytes
 
     def returned(self, key: K, size_bytes: int) -> bool:
-        """Return credit for received bytes. Return False if fewer were sent, which is a protocol error."""
+        """Take back the credit for bytes that the follower has received. Return False if fewer bytes were
+        outstanding, which is a protocol error.
+        """
         partition = self._partitions.get(key)
         if partition is None or not 0 <= size_bytes <= partition.outstanding_bytes:
             return False

@@ -1,8 +1,9 @@
 """The follower of one partition in one leader epoch: decides what to truncate, append, acknowledge and
 report.
 
-It is a state machine that never sees records. Its host carries out the `FollowerEffects` and reports the
-resulting `Position`. Each leader epoch has a new machine, which starts with the same log and high watermark.
+It is a state machine that never sees records. `replication/follower.py` carries out its `FollowerEffects`,
+and reports the resulting `Position`. Each leader epoch has a new machine, which starts with the log and the
+high watermark that its predecessor has left. The states:
 
     IDLE       there is no stream, or the disk is not ready; `begin` continues
     REPORTING  the position was sent to the leader, which has not answered yet
@@ -71,6 +72,7 @@ _NEXT: Final[dict[FollowerState, frozenset[FollowerState]]] = {
     FollowerState.LEAVING: frozenset({FollowerState.CUTTING, FollowerState.LEAVING}),
     FollowerState.STOPPED: frozenset({FollowerState.STOPPED, FollowerState.LEAVING}),
 }
+"""The states that may follow each state. `Follower._enter` asserts them."""
 
 
 class FollowerFault(enum.Enum):
@@ -104,7 +106,7 @@ class FollowerEffects:
     empty_at: int | None = None
     """Delete all records durably and start at this offset, then call `cut`."""
     sets_aside: bool = False
-    """Before either, copy the records that go: they are committed, or may be (rule 5)."""
+    """Before `cut_to` or `empty_at`, copy the records that are removed: they may be committed (rule 5)."""
     trim_to: int | None = None
     """Trim the log to this start, then call `trimmed`."""
     report: PositionReport | None = None
@@ -132,9 +134,9 @@ class Follower:
         may_cut_committed: bool = False,
         last_session: int = 0,
     ) -> None:
-        """`may_cut_committed` means that the high watermark is older than an election that may have lost
-        records, so that any record to cut may have been acknowledged (rule 5). `last_session` is that of an
-        earlier machine of the same leader epoch.
+        """`may_cut_committed` means that the high watermark is from before an election in doubt, so that any
+        record that has to be cut may have been acknowledged (rule 5). Sessions are numbered on from
+        `last_session`, since an earlier machine may have followed in the same leader epoch.
         """
         self.state = FollowerState.IDLE
         # The partition epoch of the current metadata, and the one at the last position report.
@@ -152,7 +154,7 @@ class Follower:
         self._may_cut_committed = may_cut_committed
         # The end of `position` that counts toward commits.
         self._counted_end = position.durable_end if waits_for_sync else position.log_end
-        # What the leader has reported last in this epoch, or None.
+        # The offsets that the leader has sent in this epoch. The high watermark is None before the first.
         self._leaders_high_watermark: int | None = None
         self._leaders_log_start = 0
         # The counted end and the log start that were last reported to the leader.
@@ -160,7 +162,8 @@ class Follower:
         self._acknowledged_start = 0
         # The leader's latest roll call in this session, until it is answered (rule 49).
         self._roll_call = 0
-        # Where the log will start once this replica has left the ISR and the ELR; None for the current start.
+        # In the state LEAVING: the offset at which the log will start when it is emptied, after this replica
+        # has left the ISR and the ELR. None stands for the current log start.
         self._empties_at: int | None = None
         self._check_invariants()
 
@@ -169,7 +172,7 @@ class Follower:
     def begin(self) -> FollowerEffects:
         """Send the position to the leader, now that there is a stream and the log is ready.
 
-        Ignored if another operation is in progress or awaited.
+        Has no effect unless the state is IDLE.
         """
         if self.state is not FollowerState.IDLE:
             return FollowerEffects()
@@ -197,9 +200,11 @@ class Follower:
         )
 
     def saw(self, partition_epoch: int, floor: int, *, is_member: bool) -> FollowerEffects:
-        """Apply newer metadata of the same leader epoch. Positions reported before the partition epoch
-        `floor` no longer allow this replica to join the ISR; 0 means no limit. `is_member` tells whether it
-        is in the ISR or the ELR.
+        """Apply newer metadata of the same leader epoch.
+
+        `floor` is this replica's entry in `PartitionImage.floors`, or 0: a position that was reported before
+        that partition epoch no longer lets the replica join the ISR, so it reports again. `is_member` tells
+        whether the replica is in the ISR or the ELR.
         """
         self._partition_epoch = partition_epoch
         if floor <= self._reported_in:
@@ -207,8 +212,8 @@ class Follower:
         match self.state:
             case FollowerState.LEAVING if not is_member:
                 # The ISR and the ELR no longer rely on the damaged log, nor on earlier reports (rule 15).
-                offset = self._empties_at
-                return self._empty_log(self.position.log_start if offset is None else offset)
+                new_start = self.position.log_start if self._empties_at is None else self._empties_at
+                return self._empty_log(new_start)
             case FollowerState.REPORTING | FollowerState.FOLLOWING:
                 self._enter(FollowerState.IDLE)
                 return self._report_position()
@@ -251,8 +256,8 @@ class Follower:
                 return FollowerEffects()
             case FencedLeaderEpoch():
                 self._enter(FollowerState.IDLE)
-                # For another leader epoch, wait for the metadata. In this one, a newer report has
-                # overtaken this one.
+                # If the leader is in a later epoch, the metadata will replace this machine. Otherwise a newer
+                # report has overtaken this one, and the follower tries again.
                 return FollowerEffects(begin_later=answer.current_epoch <= self.leader_epoch)
             case UnknownLeaderEpoch():
                 self._enter(FollowerState.IDLE)
@@ -266,9 +271,11 @@ class Follower:
     def _on_serving(self, answer: Serving) -> FollowerEffects:
         if answer.from_offset != self.position.log_end:
             return self._stop(FollowerFault.CONTRADICTION)
-        has_none_of_these = self.position.last_epoch is not None and answer.log_start >= self.position.log_end
-        if has_none_of_these and self._may_cut_committed:
-            return self._empty_log(answer.log_start, sets_aside=True)  # as in `_on_out_of_range`
+        has_records = self.position.last_epoch is not None
+        leader_lacks_all = has_records and answer.log_start >= self.position.log_end
+        if leader_lacks_all and self._may_cut_committed:
+            # The leader may have lost these records, and not deleted them by retention (rule 5).
+            return self._empty_log(answer.log_start, sets_aside=True)
         self._enter(FollowerState.FOLLOWING)
         self._may_cut_committed = False  # from now on the high watermark is this leader's
         return self._on_leaders_offsets(answer.high_watermark, answer.log_start)
@@ -276,35 +283,41 @@ class Follower:
     def _on_diverging(self, answer: Diverging, epochs: LeaderEpochs) -> FollowerEffects:
         """Truncate to the end of the greatest epoch that both logs have, and ask again (rule 4)."""
         position = self.position
-        own = epochs.end_offset_for(answer.epoch, position.log_end)
-        own_end = position.log_start if own is None else own[1]
-        return self._truncate_to(max(min(answer.end, own_end), position.log_start))
+        own_end = position.log_start
+        epoch_and_end = epochs.end_offset_for(answer.epoch, position.log_end)
+        if epoch_and_end is not None:
+            _, own_end = epoch_and_end
+        common_end = min(answer.end, own_end)
+        return self._truncate_to(max(common_end, position.log_start))
 
     def _on_out_of_range(self, answer: OutOfRange) -> FollowerEffects:
         """Handle an answer that says the two logs have no range to compare (rule 4)."""
         position = self.position
-        if position.last_epoch is None and answer.starts_at != position.log_end:
+        is_empty = position.last_epoch is None
+        if is_empty and answer.starts_at != position.log_end:
             if answer.starts_at < self.high_watermark and not self._may_cut_committed:
-                # Other brokers rely on what this log claims to have, and will have again later. If it were
-                # elected before that, it would assign offsets twice. So leave the ISR and the ELR first, as
-                # in rule 15.
+                # The log has to begin again below its high watermark, and lacks committed offsets until it
+                # has copied them. If it were elected before that, it would assign those offsets twice. So it
+                # leaves the ISR and the ELR first, as in rule 15.
                 self._enter(FollowerState.LEAVING)
                 self._empties_at = answer.starts_at
                 return FollowerEffects(fault=FollowerFault.BEGINS_ANEW)
             return self._empty_log(answer.starts_at)
         if answer.log_start > position.log_end:
-            # A leader that has lost its log goes on after the lost offsets, which looks like retention.
+            # Usually retention has overtaken this log. But a leader that has lost its log goes on after the
+            # lost offsets, which looks the same. So after an election in doubt, the records are set aside.
             return self._empty_log(answer.starts_at, sets_aside=self._may_cut_committed)
         if answer.log_end >= position.log_end:
             self._enter(FollowerState.IDLE)
             return self._report_position()  # one of the two logs has changed in the meantime
+        # This log is longer than the leader's.
         if answer.log_end < position.log_start:
             return self._empty_log(answer.starts_at, sets_aside=True)
         return self._truncate_to(answer.log_end)
 
     def pushed(self, push: Push, batches: Batches | None) -> FollowerEffects:
-        """Handle a push whose batches the caller has verified. Credit is returned for each push in any
-        case.
+        """Handle a push. `batches` are the bounds of its batches, which the caller has verified; None if it
+        has none. The stream returns the credit for a push, whatever its effects.
         """
         if self.state is not FollowerState.FOLLOWING or not self._is_of_current_session(push):
             return FollowerEffects()
@@ -312,16 +325,19 @@ class Follower:
         if batches is None:
             return self._on_leaders_offsets(push.high_watermark, push.log_start)
         position = self.position
-        if push.from_offset != position.log_end or batches.base_offset < push.from_offset:
+        continues_log = push.from_offset == position.log_end and batches.base_offset >= push.from_offset
+        if not continues_log:
             self._enter(FollowerState.IDLE)
             return self._report_position()  # a push is missing; a new session repeats it
-        if not (position.last_epoch or 0) <= batches.first_epoch <= batches.last_epoch <= self.leader_epoch:
+        own_epoch = position.last_epoch or 0
+        are_epochs_in_order = own_epoch <= batches.first_epoch <= batches.last_epoch <= self.leader_epoch
+        if not are_epochs_in_order:
             return self._stop(FollowerFault.CONTRADICTION)
         self._note_leaders_offsets(push.high_watermark, push.log_start)
         return FollowerEffects(append=True)
 
-    def _is_of_current_session(self, said: Answer | Push) -> bool:
-        return (said.leader_epoch, said.session) == (self.leader_epoch, self.session)
+    def _is_of_current_session(self, message: Answer | Push) -> bool:
+        return message.leader_epoch == self.leader_epoch and message.session == self.session
 
     # --- the log --------------------------------------------------------------------------------------
 
@@ -345,7 +361,9 @@ class Follower:
         return self._report_progress(position)
 
     def start_stored(self, position: Position) -> FollowerEffects:
-        """Report the log start again: the host has sent a lower one while this was not durable (rule 70)."""
+        """Acknowledge the log start again, now that it is durable. Until then, the caller has replaced it in
+        all messages by the lower one on the disk (rule 70).
+        """
         self._acknowledged_start = -1
         return self.synced(position)
 
@@ -361,8 +379,8 @@ class Follower:
         return FollowerEffects()
 
     def corrupt(self) -> FollowerEffects:
-        """Note that the log is damaged, so nothing more is read from it or reported about it (rule 15). It is
-        emptied once the metadata show that the report was applied (`saw`).
+        """Note that the log is damaged, so nothing more is read from it or reported about it (rule 15). The
+        log is emptied once the metadata show that the replica has left the ISR and the ELR (`saw`).
         """
         self._enter(FollowerState.LEAVING)
         self._empties_at = None
@@ -370,14 +388,15 @@ class Follower:
 
     # --- effects --------------------------------------------------------------------------------------
 
-    def _move_to(self, position: Position, known: int) -> None:
-        """Set the position, and the high watermark to `known`, kept between the log start and the counted
-        end.
-        """
+    def _move_to(self, position: Position, high_watermark: int) -> None:
+        """Set the position and the high watermark, which stays between the log start and the counted end."""
         self.position = position
         self._counted_end = position.durable_end if self._waits_for_sync else position.log_end
-        known = min(known, self._counted_end)
-        self.high_watermark = known if known > position.log_start else position.log_start
+        high_watermark = min(high_watermark, self._counted_end)
+        if high_watermark > position.log_start:
+            self.high_watermark = high_watermark
+        else:
+            self.high_watermark = position.log_start
         self._check_invariants()
 
     def _note_leaders_offsets(self, high_watermark: int, log_start: int) -> None:
@@ -390,25 +409,25 @@ class Follower:
 
     def _report_progress(self, position: Position) -> FollowerEffects:
         """Update the high watermark (rule 7), and acknowledge progress."""
-        known = self._leaders_high_watermark
-        self._move_to(position, self.high_watermark if known is None else known)
+        high_watermark = self._leaders_high_watermark
+        if high_watermark is None:
+            high_watermark = self.high_watermark
+        self._move_to(position, high_watermark)
         if self.state is not FollowerState.FOLLOWING:
             return FollowerEffects()
         effects = FollowerEffects(acknowledge=self._next_acknowledgement())
-        if self._leaders_log_start > position.log_start < position.durable_end:
+        if position.log_start < self._leaders_log_start and position.log_start < position.durable_end:
             # Only durable records can be trimmed; the rest has to wait for the sync.
             effects.trim_to = min(self._leaders_log_start, position.durable_end)
         return effects
 
     def _next_acknowledgement(self) -> Acknowledgement | None:
+        """Return an acknowledgement if there is progress to report, or a roll call to answer."""
         log_start, log_end, durable_end, _ = self.position
         roll_call = self._roll_call
         self._roll_call = 0
-        if (
-            self._counted_end <= self._acknowledged
-            and log_start <= self._acknowledged_start
-            and not roll_call
-        ):
+        has_progress = self._counted_end > self._acknowledged or log_start > self._acknowledged_start
+        if not has_progress and not roll_call:
             return None
         self._acknowledged = self._counted_end
         self._acknowledged_start = log_start
@@ -418,11 +437,11 @@ class Follower:
 
     def _truncate_to(self, offset: int) -> FollowerEffects:
         if offset >= self.position.log_end:
-            return self._stop(FollowerFault.CONTRADICTION)  # else it would repeat forever
+            # Nothing would be cut, so the same report would get the same answer for ever.
+            return self._stop(FollowerFault.CONTRADICTION)
         self._enter(FollowerState.CUTTING)
-        return FollowerEffects(
-            cut_to=offset, sets_aside=offset < self.high_watermark or self._may_cut_committed
-        )
+        may_be_committed = offset < self.high_watermark or self._may_cut_committed
+        return FollowerEffects(cut_to=offset, sets_aside=may_be_committed)
 
     def _empty_log(self, offset: int, *, sets_aside: bool = False) -> FollowerEffects:
         self._enter(FollowerState.CUTTING)

@@ -1,8 +1,9 @@
-"""The followers of one partition from the leader's point of view: their sessions, their progress, and what
-was sent to them.
+"""Keeps the leader's view of a partition's followers: their sessions, their progress, and what they got.
 
-This is the part of the leader that deals with followers (rules 2 to 4, 9 and 37). `leader` draws the
-conclusions for the ISR and the high watermark.
+This is the part of `leader` that deals with followers (rules 2 to 4, 9 and 37). It answers their position
+reports, and says which pushes are due. `leader` draws the conclusions for the ISR and the high watermark.
+
+A follower's progress counts only from a session, and a session opens only if the two logs agree (rule 3).
 """
 
 from __future__ import annotations
@@ -35,19 +36,21 @@ lagging follower more precisely, but each costs an entry in every busy partition
 KEYS_WAIT_MS: Final = 30_000
 """How long a replica is kept out of the ISR because it lacks idempotency keys."""
 KEYS_WAIT_NEEDED_MS: Final = 2000
-"""The same while writes wait for it. It is not 0, since a reassignment may then delete the last source."""
+"""The same limit while the ISR is too small, so that writes wait for the replica. It is not 0, because a
+reassignment may delete the last source of the keys as soon as the replica has joined.
+"""
 
 
 @dataclass(slots=True)
 class FollowerProgress:
-    """The leader's record of one follower: its session and its progress. Without a session, nothing is sent
-    to it, and it counts with its last known state.
+    """The leader's record of one follower: its session and its progress. A follower without a session gets no
+    pushes, but its last known progress still counts.
     """
 
     broker_id: int
     # The broker epoch of the follower's last position report, or -1.
     broker_epoch: int = -1
-    # The last session that it has requested in that epoch; it increases (rule 37).
+    # The number of the last session that the follower has requested in that epoch. It increases (rule 37).
     session: int = -1
     has_session: bool = False
     # The partition epoch that the follower knew at its latest position report.
@@ -56,13 +59,14 @@ class FollowerProgress:
     # with flush=interval. 0 before its first session. Increases within a session; a new one may begin at a
     # lower offset.
     end: int = 0
-    # The start of its log; 0 before its first session.
+    # The start of the follower's log; 0 before its first session.
     log_start: int = 0
-    # The offset of its next push, and the leader's offsets that it already knows.
+    # The offset of the next push, and the leader's offsets that the follower was sent last.
     next_offset: int = 0
     told_high_watermark: int = 0
     told_log_start: int = 0
-    # The high watermark must be sent even without other data. Normally it is sent with the next push.
+    # The follower has waited long enough for a new high watermark, which now gets a push of its own. Normally
+    # the high watermark travels with the next batches.
     is_owed: bool = False
     # The stream was notified that there is data, and has not sent everything yet.
     is_due: bool = False
@@ -73,7 +77,7 @@ class FollowerProgress:
     is_leaving: bool = False
     # The follower may join the ISR, and commits wait for it from now on (rules 6 and 10).
     is_joining: bool = False
-    # It is slow but needed, so commits wait for it to catch up (rule 54).
+    # The follower is slow, but the ISR needs it, so commits wait for it to catch up (rule 54).
     is_awaited: bool = False
     # If the follower's log ends before this offset, it may hold records whose tombstones the leader has
     # already removed (rule 43).
@@ -81,20 +85,23 @@ class FollowerProgress:
     # Why the follower could not write, from its latest report. Valid until `end` passes `stuck_at`.
     write_error: str = ""
     stuck_at: int = 0
-    # The latest roll call that it was sent in this session, and the latest that it has answered (rule 49).
+    # The latest roll call that was sent in this session, and the latest that was answered (rule 49).
     told_roll_call: int = 0
     answered_roll_call: int = 0
-    # Since when it owes an answer and has given none; None if it owes none.
+    # Since when the follower has left a roll call unanswered; None if it has answered the latest.
     silent_since_ms: int | None = None
-    # Whether it has yet to fetch producer state, and since when only that keeps it out of the ISR.
+    # Whether the follower has yet to fetch producer state, and since when only that has kept it out of the
+    # ISR (rule 16).
     lacks_keys: bool = False
     held_since_ms: int | None = None
-    # It lacks producers' last batches, all of which this leader can serve. That wait has no time limit, just
-    # as the wait for records has none.
+    # The follower lacks producers' last batches, all of which this leader can serve. It stays out of the ISR
+    # until it has them, with no time limit, just as it would for missing records.
     is_owed_producers: bool = False
 
     def hold_for_keys(self, now_ms: int, *, is_needed: bool) -> bool:
-        """Return whether a follower that has caught up must still wait for producer state (rule 16)."""
+        """Return whether a follower that has caught up must still wait for producer state (rule 16). The wait
+        begins at the first call. `is_needed` says that the ISR is too small without the follower.
+        """
         if not self.lacks_keys:
             return False
         if self.held_since_ms is None:
@@ -107,7 +114,8 @@ class FollowerProgress:
         self.has_session = False
         self.is_due = False
         self.is_owed = False
-        self.is_joining = self.is_awaited = False
+        self.is_joining = False
+        self.is_awaited = False
 
 
 @dataclass(slots=True)
@@ -142,6 +150,7 @@ class Followers:
         self._ends = ends
         self._by_id: dict[int, FollowerProgress] = {}
         self.all = self._by_id.values()
+        """A live view of all followers."""
         self.roll_call = 0
         """The number of the latest roll call."""
 
@@ -164,8 +173,11 @@ class Followers:
 
     def write_errors(self) -> str:
         """Return a text that lists the followers that cannot write, with their errors."""
-        stuck = [each for each in self.all if each.write_error and each.end <= each.stuck_at]
-        return "; ".join(f"broker {each.broker_id} cannot write: {each.write_error}" for each in stuck)
+        return "; ".join(
+            f"broker {follower.broker_id} cannot write: {follower.write_error}"
+            for follower in self.all
+            if follower.write_error and follower.end <= follower.stuck_at
+        )
 
     def settle(self, settled_below: int) -> None:
         """Note that compaction may now remove tombstones below this offset, since every replica has them."""
@@ -174,7 +186,7 @@ class Followers:
             follower.whole_from = max(follower.whole_from, settled_below)
 
     def call_roll(self, now_ms: int) -> int:
-        """Ask all followers whether they still follow (rule 49). Return the number that they answer with."""
+        """Begin a roll call: ask all followers whether they still follow (rule 49). Return its number."""
         self.roll_call += 1
         for follower in self.all:
             if follower.silent_since_ms is None:
@@ -190,22 +202,24 @@ class Followers:
         `registered_epoch` is its broker epoch according to the metadata.
         """
         answer = self._answer(report, epochs, registered_epoch)
-        if not isinstance(answer, FencedLeaderEpoch | UnknownLeaderEpoch):
-            follower = self._by_id[report.follower]
-            # A refused report also ends the earlier session. The known progress still counts until the
-            # logs are known to agree (rule 3).
-            follower.close()
-            follower.lacks_keys = report.lacks_keys_below > 0
-            follower.is_owed_producers = report.lacks_producers
-            if not follower.lacks_keys or follower.broker_epoch != report.broker_epoch:
-                follower.held_since_ms = None
-            follower.broker_epoch = report.broker_epoch
-            follower.session = report.session
-            follower.reported_in = report.reported_in
-            follower.write_error = report.write_error
-            follower.stuck_at = report.fetch_offset
-            if isinstance(answer, Serving):
-                self._open_session(follower, report)
+        if isinstance(answer, FencedLeaderEpoch | UnknownLeaderEpoch):
+            return answer
+        follower = self._by_id[report.follower]
+        # The earlier session ends even if no new one opens. The known progress then still counts, until the
+        # logs are known to agree (rule 3).
+        follower.close()
+        follower.lacks_keys = report.lacks_keys_below > 0
+        follower.is_owed_producers = report.lacks_producers
+        has_restarted = follower.broker_epoch != report.broker_epoch
+        if has_restarted or not follower.lacks_keys:
+            follower.held_since_ms = None
+        follower.broker_epoch = report.broker_epoch
+        follower.session = report.session
+        follower.reported_in = report.reported_in
+        follower.write_error = report.write_error
+        follower.stuck_at = report.fetch_offset
+        if isinstance(answer, Serving):
+            self._open_session(follower, report)
         return answer
 
     def _answer(self, report: PositionReport, epochs: LeaderEpochs, registered_epoch: int) -> Answer:
@@ -223,19 +237,31 @@ class Followers:
             return FencedLeaderEpoch(epoch, session, self._leader_epoch)
         if report.broker_epoch == follower.broker_epoch and session <= follower.session:
             return FencedLeaderEpoch(epoch, session, self._leader_epoch)  # a newer session has overtaken it
-        is_empty = report.last_epoch is None
-        # An empty log cannot begin in the middle of a batch.
-        if offset not in (ends.first_offset, ends.log_end) if is_empty else offset < ends.log_start:
-            return self._out_of_range(epoch, session)
-        if not is_empty and max(offset, report.cleaned_to) < follower.whole_from:
-            return replace(self._out_of_range(epoch, session), log_start=follower.whole_from)
-        if report.last_epoch is not None:
-            agreed = epochs.end_offset_for(report.last_epoch, ends.log_end)
-            if agreed is None:  # its last batch is older than all batches that are left here
-                agreed = report.last_epoch, ends.log_end if epochs.start is None else epochs.start
-            if agreed[0] < report.last_epoch or agreed[1] < offset:
-                return Diverging(epoch, session, *agreed)
+        if report.last_epoch is None:
+            # The follower's log is empty. It must begin at a boundary of the leader's batches.
+            if offset not in (ends.first_offset, ends.log_end):
+                return self._out_of_range(epoch, session)
+        else:
+            if offset < ends.log_start:
+                return self._out_of_range(epoch, session)
+            if max(offset, report.cleaned_to) < follower.whole_from:
+                # The follower may have values whose tombstones are gone here. A log start beyond its end
+                # makes it start over (rule 43).
+                return replace(self._out_of_range(epoch, session), log_start=follower.whole_from)
+            common_epoch, common_end = self._last_common_epoch(report.last_epoch, epochs)
+            if common_epoch < report.last_epoch or common_end < offset:
+                return Diverging(epoch, session, common_epoch, common_end)
         return Serving(epoch, session, offset, ends.high_watermark, ends.log_start)
+
+    def _last_common_epoch(self, followers_epoch: int, epochs: LeaderEpochs) -> tuple[int, int]:
+        """Return the greatest epoch here up to that of the follower's last batch, and its end (rule 3)."""
+        log_end = self._ends.log_end
+        epoch_and_end = epochs.end_offset_for(followers_epoch, log_end)
+        if epoch_and_end is not None:
+            return epoch_and_end
+        # The follower's last batch is older than all batches that are left here.
+        oldest_start = log_end if epochs.start is None else epochs.start
+        return followers_epoch, oldest_start
 
     def _out_of_range(self, epoch: int, session: int) -> OutOfRange:
         ends = self._ends
@@ -272,7 +298,10 @@ class Followers:
         follower.log_start = max(follower.log_start, acknowledgement.log_start)
         if follower.answered_roll_call < acknowledgement.roll_call <= follower.told_roll_call:
             follower.answered_roll_call = acknowledgement.roll_call
-            follower.silent_since_ms = None if acknowledgement.roll_call == self.roll_call else now_ms
+            if acknowledgement.roll_call == self.roll_call:
+                follower.silent_since_ms = None
+            else:  # a later roll call is unanswered, and its time counts from now
+                follower.silent_since_ms = now_ms
         if acknowledgement.leaves:
             follower.close()
             follower.is_leaving = True
@@ -294,7 +323,9 @@ class Followers:
             return None
         if leader_epoch != self._leader_epoch or session != follower.session:
             return None
-        return follower if sender.broker_epoch == follower.broker_epoch else None
+        if sender.broker_epoch != follower.broker_epoch:
+            return None
+        return follower
 
     # --- pushing --------------------------------------------------------------------------------------
 
@@ -304,17 +335,15 @@ class Followers:
         A follower is returned again only after `due` has found nothing for it. A new high watermark alone
         does not count until `owe` is called.
         """
-        named: list[int] = []
+        due_ids: list[int] = []
         for follower in self.all:
             if not follower.is_due and self._needs_push(follower):
                 follower.is_due = True
-                named += (follower.broker_id,)
-        return named
+                due_ids += (follower.broker_id,)
+        return due_ids
 
     def owe(self, high_watermark: int) -> list[int]:
-        """Mark followers that do not know this high watermark. Return those that newly have something to
-        receive.
-        """
+        """Make a push due for each follower that was not sent this high watermark yet. Return `newly_due`."""
         for follower in self.all:
             if follower.has_session and follower.told_high_watermark < high_watermark:
                 follower.is_owed = True
@@ -334,6 +363,7 @@ class Followers:
         if follower.next_offset < ends.first_offset:
             follower.close()
             return self._out_of_range(self._leader_epoch, follower.session)
+        new_roll_call = self.roll_call if follower.told_roll_call < self.roll_call else 0
         return Push(
             self._leader_epoch,
             follower.session,
@@ -341,13 +371,15 @@ class Followers:
             ends.high_watermark,
             ends.log_start,
             ends.settled_below,
-            self.roll_call if follower.told_roll_call < self.roll_call else 0,
+            new_roll_call,
         )
 
     def pushed(self, broker_id: int, push: Push, next_offset: int) -> None:
         """Note that the push was sent with batches up to `next_offset`."""
         follower = self._by_id.get(broker_id)
-        if follower is None or not follower.has_session or follower.session != push.session:
+        if follower is None or not follower.has_session:
+            return
+        if follower.session != push.session:
             return
         assert follower.next_offset == push.from_offset <= next_offset <= self._ends.log_end, "in order"
         follower.next_offset = next_offset
@@ -357,13 +389,15 @@ class Followers:
         follower.is_owed = False
 
     def _needs_push(self, follower: FollowerProgress) -> bool:
+        if not follower.has_session:
+            return False
         ends = self._ends
-        return follower.has_session and (
-            follower.next_offset < ends.log_end
-            or follower.told_log_start < ends.log_start
-            or follower.told_roll_call < self.roll_call
-            or (follower.is_owed and follower.told_high_watermark < ends.high_watermark)
-        )
+        if follower.next_offset < ends.log_end:
+            return True
+        # Without batches, a push is needed for a new log start, a roll call, or an overdue high watermark.
+        if follower.told_log_start < ends.log_start or follower.told_roll_call < self.roll_call:
+            return True
+        return follower.is_owed and follower.told_high_watermark < ends.high_watermark
 
 
 @dataclass(slots=True)
@@ -376,15 +410,18 @@ class _AppendInterval:
 
 
 class AppendTimes:
-    """Records when offsets were appended, with a resolution that is a fraction of the allowed lag, and never
-    too early (rule 9).
+    """Remembers when offsets were appended, which tells for how long a follower has lacked one (rule 9).
+
+    The resolution is a fraction of the allowed lag. Within that lag, a time may be too late but never too
+    early, so no follower is removed before its time.
     """
 
     def __init__(self, lag_ms_max: int, now_ms: int) -> None:
         self._lag_ms_max = lag_ms_max
         self._resolution_ms = max(1, lag_ms_max // _MARKS_PER_LAG)
-        # Sorted by offset. Marks older than the allowed lag are merged, so there are only a few more than
-        # _MARKS_PER_LAG. With a new leader, all times start again.
+        # Sorted by offset. Of the marks that are older than the allowed lag, only the latest is kept, and it
+        # stands for all earlier offsets. So there are only a few more than _MARKS_PER_LAG. A new leader takes
+        # all existing records as appended now.
         self._marks = [_AppendInterval(0, now_ms, now_ms)]
 
     def __len__(self) -> int:
@@ -404,5 +441,8 @@ class AppendTimes:
         """Return the latest time at which the record at `offset`, which is below the log end, may have been
         appended.
         """
-        mark = self._marks[max(0, bisect_right(self._marks, offset, key=attrgetter("offset")) - 1)]
-        return mark.first_ms if mark.offset == offset else mark.last_ms
+        position = bisect_right(self._marks, offset, key=attrgetter("offset")) - 1
+        mark = self._marks[max(0, position)]
+        if mark.offset == offset:
+            return mark.first_ms
+        return mark.last_ms

@@ -1,11 +1,12 @@
-"""The in-sync replicas of a partition from the leader's point of view: the ISR in the metadata, and requested
-changes.
+"""Keeps the leader's view of a partition's ISR: the members in the metadata, and the change it has requested.
 
-This is the part of the leader that deals with the controller (rules 6 and 10 to 13). It does not know any
-offsets.
+This is the part of `leader` that deals with the controller (rules 6 and 10 to 13). It knows no offsets, so
+`leader` decides who joins and who leaves. The invariants:
 
-    committed.isr <= maximal: every replica that may be in the controller's ISR limits the high watermark
-    one change is requested at a time; it ends when the metadata show a later partition epoch
+- `committed.isr` is a subset of `maximal`, which has every replica that may be in the controller's ISR by
+  now. All of those limit the high watermark.
+- One change is requested at a time. It is pending until the metadata show a later partition epoch, or until
+  the controller has refused its only request because a new member is ineligible.
 """
 
 from __future__ import annotations
@@ -50,15 +51,18 @@ class Committed:
     slow: frozenset[int] = frozenset()
     """The replicas with slow disks, which can join the ISR only if commits wait for them (rule 54)."""
     avoided: frozenset[int] = frozenset()
-    """Those of them that are in the ISR only while it needs them. A reassignment needs all of its target."""
-    unhealthy: frozenset[int] = frozenset()
-    """The brokers that do not make a slow replica needless: they are slow too, stopping or unable to write.
+    """The slow replicas that are in the ISR only while it needs them. During a reassignment, these are only
+    the replicas that it removes, since it cannot end until all the others are in sync.
     """
+    unhealthy: frozenset[int] = frozenset()
+    """The brokers that cannot replace a slow replica: they are slow too, stopping, or unable to write."""
     adding: int = 0
-    """How many of the replicas a reassignment is adding."""
+    """How many of the replicas a reassignment is adding. It is 0 unless a replica is slow."""
 
     def is_enough(self, members: frozenset[int]) -> bool:
-        """Whether these can do without slow replicas: the healthy ones are a majority, and the minimum."""
+        """Whether these members can do without the slow replicas. For that, the healthy members must be a
+        majority of the replicas, and reach the minimum ISR (rule 54).
+        """
         majority = (len(self.replicas) - self.adding) // 2 + 1
         return len(members - self.unhealthy) >= max(self.min_insync, majority)
 
@@ -71,14 +75,19 @@ class Committed:
         slow: frozenset[int] = frozenset(),
         unhealthy: frozenset[int] = frozenset(),
     ) -> Committed:
-        """Return the metadata of one partition from an image. `slow`: the brokers with slow disks."""
+        """Return the metadata of one partition from an image. `slow` has all brokers with slow disks."""
         if slow:
-            slow = slow.intersection(state.replicas if topic.config.flush == "commit" else ())
-        brokers = {
-            member: IsrEligibility(broker.epoch, may_join=broker.state is BrokerState.RUNNING)
-            for member in state.replicas
-            if (broker := image.brokers.get(member)) is not None
-        }
+            # Only with flush=commit does a commit wait for a replica's disk.
+            synced_replicas = state.replicas if topic.config.flush == "commit" else ()
+            slow = slow.intersection(synced_replicas)
+        avoided = slow
+        if state.adding or state.removing:
+            avoided = slow.intersection(state.removing)
+        brokers = {}
+        for member in state.replicas:
+            broker = image.brokers.get(member)
+            if broker is not None:
+                brokers[member] = IsrEligibility(broker.epoch, may_join=broker.state is BrokerState.RUNNING)
         return cls(
             partition_epoch=state.partition_epoch,
             replicas=frozenset(state.replicas),
@@ -87,7 +96,7 @@ class Committed:
             brokers=brokers,
             has_elr=bool(state.elr),
             slow=slow,
-            avoided=slow.intersection(state.removing) if state.adding or state.removing else slow,
+            avoided=avoided,
             unhealthy=unhealthy,
             adding=len(state.adding) if slow else 0,
         )
@@ -128,9 +137,13 @@ class AlterOutcome(enum.Enum):
 
 @dataclass(slots=True)
 class _PendingIsrChange:
+    """A change of the ISR that was requested, and whose result the metadata do not show yet."""
+
     wanted: WantedIsr
     joining: frozenset[int]
+    """The ids of the members that the change adds."""
     ask_at_ms: int
+    """When the request is repeated."""
     asked: int = 1
     """How often the change was requested. Each of these requests may still be in progress."""
     is_settled: bool = False
@@ -149,8 +162,8 @@ class InSync:
         # All members of the controller's ISR, now or as soon as a request is applied: the committed ISR and
         # the requested new members. It shrinks only when the metadata show that it may (rules 6 and 10).
         self.maximal = committed.isr
-        # No new members are requested before this time, since the controller has newer information about a
-        # broker.
+        # No new members are requested before this time, or before newer metadata arrive. The controller has
+        # refused one, so it knows more about that broker than this leader does.
         self._joining_from_ms: int | None = None
 
     @property
@@ -165,13 +178,10 @@ class InSync:
 
     def is_eligible(self, broker_id: int, broker_epoch: int) -> bool:
         """Whether a replica may join according to the metadata (rule 10)."""
-        standing = self.committed.brokers.get(broker_id)
-        return (
-            broker_id in self.committed.replicas
-            and standing is not None
-            and standing.may_join
-            and standing.broker_epoch == broker_epoch
-        )
+        eligibility = self.committed.brokers.get(broker_id)
+        if eligibility is None or broker_id not in self.committed.replicas:
+            return False
+        return eligibility.may_join and eligibility.broker_epoch == broker_epoch
 
     def is_avoided(self, broker_id: int) -> bool:
         """Whether a replica is slow, and the ISR is large enough without it (rule 54)."""
@@ -200,8 +210,10 @@ class InSync:
         *,
         clears_elr: bool = False,
     ) -> WantedIsr | None:
-        """Return the ISR to request from the controller, if a change is needed and none is in progress. With
-        `clears_elr`, even an unchanged one is requested.
+        """Return the ISR to request from the controller, if a change is needed and none is in progress.
+
+        `unseated` is as in `WantedIsr`. With `clears_elr`, even an unchanged ISR is requested, since applying
+        that request clears the ELR (rule 13).
         """
         if self._pending is not None:
             return None
@@ -209,7 +221,8 @@ class InSync:
             joining = ()
         isr = self.committed.isr
         assert self.me.broker_id not in leaving, "a leader resigns otherwise"
-        if not joining and not leaving and not clears_elr:
+        changes_members = bool(joining or leaving)
+        if not changes_members and not clears_elr:
             return None
         members = [*joining, *(self._member_with_epoch(member) for member in isr - set(leaving))]
         wanted = WantedIsr(
@@ -218,15 +231,15 @@ class InSync:
             isr=tuple(sorted(members, key=lambda member: member.broker_id)),
             unseated=tuple(sorted(unseated)),
         )
-        ids = frozenset(member.broker_id for member in joining)
-        self._pending = _PendingIsrChange(wanted, ids - isr, now_ms + ASK_AGAIN_MS)
+        joining_ids = frozenset(member.broker_id for member in joining)
+        self._pending = _PendingIsrChange(wanted, joining_ids - isr, now_ms + ASK_AGAIN_MS)
         self.maximal = isr | self._pending.joining
         return wanted
 
     def answered(self, wanted: WantedIsr, outcome: AlterOutcome, now_ms: int) -> WantedIsr | None:
         """Handle the controller's answer. Return another request if one is needed (rule 11).
 
-        The request may have been sent several times by `tick`, and each of them could still be applied.
+        `tick` may have repeated the request, and each of those copies could still be applied.
         """
         pending = self._pending
         if pending is None or wanted != pending.wanted:
@@ -238,19 +251,21 @@ class InSync:
             if pending.asked == 1:
                 self._clear_pending_change()
             else:
-                # One of the other requests could still add the member. Request a change that changes nothing:
-                # its new partition epoch invalidates them. Until that is visible, the member counts.
-                return self._request_again(
-                    replace(wanted, isr=self._committed_members(), unseated=()), now_ms
-                )
+                # Another copy of the request could still add the member. So request the unchanged ISR: that
+                # begins a new partition epoch, in which all copies are refused. Until the metadata show that
+                # epoch, the member stays in `maximal`.
+                unchanged = replace(wanted, isr=self._committed_members(), unseated=())
+                return self._request_again(unchanged, now_ms)
         return None
 
     def tick(self, now_ms: int) -> WantedIsr | None:
-        """Return a request to repeat after it had no result for a while. Its partition epoch ensures that it
-        is not applied twice.
+        """Return the pending request if it has had no result for a while, and is to be sent again. Its
+        partition epoch ensures that it is not applied twice.
         """
         pending = self._pending
-        if pending is None or pending.is_settled or now_ms < pending.ask_at_ms:
+        if pending is None or pending.is_settled:
+            return None
+        if now_ms < pending.ask_at_ms:
             return None
         return self._request_again(pending.wanted, now_ms)
 
@@ -271,7 +286,8 @@ class InSync:
     def _member_with_epoch(self, member: int) -> InSyncMember:
         """Return a member with the broker epoch from the metadata.
 
-        A member of the ISR has not been fenced since that registration (rule 12).
+        That epoch is the one under which the member is in sync: a broker registers again only after it was
+        fenced, and fencing removes it from every ISR (rule 12).
         """
         if member == self.me.broker_id:
             return InSyncMember(*self.me)

@@ -14,7 +14,8 @@ only while the ISR in the metadata is large enough (rule 6). The invariants:
 - Each waiting batch is answered once: when its end is reached, the ISR is too small, or the epoch ends
   (rule 8).
 
-`isr` manages the ISR, `follower_progress` the sessions, and `messages` defines what is exchanged in them.
+Its parts are `isr`, for the ISR, and `follower_progress`, for the followers' sessions. `messages` defines
+what is exchanged in those. `replication/partition.py` runs the machine, and carries out its effects.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from millpond_broker.core.replication.pending_acks import Waiters
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 W = TypeVar("W")
+"""A token that stands for a waiting caller. The machine only keeps it, and hands it back with the outcome."""
 
 REPLICA_LAG_MS_MAX: Final = 10_000
 """How long a member of the ISR may lack a record before it is out of sync (rule 9). It allows for short
@@ -72,8 +74,8 @@ class LeaderTerm:
 
 @dataclass(slots=True)
 class LeaderEffects(Generic[W]):
-    """What the caller must do after an event of the `Leader` machine. Waiting batches are in the order of
-    their offsets.
+    """What the caller must do after an event of the `Leader` machine. The lists of waiting batches have their
+    tokens, in the order of their offsets.
     """
 
     high_watermark_moved: bool
@@ -106,25 +108,25 @@ class Leader(Generic[W]):
         settled_below: int = 0,
     ) -> None:
         """`high_watermark` is the one that this replica knew as a follower, or from its checkpoint.
-        `first_offset` is that of the first existing batch, by default the log start. `settled_below`: how far
-        this log may lack tombstones (rule 43).
+        `first_offset` is that of the first existing batch, by default the log start. Below `settled_below`,
+        compaction may have removed tombstones from this log (rule 43).
         """
         self.term = term
         me = Member(term.broker_id, term.broker_epoch)
         self.in_sync = InSync(me, term.leader_epoch, term.committed)
-        # The log end at the beginning of this epoch. The high watermark has no meaning until it reaches this
-        # offset (rule 1).
+        # The log end at the beginning of this epoch. Until the high watermark reaches this offset, it may be
+        # lower than one that an earlier leader has reported (rule 1).
         self.epoch_start: Final = log_end
         first_offset = log_start if first_offset is None else first_offset
         own_end = self._own_end(log_end, durable_end)
         self._ends = Ends(first_offset, log_start, log_end, own_end, high_watermark, settled_below)
         self._followers = Followers(term.leader_epoch, waits_for_sync=term.waits_for_sync, ends=self._ends)
         self._append_times = AppendTimes(term.replica_lag_ms_max, now_ms)
+        # The callers that wait: batches with acks=leader, batches with acks=all, and roll calls by number.
         self._for_own_end: Waiters[W] = Waiters()
         self._for_high_watermark: Waiters[W] = Waiters()
         self._for_roll_call: Waiters[W] = Waiters()
-        # Log starts that all in-sync replicas must reach, by waiting caller; as many as trim the log
-        # concurrently.
+        # The log start that all in-sync replicas must reach, for each caller that waits for its trim.
         self._for_log_start: dict[W, int] = {}
         self._ends.check()
         self._set_replicas()
@@ -164,32 +166,39 @@ class Leader(Generic[W]):
         """Whether `tick` would change nothing: no member lags, no replica is joining, and no request is in
         progress.
         """
-        if self.in_sync.is_asking or (self.in_sync.committed.avoided and self._slow_to_spare(set())):
+        if self.in_sync.is_asking:
+            return False
+        if self.in_sync.committed.avoided and self._slow_to_spare(set()):
             return False
         isr = self.in_sync.committed.isr
         log_end = self._ends.log_end
-        for (
-            follower
-        ) in self._followers.all:  # not `any`, which costs twice as much, for each partition and tick
-            is_behind = follower.end < log_end or follower.silent_since_ms is not None
-            if follower.is_joining or follower.is_awaited or (is_behind and follower.broker_id in isr):
+        # A plain loop: this runs for each partition at each tick, and `any` would cost twice as much.
+        for follower in self._followers.all:
+            if follower.is_joining or follower.is_awaited:
                 return False
-            if follower.held_since_ms is not None and follower.has_session and follower.broker_id not in isr:
-                return False
+            if follower.broker_id in isr:
+                if follower.end < log_end or follower.silent_since_ms is not None:
+                    return False  # it may come to lag
+            elif follower.held_since_ms is not None and follower.has_session:
+                return False  # its wait for producer state may run out
         return True
 
     # --- producers ------------------------------------------------------------------------------------
 
     def check_in_sync(self, *, has_lease: bool = True) -> None:
-        """Check that enough replicas are in sync for an append with acks=all (rule 8). Without the lease,
-        only connected members count (rule 39). Members that cannot write do not count: if the voters' disks
-        are full too, they stay in the ISR, and the batch would get no answer. Raises NotEnoughReplicas.
+        """Raise NotEnoughReplicas unless enough replicas are in sync for an append with acks=all (rule 8).
+
+        Two kinds of members of the ISR do not count. One is a member that cannot write: if the voters' disks
+        are full too, it stays in the ISR, and the batch would get no answer. The other is a member without a
+        session while this broker has no lease (rule 39).
         """
         committed = self.in_sync.committed
         in_sync = len(committed.isr)
         for follower in self._followers.all:
-            is_stuck = follower.write_error and self._followers.is_stuck(follower)
-            if (is_stuck or not (has_lease or follower.has_session)) and follower.broker_id in committed.isr:
+            is_stuck = follower.write_error and self._followers.is_stuck(follower)  # rarely makes the call
+            is_cut_off = not has_lease and not follower.has_session
+            cannot_acknowledge = is_stuck or is_cut_off
+            if cannot_acknowledge and follower.broker_id in committed.isr:
                 in_sync -= 1
         if in_sync < committed.min_insync:
             raise NotEnoughReplicas(
@@ -207,11 +216,12 @@ class Leader(Generic[W]):
         call, once the outcome is known, or from `retire`.
         """
         assert acks is not Acks.NONE, "a write with Acks.NONE is never acknowledged"
-        reached, waiters = (
-            (self._ends.high_watermark, self._for_high_watermark)
-            if acks is Acks.ALL
-            else (self._ends.own_end, self._for_own_end)
-        )
+        if acks is Acks.ALL:
+            reached = self._ends.high_watermark
+            waiters = self._for_high_watermark
+        else:
+            reached = self._ends.own_end
+            waiters = self._for_own_end
         if next_offset <= reached:
             return True
         waiters.add(next_offset, token)
@@ -225,15 +235,18 @@ class Leader(Generic[W]):
         return self._step(now_ms)
 
     def _answered_roll_call(self) -> int:
+        """Return the latest roll call that the whole maximal ISR has answered."""
         maximal = self.in_sync.maximal
         followers = self._followers
-        answered = [each.answered_roll_call for each in followers.all if each.broker_id in maximal]
+        answered = [
+            follower.answered_roll_call for follower in followers.all if follower.broker_id in maximal
+        ]
         return min(answered, default=followers.roll_call)
 
     def wait_for_log_start(self, log_start: int, token: W) -> bool:
         """Return whether the logs of all in-sync replicas start at `log_start` or later, so that no future
-        leader restores deleted records (rule 7). If not, a later event returns the token in `committed`, or
-        `retire` does, unless it is forgotten.
+        leader restores deleted records (rule 7). If not, the token comes back in `committed` of a later
+        event, or from `retire`, unless `forget` is called first.
         """
         if self._least_log_start() >= log_start:
             return True
@@ -246,10 +259,12 @@ class Leader(Generic[W]):
 
     def _least_log_start(self) -> int:
         maximal = self.in_sync.maximal
-        start = self._ends.log_start
-        # Replicas that are about to join count, as for the high watermark (rule 6).
-        counting = [f.log_start for f in self._followers.all if f.is_joining or f.broker_id in maximal]
-        return min([start, *counting])
+        least = self._ends.log_start
+        for follower in self._followers.all:
+            # Replicas that are about to join count, as for the high watermark (rule 6).
+            if follower.is_joining or follower.broker_id in maximal:
+                least = min(least, follower.log_start)
+        return least
 
     def _pop_log_start_waiters(self) -> list[W]:
         least = self._least_log_start()
@@ -305,9 +320,9 @@ class Leader(Generic[W]):
         return self._step(now_ms)
 
     def begin_at(self, offset: int) -> None:
-        """Make the empty log begin at this offset; `advance` follows.
+        """Note that the empty log begins at this offset, as in a restore. The caller then calls `advance`.
 
-        There is nothing before the offset that a replica could lack.
+        The high watermark moves there at once, since there is no earlier record that a replica could lack.
         """
         assert self._ends.log_start == self._ends.log_end <= offset, "it is empty"
         self._ends.high_watermark = offset
@@ -336,6 +351,7 @@ class Leader(Generic[W]):
         return now_ms - self._append_times.at_ms(follower.end) > self.term.replica_lag_ms_max
 
     def _own_end(self, log_end: int, durable_end: int) -> int:
+        """Return the end of the leader's own log that counts toward commits."""
         return durable_end if self.term.waits_for_sync else log_end
 
     def _set_replicas(self) -> None:
@@ -349,8 +365,8 @@ class Leader(Generic[W]):
         """Handle the position report of a follower. Send the answer before any push. `epochs` are those of
         the leader's log.
         """
-        standing = self.in_sync.committed.brokers.get(report.follower)
-        registered_epoch = -1 if standing is None else standing.broker_epoch
+        eligibility = self.in_sync.committed.brokers.get(report.follower)
+        registered_epoch = -1 if eligibility is None else eligibility.broker_epoch
         answer = self._followers.position_reported(report, epochs, registered_epoch)
         return answer, self._step(now_ms)
 
@@ -365,17 +381,16 @@ class Leader(Generic[W]):
         return self._step(now_ms)
 
     def due(self, broker_id: int) -> Push | OutOfRange | None:
-        """Return the next push to a follower, which includes batches from `from_offset` on if there are any,
-        or None.
+        """Return the next push to a follower, or None if it needs none. The caller adds the batches from
+        `from_offset` on, if the log has any.
 
         OutOfRange must be sent as an answer: the log now starts later, and the session has ended.
         """
         return self._followers.due(broker_id)
 
     def owe(self, high_watermark: int) -> list[int]:
-        """Return the followers that still lack this high watermark, which is by now a while old (rule 7).
-
-        Handle the result like `LeaderEffects.push_to`.
+        """Make a push due for the followers that still lack this high watermark, because no batches have
+        carried it to them for a while (rule 7). Handle the result like `LeaderEffects.push_to`.
         """
         return self._followers.owe(high_watermark)
 
@@ -390,74 +405,89 @@ class Leader(Generic[W]):
     ) -> LeaderEffects[W]:
         """Determine the effects of an event. `asked` is a request to the controller that is sent in any
         case.
+
+        This runs several times for each batch, so it is one function that skips all that is rare.
         """
         ends = self._ends
-        before = self._ends.high_watermark
+        before = ends.high_watermark
         isr = self.in_sync.committed.isr
-        wanted = asked
-        is_moving = False
+
+        # First the ISR, since a joining replica counts for the high watermark at once (rule 10).
+        may_change_isr = is_tick  # lagging members are only looked for in a tick
         for follower in self._followers.all:
-            if (
-                follower.is_joining
-                or follower.is_awaited
-                or follower.went_back
-                or follower.is_leaving
-                or follower.broker_id not in isr
-            ):
+            is_coming = follower.is_joining or follower.is_awaited
+            is_going = follower.went_back or follower.is_leaving
+            is_steady_member = follower.broker_id in isr and not (is_coming or is_going)
+            if not is_steady_member:
                 self._review_isr_candidate(follower, now_ms)
-                is_moving = True
-        # A joining replica counts at once (rule 10), so the ISR is determined before the high watermark.
-        # Usually no replica joins or leaves; lagging members are only checked in a tick.
-        if wanted is None and (is_moving or is_tick):
+                may_change_isr = True
+        wanted = asked
+        if wanted is None and may_change_isr:
             wanted = self._wanted_isr(now_ms, is_tick=is_tick)
-        may_commit = has_enough = self.in_sync.has_enough
+
+        # Then the high watermark.
+        has_enough = self.in_sync.has_enough
+        may_commit = has_enough
         if has_enough and self.in_sync.committed.has_elr:
-            # The minimum was lowered. The ELR stays for as long as this leader has nothing to commit (rule
-            # 13).
+            # The minimum was lowered. Nothing may be committed while the ELR has members, but they stay for
+            # as long as there is nothing to commit (rule 13).
             may_commit = False
-            if wanted is None and (before < ends.log_end or self._for_roll_call.heap):
+            has_something_to_commit = before < ends.log_end or bool(self._for_roll_call.heap)
+            if wanted is None and has_something_to_commit:
                 wanted = self.in_sync.want((), (), (), now_ms, clears_elr=True)
-        if may_commit and before < ends.own_end and (end := self._committed_end()) > before:
-            ends.high_watermark = end
+        has_moved = False
+        if may_commit and before < ends.own_end:
+            committed_end = self._committed_end()
+            if committed_end > before:
+                ends.high_watermark = committed_end
+                has_moved = True
         ends.check()
-        has_moved = ends.high_watermark > before
+
+        # Then the callers whose waits have ended.
         committed = self._for_high_watermark.reached(ends.high_watermark) if has_moved else []
         if self._for_log_start:
             committed += self._pop_log_start_waiters()
         if self._for_roll_call.heap and may_commit:
             committed += self._for_roll_call.reached(self._answered_roll_call())
-        return LeaderEffects(
-            has_moved,
-            self._for_own_end.reached(ends.own_end) if self._for_own_end.heap else [],
-            committed,
-            [] if has_enough else self._pop_waiters_if_isr_too_small(),
-            wanted,
-            self._followers.newly_due(),
-        )
+        written = self._for_own_end.reached(ends.own_end) if self._for_own_end.heap else []
+        too_few = [] if has_enough else self._pop_waiters_if_isr_too_small()
+        return LeaderEffects(has_moved, written, committed, too_few, wanted, self._followers.newly_due())
 
     def _review_isr_candidate(self, follower: FollowerProgress, now_ms: int) -> None:
-        """Determine whether a replica may join the ISR (rule 10). Commits then wait for it, so that it does
-        not fall behind while another change is in progress. It may not lag more than a member: otherwise a
-        replica that was removed for lagging would return at once, and block the high watermark again.
+        """Determine whether a replica is joining the ISR (rule 10), or is awaited (rule 54).
+
+        Commits wait for a joining replica, so that it does not fall behind while another change of the ISR is
+        in progress.
         """
         broker_id = follower.broker_id
         follower.went_back &= broker_id in self.in_sync.maximal
-        may_join = (
-            follower.has_session
-            and broker_id not in self.in_sync.committed.isr
-            and self.in_sync.is_eligible(broker_id, follower.broker_epoch)
-            and not self.in_sync.is_avoided(broker_id)
-            and not self._is_lagging(follower, now_ms)
-        )
-        follower.is_joining = may_join and (follower.is_joining or self._has_caught_up(follower))
+        may_join = self._may_join(follower, now_ms)
+        if not may_join:
+            follower.is_joining = False
+        elif not follower.is_joining:
+            follower.is_joining = self._has_caught_up(follower)
         if follower.is_joining and follower.hold_for_keys(now_ms, is_needed=not self.in_sync.has_enough):
-            follower.is_joining = may_join = False
-        is_slow = broker_id in self.in_sync.committed.slow
-        follower.is_awaited = may_join and is_slow and follower.end >= self.epoch_start
+            follower.is_joining = False
+            may_join = False
+        # A slow replica catches up only if commits wait for it.
+        is_slow_candidate = may_join and broker_id in self.in_sync.committed.slow
+        follower.is_awaited = is_slow_candidate and follower.end >= self.epoch_start
+
+    def _may_join(self, follower: FollowerProgress, now_ms: int) -> bool:
+        """Whether a replica outside the ISR may join as soon as it has caught up."""
+        in_sync = self.in_sync
+        broker_id = follower.broker_id
+        if not follower.has_session or broker_id in in_sync.committed.isr:
+            return False
+        if not in_sync.is_eligible(broker_id, follower.broker_epoch) or in_sync.is_avoided(broker_id):
+            return False
+        # It may not lag more than a member may. Otherwise a replica that was removed for lagging would return
+        # at once, and block the high watermark again.
+        return not self._is_lagging(follower, now_ms)
 
     def _has_caught_up(self, follower: FollowerProgress) -> bool:
-        """Whether a follower has caught up, including deleted records (rule 7), which it would restore if it
-        were elected.
+        """Whether a follower has all committed records, and has deleted those that the leader has deleted. It
+        would otherwise bring them back if it were elected (rule 7).
         """
         return (
             follower.end >= max(self.high_watermark, self.epoch_start)
@@ -465,6 +495,7 @@ class Leader(Generic[W]):
         )
 
     def _wanted_isr(self, now_ms: int, *, is_tick: bool) -> WantedIsr | None:
+        """Return the change of the ISR to request, if one is needed and none is in progress."""
         if self.in_sync.is_asking:
             return None
         joining = []
@@ -477,29 +508,26 @@ class Leader(Generic[W]):
             elif broker_id in self.in_sync.committed.isr:
                 if follower.went_back:
                     unseated.add(broker_id)
-                if (
-                    follower.went_back
-                    or follower.is_leaving
-                    or (is_tick and self._is_lagging(follower, now_ms))
-                ):
+                must_leave = follower.went_back or follower.is_leaving
+                if is_tick and not must_leave:
+                    must_leave = self._is_lagging(follower, now_ms)
+                if must_leave:
                     leaving.add(broker_id)
         if is_tick and self.in_sync.committed.avoided:
             leaving.update(self._slow_to_spare(leaving))
         return self.in_sync.want(joining, leaving, unseated, now_ms)
 
     def _slow_to_spare(self, leaving: set[int]) -> list[int]:
-        """Return the slow members that the ISR can do without (rule 54). A member without a session may be
-        dead, so it replaces none.
+        """Return the slow members that the ISR can do without, even after `leaving` have left (rule 54). A
+        member without a session may be dead, so it cannot replace a slow one.
         """
         committed = self.in_sync.committed
-        connected = {each.broker_id for each in self._followers.all if each.has_session}
-        staying = committed.isr - leaving
         me = {self.term.broker_id}
-        return (
-            sorted(staying & committed.avoided - me)
-            if committed.is_enough(staying & (connected | me))
-            else []
-        )
+        connected = me | {follower.broker_id for follower in self._followers.all if follower.has_session}
+        staying = committed.isr - leaving
+        if not committed.is_enough(staying & connected):
+            return []
+        return sorted((staying & committed.avoided) - me)
 
     def _committed_end(self) -> int:
         """Return the lowest end of all replicas that are in the ISR, may be in it already, or are about to
@@ -508,13 +536,14 @@ class Leader(Generic[W]):
         end = self._ends.own_end
         maximal = self.in_sync.maximal
         for follower in self._followers.all:
-            if follower.end < end and (
-                follower.is_joining or follower.is_awaited or follower.broker_id in maximal
-            ):
-                end = follower.end
+            if follower.end < end:
+                is_coming = follower.is_joining or follower.is_awaited
+                if is_coming or follower.broker_id in maximal:
+                    end = follower.end
         return end
 
     def _pop_waiters_if_isr_too_small(self) -> list[W]:
+        """Return the callers that wait for a commit, unless requested members may still fill the ISR."""
         if len(self.in_sync.maximal) >= self.in_sync.committed.min_insync:
             return []
         return self._for_high_watermark.clear() + self._for_roll_call.clear()

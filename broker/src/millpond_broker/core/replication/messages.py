@@ -2,7 +2,11 @@
 
 The follower reports its position. The leader answers, and from then on pushes what it appends; the follower
 acknowledges what it has. A position report opens a session for the partition and the leader epoch. All
-related messages repeat both numbers, by which outdated ones are recognized and dropped (rule 37).
+later messages repeat the leader epoch and the session's number, by which outdated messages are recognized and
+dropped (rule 37).
+
+`leader` and `follower` make and handle these values. `peers/replication_messages.py` adds the partition to
+each, and `rpc/peers/replication_codec.py` encodes them.
 """
 
 from __future__ import annotations
@@ -28,30 +32,32 @@ class PositionReport:
     """
 
     follower: int
+    """The follower's broker id."""
     broker_epoch: int
     leader_epoch: int
     session: int
     """Greater than all sessions that this follower has used in this leader epoch since its start."""
     fetch_offset: int
+    """The end of the follower's log, from which it wants batches."""
     last_epoch: int | None
-    """The leader epoch of the last batch in its log."""
+    """The leader epoch of the last batch in the follower's log; None if the log is empty."""
     durable_end: int
     """Counts only if the report is accepted, which shows that the records below are the leader's own."""
     reported_in: int = 0
-    """The partition epoch that the follower knew. It shows whether the follower knew that its log had been
-    deleted, or that it was new (rule 15)."""
+    """The partition epoch that the follower knew when it made the report. The controller lets a replica join
+    the ISR only by a report from after its log was deleted or created (rule 15, `PartitionImage.floors`)."""
     log_start: int = 0
-    """The durable start of its log (rule 7)."""
+    """The start of the follower's log, as far as that is durable (rule 7)."""
     write_error: str = ""
     """Why the follower's last write failed, if none has succeeded since. The leader passes it to
     producers.
     """
     cleaned_to: int = 0
-    """All of its log was copied from leaders that had compacted this far (rule 43)."""
+    """All of the follower's log was copied from leaders that had compacted up to this offset (rule 43)."""
     lacks_keys_below: int = 0
-    """It does not know the producers or the idempotency keys below this offset (rules 16 and 71)."""
+    """The follower lacks the producers or the idempotency keys from below this offset (rules 16 and 71)."""
     lacks_producers: bool = False
-    """Producers are among what it lacks. Older followers fetch only keys, and do not say this."""
+    """The follower lacks producers, and not only keys. Older versions fetch only keys, and never set this."""
 
 
 # --- messages of the leader, with the leader epoch and the session of the report --------------------------
@@ -81,8 +87,8 @@ class Diverging:
     leader_epoch: int
     session: int
     epoch: int
-    """The greatest epoch of the leader up to the requested one, or the requested one if the leader has none
-    so old."""
+    """The greatest epoch in the leader's log that is at most the report's `last_epoch`. If the leader has no
+    epoch that old, it is `last_epoch` itself."""
     end: int
     """The end of that epoch in the leader's log."""
 
@@ -141,11 +147,12 @@ class Push:
     settled_below: int = 0
     """Every replica has everything below this offset, so that compaction may remove tombstones (rule 43)."""
     roll_call: int = 0
-    """Unless 0, the follower acknowledges with this number at once (rule 49)."""
+    """The number of a roll call, which the follower acknowledges at once (rule 49); 0 for none."""
     cleaned_to: int = 0
     """How far the leader has compacted, if the batches begin before `settled_below` (rule 43)."""
     compacted_to: int | None = 0
-    """The leader's `Log.compacted_to`, if the batches begin before it. None from an earlier version."""
+    """The leader's `Log.compacted_to` if the batches begin before that offset, and otherwise 0. None if the
+    leader runs a version that does not send it."""
 
 
 class Batches(NamedTuple):

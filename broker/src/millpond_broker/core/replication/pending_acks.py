@@ -1,4 +1,8 @@
-"""Queues of acknowledgements that wait for an offset. Each is returned once."""
+"""A queue of acknowledgements that wait until an offset is reached. Each is returned once.
+
+`leader` has one queue for each thing that callers wait for. `core/coordination.py` keeps in one the replies
+that wait for a commit.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +13,15 @@ W = TypeVar("W")
 
 
 class Waiters(Generic[W]):
-    """Waiting tokens by exclusive end offset. The caller limits their number, as it does for unanswered
-    batches.
+    """Tokens, each of which stands for a caller, by the exclusive end offset that it waits for. This queue
+    has no bound of its own: the limits on unanswered batches and requests bound it.
     """
 
     def __init__(self) -> None:
         self.heap: list[tuple[int, int, W]] = []
-        """Ordered by offset and then by arrival, so that tokens are never compared."""
+        """Entries of (end offset, number of arrival, token). The number is unique, so tokens are never
+        compared. They are plain tuples, since every batch makes one.
+        """
         self._arrivals = 0
 
     def add(self, next_offset: int, token: W) -> None:
@@ -27,11 +33,12 @@ class Waiters(Generic[W]):
         """Remove and return the tokens that waited for `end` or less, in order."""
         tokens = []
         while self.heap and self.heap[0][0] <= end:
-            tokens.append(heapq.heappop(self.heap)[2])
+            _, _, token = heapq.heappop(self.heap)
+            tokens.append(token)
         return tokens
 
     def clear(self) -> list[W]:
         """Remove and return all tokens in order."""
-        left = sorted(self.heap)
+        entries = sorted(self.heap)
         self.heap = []
-        return [token for _, _, token in left]
+        return [token for _, _, token in entries]

@@ -1,4 +1,7 @@
-"""Limits the rate at which replicas that are catching up receive data, which leaves room for the others."""
+"""Limits the rate at which replicas that are catching up receive data, which leaves room for the others.
+
+`CatchUpThrottle` in `replication/leader_stream.py` applies it.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,8 @@ from typing import Final
 
 @dataclass(slots=True)
 class Throttle:
-    """Limits an average rate. If `wait_ms` returns 0, one transfer of any size is allowed, and the next one
-    waits for the excess. `now_ms` is the time of a monotonic clock.
+    """Limits an average rate. When `wait_ms` returns 0, one transfer of any size is allowed. The next
+    transfer then waits for as long as that one takes at the rate. `now_ms` is the time of a monotonic clock.
     """
 
     bytes_per_second: Final[int]
