@@ -1,6 +1,10 @@
-"""Does in other threads what logs have postponed: checkpoints, indexes, deletions and the like (rule 70).
+"""Makes the writes that logs have postponed, in other threads: checkpoints, indexes, deletions (rule 70).
 
-That is apart from the group commit, so no acknowledgement waits for it.
+These writes are apart from the group commit, so no acknowledgement of a batch waits for them. One thread at a
+time writes for a log, which keeps the writes in their order.
+
+A log asks by itself when it postpones a write; `log_tasks` connects it, and runs the task. `upkeep` asks
+again after a failure. Followers, trims and restores wait for the writes.
 """
 
 from __future__ import annotations
@@ -21,11 +25,14 @@ from millpond_broker.system import Blocking
 _log: Final = logging.getLogger(__name__)
 
 AT_ONCE: Final = 3
-"""Of the threads for logs, so that a fail-over can still truncate and open some."""
+"""How many of the threads for logs write at once. The rest stay free, so that a fail-over can still truncate
+and open logs."""
 
 
 class BackgroundWriter:
-    """`run` is its task. `log_failed` is called for a log that an error has put out of service."""
+    """Has each log make its postponed writes. `run` is its task. `log_failed` is called after an error, which
+    may have put the log out of service.
+    """
 
     def __init__(self, disk: Blocking, syncer: Syncer, log_failed: Callable[[Partition], None]) -> None:
         self._disk = disk
@@ -37,10 +44,14 @@ class BackgroundWriter:
         self._wake = asyncio.Event()
 
     def request(self, partition: Partition, *, is_awaited: bool = False) -> None:
-        """Schedule the writes of a log. While another thread has the log, a call from there does nothing."""
+        """Schedule the writes of a log; with `is_awaited`, ahead of all others.
+
+        While an operation of `log_tasks` has the log, its thread may call this. `partition.log` is None then,
+        so the call touches nothing that belongs to the event loop.
+        """
         if (log := partition.log) is None:
             return
-        if log.is_sealing:
+        if log.is_sealing:  # the seal of a segment is recorded only after a sync
             self._syncer.request(partition)
         self._due.setdefault(partition, [])
         if is_awaited:
@@ -54,7 +65,9 @@ class BackgroundWriter:
         if partition.log is not None and partition.log.postponed.is_due:
             self.request(partition, is_awaited=True)
             caller = WaitingCaller(asyncio.get_running_loop().create_future())
-            self._due[partition] = [*(each for each in self._due[partition] if not each.done.done()), caller]
+            # Callers that have timed out are dropped, or they would pile up while the disk hangs.
+            still_waiting = [earlier for earlier in self._due[partition] if not earlier.done.done()]
+            self._due[partition] = [*still_waiting, caller]
             await caller.done
 
     async def run(self) -> None:
@@ -67,7 +80,7 @@ class BackgroundWriter:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            while partition := next((each for each in self._due if each not in self._under_way), None):
+            while (partition := self._next_due()) is not None:
                 callers = self._due.pop(partition)
                 self._under_way.add(partition)
                 error = await self._write(partition)
@@ -75,17 +88,27 @@ class BackgroundWriter:
                 for caller in callers:
                     caller.settle(copy(error))
 
+    def _next_due(self) -> Partition | None:
+        """Return the first due partition for which no thread is writing."""
+        for partition in self._due:
+            if partition not in self._under_way:
+                return partition
+        return None
+
     async def _write(self, partition: Partition) -> MillpondError | None:
+        """Make the postponed writes of a log. Return the error for the callers that wait for them."""
         log = partition.log
+        if log is None:
+            return None
+        if log.failure is not None:
+            return log.failure
         failure = None
-        if log is None or log.failure is not None:
-            return None if log is None else log.failure
         try:
             if log.postponed.is_due:
                 await self._disk.run(log.postponed.catch_up)
         except OSError as error:
             failure = error
-        if partition.log is not log:
+        if partition.log is not log:  # an operation of `log_tasks` has taken it meanwhile
             return None
         refusal = None
         try:

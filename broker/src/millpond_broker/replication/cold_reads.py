@@ -1,4 +1,8 @@
-"""Reads in other threads what is not in the page cache, so that a replay delays nobody."""
+"""Reads in other threads what is not in the page cache, so that a replay of old records delays nobody.
+
+`ColdReads` is the broker's one queue of such reads (rule 70). `preloader` uses it to bring pages into memory.
+Each consumer's stream in `serving/fetch.py` has a `ReadAhead`, which gets the batches themselves from it.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,8 @@ from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import Blocking, Clock
 
 AT_ONCE: Final = 4
-"""Half of the threads for logs, so that a fail-over can still truncate and open some."""
+"""How many reads run at once: half of the threads for logs. The rest stay free, so that a fail-over can still
+truncate and open logs."""
 PER_STREAM: Final = 2
 """How many chunks one stream may have, in memory or on their way from the disk."""
 
@@ -31,6 +36,8 @@ class Reader(Watcher, Protocol):
 
 @dataclass(eq=False, slots=True)
 class _Chunk:
+    """The batches of one cold read for one reader. It is also the job that reads them."""
+
     log: Log
     plan: ColdRead
     reader: Reader
@@ -42,7 +49,8 @@ class _Chunk:
         plan = self.plan
         with closing(plan.file):
             self.batches = deque(await disk.run(plan.run))
-            # Not in `take`: a reader without credit would hold a descriptor.
+            # The log gets the open file now, and not in `take`: a reader without credit takes nothing, and
+            # would hold the descriptor meanwhile.
             if self.reader.partition.log is log and log.generation == plan.generation:
                 log.page_cache.adopt_file(plan.file)
         self.reader.wake()
@@ -78,7 +86,8 @@ class ColdReads:
             await self._wake.wait()
             self._wake.clear()
             while self._due:
-                del self._due[job := next(iter(self._due))]
+                job = next(iter(self._due))
+                del self._due[job]
                 await job(self._disk)
 
 
@@ -87,7 +96,8 @@ class ReadAhead:
 
     def __init__(self, reads: ColdReads) -> None:
         self._reads = reads
-        # Up to PER_STREAM of these, the oldest, are read. At most one for each subscription.
+        # At most one chunk for each subscription, oldest first. Only the first PER_STREAM are read; the
+        # others wait for their turn.
         self._chunks: dict[Watcher, _Chunk] = {}
 
     @property
@@ -95,10 +105,13 @@ class ReadAhead:
         """The size of the chunks that are being read, or wait to be taken."""
         if not self._chunks:
             return 0
-        return sum(
-            max(chunk.plan.bytes_max, chunk.batches[0].batch.header.size_bytes if chunk.batches else 0)
-            for chunk in islice(self._chunks.values(), PER_STREAM)
-        )
+        size_bytes = 0
+        for chunk in islice(self._chunks.values(), PER_STREAM):
+            chunk_bytes = chunk.plan.bytes_max
+            if chunk.batches:  # a single batch may be larger than the planned size
+                chunk_bytes = max(chunk_bytes, chunk.batches[0].batch.header.size_bytes)
+            size_bytes += chunk_bytes
+        return size_bytes
 
     @property
     def has_batches(self) -> bool:
@@ -119,17 +132,22 @@ class ReadAhead:
     def take(
         self, reader: Reader, log: Log, offsets: range, bytes_max: int, *, is_cold: bool = False
     ) -> list[StoredBatch] | None:
-        """Return batches from the first of `offsets` on, where the last call has ended. If there are none,
-        the reader reads the log itself. None means that it has to wait, and is woken.
-        `is_cold`: the caller knows that pages are missing, whatever a probe says.
+        """Return batches that a thread has read, from the first of `offsets` on. That must be where the
+        reader's last call has ended.
+
+        An empty list means that the reader is to read the log itself. None means that it has to wait, and is
+        woken. With `is_cold`, the caller knows that pages are missing, whatever a probe says.
         """
         chunk = self._chunks.get(reader)
-        if chunk is not None and chunk.batches is not None and not log.still_has(chunk.plan, offsets.start):
-            self.forget(reader)
-            chunk = None
+        if chunk is not None and chunk.batches is not None:
+            is_outdated = not log.still_has(chunk.plan, offsets.start)
+            if is_outdated:
+                self.forget(reader)
+                chunk = None
         if chunk is None:
             now = self._reads.clock.monotonic()
-            if (plan := log.plan_cold_read(offsets, bytes_max, now, is_cold=is_cold)) is None:
+            plan = log.plan_cold_read(offsets, bytes_max, now, is_cold=is_cold)
+            if plan is None:
                 return []
             chunk = self._chunks[reader] = _Chunk(log, plan, reader)
             if len(self._chunks) <= PER_STREAM:
@@ -139,23 +157,30 @@ class ReadAhead:
         if isinstance(chunk.plan.entry, ColdIndex):
             log.page_cache.adopt(chunk.plan.entry)
         taken: list[StoredBatch] = []
-        while chunk.batches and (header := chunk.batches[0].batch.header).base_offset < offsets.stop:
+        while chunk.batches:
+            header = chunk.batches[0].batch.header
+            if header.base_offset >= offsets.stop:
+                break
             bytes_max -= header.size_bytes
             if taken and bytes_max < 0:
-                return taken
+                return taken  # the rest of the chunk stays for the next call
             taken.append(chunk.batches.popleft())
         self.forget(reader)
         return taken
 
     def forget(self, reader: Watcher) -> None:
         """Drop what was read for a reader, and give its turn to the next."""
-        if reader in self._chunks:
-            first = list(islice(self._chunks.values(), PER_STREAM + 1))
-            self._reads.discard(chunk := self._chunks.pop(reader))
-            if len(first) > PER_STREAM and chunk in first[:-1]:
-                self._reads.add(first[-1])
+        if reader not in self._chunks:
+            return
+        oldest = list(islice(self._chunks.values(), PER_STREAM + 1))
+        chunk = self._chunks.pop(reader)
+        self._reads.discard(chunk)
+        had_turn = chunk in oldest[:PER_STREAM]
+        if had_turn and len(oldest) > PER_STREAM:
+            self._reads.add(oldest[PER_STREAM])
 
     def close(self) -> None:
-        """The stream has ended."""
+        """Drop all chunks, without waking their readers."""
         while self._chunks:
-            self._reads.discard(self._chunks.popitem()[1])
+            _, chunk = self._chunks.popitem()
+            self._reads.discard(chunk)

@@ -1,9 +1,13 @@
-"""The follower of one partition: applies the decisions of the `Follower` machine to the log and informs the
-leader.
+"""Follows the leader of one partition: applies the decisions of the `Follower` machine to the log, and tells
+the leader the results.
 
-There is one object for each leader epoch. Operations that block (truncating and emptying the log) are passed
-to `LogWork`, which reports when they are done; appending and trimming happen here. Each batch is verified
-before it is appended (rule 15).
+There is one `Following` for each leader epoch. It appends and trims on the event loop. Truncating and
+emptying the log would block, so `log_tasks` does those in another thread. The invariants:
+
+- Each batch is verified before it is appended (rule 15).
+- The leader is told only a log start that is durable (rule 7).
+
+`roles` creates a `Following`, and `follower_stream` passes it the leader's messages.
 """
 
 from __future__ import annotations
@@ -90,15 +94,20 @@ class Following:
         self._machine = machine
         self._callbacks = callbacks
         self.known_in_epoch = known_in
+        # Whether a push waits for a postponed write that must precede its batches (rule 70).
         self._is_push_waiting = False
         # Whether the leader was told a log start that is behind, because the true one was not durable.
         self._owes_log_start = False
         # Sends a message to the leader; None while there is no stream.
         self._send: Callable[[Any], None] | None = None
+        # The timer that reports the position again, and the number of reports since a push was last taken.
         self._retry_timer: asyncio.TimerHandle | None = None
         self._retries = 0
+        # Whether the replica stays out of the ISR until `resume`, because its disk hangs or is full.
         self._is_withdrawn = False
+        # Whether the replica was in the ELR at the last `check_leader`.
         self._was_eligible = False
+        # Why the last append failed, for the next position report; empty after an append has succeeded.
         self._write_error = ""
         # The high watermark that readers were last woken for.
         self._shown_high_watermark = machine.high_watermark
@@ -152,21 +161,23 @@ class Following:
 
     def answered(self, answer: Answer) -> None:
         """Handle the leader's answer to a position report, or the end of a session."""
-        if (log := self._partition.log) is not None:
-            if isinstance(answer, Serving):
-                answer = self._limit_deletion(answer, log)
-            effects = self._machine.answered(answer, log.epochs)
-            if self.state is FollowerState.FOLLOWING:
-                self.known_in_epoch = self.leader_epoch
-                if isinstance(answer, Serving) and (answer.leader_epoch, answer.session) == (
-                    self.leader_epoch,
-                    self.session,
-                ):
-                    self._callbacks.on_served(log, answer)
-            self._apply_effects(effects)
+        log = self._partition.log
+        if log is None:
+            return  # the log is being truncated, so the session is over
+        if isinstance(answer, Serving):
+            answer = self._limit_deletion(answer, log)
+        effects = self._machine.answered(answer, log.epochs)
+        if self.state is FollowerState.FOLLOWING:
+            self.known_in_epoch = self.leader_epoch
+            is_of_this_session = answer.leader_epoch == self.leader_epoch and answer.session == self.session
+            if isinstance(answer, Serving) and is_of_this_session:
+                self._callbacks.on_served(log, answer)
+        self._apply_effects(effects)
 
     def pushed(self, push: Push, data: bytes) -> bool:
-        """Append the data that the leader has pushed. Return False if they have to wait for `push_again`."""
+        """Append the batches that the leader has pushed. Return True if the push is dealt with, even by
+        dropping it. Return False if the stream has to keep it until `FollowerCallbacks.push_again`.
+        """
         log = self._partition.log
         if log is None:
             return True  # the log is being truncated, so the session is over
@@ -176,7 +187,7 @@ class Following:
             self._retries = 0
             self._apply_effects(self._machine.pushed(push, None))
             return True
-        if (push.leader_epoch, push.session) != (self._machine.leader_epoch, self._machine.session):
+        if push.leader_epoch != self._machine.leader_epoch or push.session != self._machine.session:
             return True  # the push belongs to an earlier session and is not parsed (rule 37)
         self.settled_below = push.settled_below
         try:
@@ -190,6 +201,7 @@ class Following:
         if not effects.append:
             self._apply_effects(effects)
             return True
+        # Keep the least `cleaned_to` of all pushes since the log was empty (rule 43).
         if log.last_epoch is None or push.cleaned_to < log.copied_cleaned_to:
             log.copied_cleaned_to = push.cleaned_to
         try:
@@ -197,14 +209,16 @@ class Following:
             if push.compacted_to:
                 log.adopt_compacted(push.compacted_to)
             elif push.compacted_to is None and log.options.compaction is not None:
-                log.adopt_compacted(push.high_watermark)  # no leader compacts beyond it
+                # An older leader does not say how far it has compacted, but never passes its high watermark.
+                log.adopt_compacted(push.high_watermark)
             if not log.prepare_replica(parsed):
                 self._is_push_waiting = True
                 self._callbacks.request_writes()
                 return False
             log.append_replica(parsed)
         except (StorageFull, StorageFailed, CorruptBatch, UnsupportedFormat) as error:
-            if push.roll_call and log.failure is None:  # it still follows, although it has no room (rule 49)
+            if push.roll_call and log.failure is None:
+                # The roll call is answered: a replica without room still follows this leader (rule 49).
                 self._send_to_leader(self._machine.synced(log.position()))
             self._handle_log_failure(log, error)
             return True
@@ -224,10 +238,14 @@ class Following:
         start = partition.deletion_guard.log_start_to_follow(
             partition.name, log, message.log_start, self._ask_for_log_start
         )
-        return message if start == message.log_start else replace(message, log_start=start)
+        if start == message.log_start:
+            return message
+        return replace(message, log_start=start)
 
     def _ask_for_log_start(self) -> None:
-        """Report the position again, since the leader tells its log start only once in a session."""
+        """Report the position again, now that the deletion guard can decide. The answer repeats the leader's
+        log start, for which an idle partition gets no further push.
+        """
         if self._send is not None and self.state is FollowerState.FOLLOWING:
             self._interrupt_and_retry()
 
@@ -236,11 +254,14 @@ class Following:
     def advance(self) -> None:
         """Acknowledge what has become durable in the log."""
         log = self._partition.log
-        if log is not None and self._machine.position != (position := log.position()):
+        if log is None:
+            return
+        position = log.position()
+        if position != self._machine.position:
             self._apply_effects(self._machine.synced(position))
 
     def written(self, log: Log, error: MillpondError | None) -> None:
-        """Go on after the log has done postponed writes, or has failed to."""
+        """Continue with what has waited for the log's postponed writes. `error` says why they failed."""
         if self._owes_log_start and error is None:
             self._owes_log_start = False
             self._apply_effects(self._machine.start_stored(log.position()))
@@ -269,7 +290,7 @@ class Following:
             self._apply_effects(self._machine.corrupt())
 
     def withdraw(self) -> None:
-        """The disk hangs: leave the ISR, and stay out of it (rule 40)."""
+        """Leave the ISR, and stay out of it until `resume`, because the disk hangs or is full (rule 40)."""
         self._is_withdrawn = True
         self._cancel_retry()
         self._apply_effects(self._machine.withdraw())
@@ -291,12 +312,15 @@ class Following:
         """Report the position again when this replica enters the ELR. If the stream has silently stopped
         carrying anything, the missing answer shows that (rule 51).
         """
-        if is_eligible and not self._was_eligible and self.state is FollowerState.FOLLOWING:
+        has_entered_elr = is_eligible and not self._was_eligible
+        if has_entered_elr and self.state is FollowerState.FOLLOWING:
             self._interrupt_and_retry()
         self._was_eligible = is_eligible
 
     def producer_state_fetched(self) -> None:
-        """Tell the leader that this replica has fetched producers or idempotency keys (rule 16)."""
+        """Report the position again, which tells the leader that this replica has fetched producers or
+        idempotency keys (rule 16).
+        """
         if self.state in (FollowerState.REPORTING, FollowerState.FOLLOWING):
             self._interrupt_and_retry()
 
@@ -305,10 +329,12 @@ class Following:
     def _send_position(self) -> None:
         self._cancel_retry()
         log = self._partition.log
-        if self._send is not None and log is not None and log.failure is None:
-            self._apply_effects(self._machine.begin())
-            if self._is_withdrawn:  # tell a new leader, which would otherwise wait for this replica
-                self._apply_effects(self._machine.withdraw())
+        is_log_ready = log is not None and log.failure is None
+        if self._send is None or not is_log_ready:
+            return
+        self._apply_effects(self._machine.begin())
+        if self._is_withdrawn:  # tell a new leader, which would otherwise wait for this replica
+            self._apply_effects(self._machine.withdraw())
 
     def _send_position_later(self) -> None:
         if self._retry_timer is None and not self._is_withdrawn:
@@ -322,6 +348,7 @@ class Following:
             self._retry_timer = None
 
     def _interrupt_and_retry(self) -> None:
+        """End the session, and open another after a pause."""
         self._apply_effects(self._machine.interrupted())
         self._send_position_later()
 
@@ -355,29 +382,37 @@ class Following:
             self._handle_fault(effects.fault)
 
     def _send_to_leader(self, effects: FollowerEffects) -> None:
-        send, (topic_id, number) = self._send, self._partition.key
+        send = self._send
         if send is None:
             return
+        topic_id, number = self._partition.key
         if effects.report is not None:
-            cleaned_to = 0 if (log := self._partition.log) is None else log.copied_cleaned_to
-            report = replace(effects.report, write_error=self._write_error, cleaned_to=cleaned_to)
-            if log is not None and log.producers.lacks_any_below:
-                report = replace(
-                    report,
-                    lacks_keys_below=log.producers.lacks_any_below,
-                    lacks_producers=log.producers.lacks_below > 0,
-                )
+            report = self._completed(effects.report)
             send(PositionReported(topic_id, number, self._with_stored_start(report)))
         if effects.acknowledge is not None:
             send(Acknowledged(topic_id, number, self._with_stored_start(effects.acknowledge)))
 
+    def _completed(self, report: PositionReport) -> PositionReport:
+        """Add to a position report what the machine does not know of the log and the disk."""
+        log = self._partition.log
+        cleaned_to = 0 if log is None else log.copied_cleaned_to
+        report = replace(report, write_error=self._write_error, cleaned_to=cleaned_to)
+        if log is None or not log.producers.lacks_any_below:
+            return report
+        return replace(
+            report,
+            lacks_keys_below=log.producers.lacks_any_below,
+            lacks_producers=log.producers.lacks_below > 0,
+        )
+
     def _with_stored_start(self, message: ToLeader) -> ToLeader:
-        """Return the message with a log start that no crash can undo (rule 7)."""
-        if (
-            not message.log_start
-            or (log := self._partition.log) is None
-            or message.log_start <= log.stored_start
-        ):
+        """Return the message with a log start that no crash can undo (rule 7). If that is behind the true
+        one, `written` reports the true one once it is stored.
+        """
+        if not message.log_start:
+            return message
+        log = self._partition.log
+        if log is None or message.log_start <= log.stored_start:
             return message
         if not self._owes_log_start:
             self._owes_log_start = True
@@ -399,7 +434,10 @@ class Following:
             self._callbacks.request_sync()  # this also schedules the repair of failed logs
         else:
             if isinstance(error, StorageFull | StorageFailed):
-                self._write_error = "no space left" if isinstance(error, StorageFull) else error.reason
+                if isinstance(error, StorageFull):
+                    self._write_error = "no space left"
+                else:
+                    self._write_error = error.reason
                 self._callbacks.cannot_write()
             self._interrupt_and_retry()
 

@@ -1,4 +1,8 @@
-"""Reads from a replica that does not lead, for consumers that ask for it."""
+"""Reads from a replica that does not lead, for consumers that ask for it.
+
+A follower serves only while its log is known to match the leader's. Otherwise the consumer gets NotLeader,
+and turns to the leader. `serving/fetch.py` is the caller.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,8 @@ def log_of_follower(partition: Partition, leader_epoch: int) -> Log:
     log = partition.log
     following = partition.following
     name = partition.name
-    if log is None or following is None or not following.serves(leader_epoch):
+    is_serving = following is not None and following.serves(leader_epoch)
+    if log is None or not is_serving:
         raise NotLeader(topic=name.topic, partition=name.partition)
     return log
 

@@ -1,7 +1,9 @@
-"""The stream to one leader broker, shared by all partitions that follow it, and reopened whenever it breaks.
+"""The streams on which this broker follows: one to each leader broker, reopened whenever it breaks.
 
-Messages are passed to the `Following` of their partition. Credit is returned for every push, whatever
-happened to it (rule 38).
+All partitions that follow the same broker share its stream. Each message is passed to the `Following` of its
+partition. Credit is returned for every push, whether it was appended or dropped (rule 38).
+
+`roles` puts partitions on the streams, and `replica_manager` runs them. `leader_stream` is the other end.
 """
 
 from __future__ import annotations
@@ -43,11 +45,11 @@ OPEN_SECONDS_MAX: Final = 2.0
 CONNECT_BACKOFF: Final = Backoff.doubling(0.05, 0.5)
 """The pauses between attempts to connect. A leader that is back is followed within half a second."""
 UNREACHED_SECONDS: Final = 3.0
-"""After attempts to connect have failed for so long, the controller is told (rule 51). A broker that has died
-is fenced by then, and the leader of one that lives has not dropped its followers yet."""
+"""How long attempts to connect may fail before the controller is told (rule 51). By then, a leader that has
+died is fenced, and one that lives has not dropped its followers from the ISR yet."""
 UNANSWERED_SECONDS: Final = 5.0
-"""Likewise if streams open, but nothing comes after a position report. A leader whose loop hangs is fenced
-by then.
+"""How long a position report may get no answer before the controller is told. By then, a leader whose event
+loop hangs is fenced.
 """
 FORMER_LEADER_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause between attempts that only find out whether a former leader can be reached again."""
@@ -58,8 +60,8 @@ CREDIT_BYTES_MIN: Final = 16 << 10
 message, which costs as much as the acknowledgement.
 """
 CREDIT_SECONDS_MAX: Final = 0.5
-"""The time after which that much credit is returned in any case. Less waits for more, since the leader does
-not miss it.
+"""The time after which credit of at least CREDIT_BYTES_MIN is returned without an acknowledgement. Less
+credit waits for more, since the leader does not miss it.
 """
 
 
@@ -77,33 +79,36 @@ class StreamToLeader:
         # The partitions that follow this leader; at most those of this broker.
         self._followings: dict[Key, Following] = {}
         self._stream: PeerStream | None = None
-        # Pushes that wait for the disk of their partition. They keep their credit, which bounds them.
+        # Pushes that wait, in order, for a postponed write of their partition. Their credit is not returned
+        # meanwhile, which bounds them.
         self._waiting_pushes: dict[Key, list[Pushed]] = {}
         # Bytes that were received on this stream and not yet returned as credit.
         self._credit_due: dict[Key, int] = {}
         self._credit_due_bytes = 0
         self._credit_timer: asyncio.TimerHandle | None = None
+        # Set when a partition is added while there is no stream, which ends a pause between attempts.
         self._retry_now = asyncio.Event()
         # Whether any message has come on this stream.
         self._has_heard = False
-        # When the first of the failed attempts began; None if the last attempt succeeded.
+        # When the first of the failed attempts to connect began, or None if the last attempt has succeeded;
+        # and when the latest failed.
         self._failing_since: float | None = None
         self._failed_at = 0.0
-        # When the first position report was sent since anything was heard.
+        # When the oldest position report was sent after which nothing has been heard; None if there is none.
         self._reported_at: float | None = None
         self._now = asyncio.get_running_loop().time
 
     @property
     def is_unreached(self) -> bool:
-        """Whether attempts to connect keep failing, or position reports get no answer. Attempts go on even if
-        the broker leads nothing.
+        """Whether attempts to connect keep failing, or position reports get no answer (rule 51). The attempts
+        go on even if that broker no longer leads anything, so that this becomes False again.
         """
         if self._reported_at is not None and self._now() - self._reported_at >= UNANSWERED_SECONDS:
             return True
         return self._failing_since is not None and self._failed_at - self._failing_since >= UNREACHED_SECONDS
 
     def leader_restarted(self) -> None:
-        """Let nothing that has failed count against the broker's new start."""
+        """Count failures from now on, since earlier ones say nothing about the leader's new start."""
         self._reported_at = None
         if self._failing_since is not None:
             self._failing_since = self._now()
@@ -132,9 +137,10 @@ class StreamToLeader:
 
     def _push(self, key: Key, message: Pushed) -> None:
         following = self._followings.get(key)
-        if key in self._waiting_pushes or (
-            following is not None and not following.pushed(message.push, message.data)
-        ):
+        must_wait = key in self._waiting_pushes  # it must not overtake an earlier push
+        if not must_wait and following is not None:
+            must_wait = not following.pushed(message.push, message.data)
+        if must_wait:
             self._waiting_pushes.setdefault(key, []).append(message)
         elif message.data:
             self._count_received(key, len(message.data))
@@ -143,7 +149,7 @@ class StreamToLeader:
         """Keep a stream to the leader open until cancelled."""
         retries = 0
         while True:
-            while not self._followings and self._failing_since is None and self._reported_at is None:
+            while not self._needs_stream():
                 self._retry_now.clear()
                 await self._retry_now.wait()
             if await self._run_one_stream():
@@ -154,6 +160,11 @@ class StreamToLeader:
                 async with asyncio.timeout(backoff.pause_s(retries)):
                     await self._retry_now.wait()
             retries += 1
+
+    def _needs_stream(self) -> bool:
+        """Whether a partition follows this broker, or it is still open whether the broker can be reached."""
+        may_be_unreached = self._failing_since is not None or self._reported_at is not None
+        return bool(self._followings) or may_be_unreached
 
     async def _run_one_stream(self) -> bool:
         """Open a stream and use it until it breaks. Return whether any message was received."""
@@ -183,7 +194,8 @@ class StreamToLeader:
             await deliver(stream, self._dispatch_messages)
         except StreamClosed as closed:
             event(_log, logging.INFO, "leader_lost", leader=self.leader, error=str(closed))
-            self._failing_since = self._now()  # it is tried again even if it has lost its partitions by now
+            # So the leader is tried again, even if it has lost its partitions by now.
+            self._failing_since = self._now()
         finally:
             self._stream = None
             self._waiting_pushes.clear()

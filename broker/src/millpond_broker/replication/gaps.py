@@ -1,6 +1,10 @@
 """Shows readers the gaps that missing files have left in a log, as records that were given up (rule 52).
 
-No batch is stored for such a gap. In a log that is not compacted, every gap is one, so any replica can tell.
+No batch is stored for such a gap, so an empty batch that is marked as lost is added to what is read. In a log
+that is not compacted, every gap between batches is such a loss, so any replica can tell. In a compacted log,
+only the ranges that this replica knows as lost are marked.
+
+The callers are `serving/fetch.py` and the readers in `queues/`.
 """
 
 from __future__ import annotations
@@ -17,15 +21,16 @@ from millpond_broker.storage.scan import StoredBatch
 def with_gaps_marked(partition: Partition, offset: int, stored: list[StoredBatch]) -> list[StoredBatch]:
     """Add marks for lost records to the batches that were read from `offset`. The marks have no frames."""
     marked: list[StoredBatch] = []
-    for each in stored:
-        header = each.batch.header
+    for entry in stored:
+        header = entry.batch.header
         if header.base_offset > offset and partition.log is not None:
-            is_compacted = partition.log.options.compaction is not None
-            for first, end in (
-                partition.damage.lost_records if is_compacted else [(offset, header.base_offset)]
-            ):
-                marked += _marks(Range(max(first, offset), min(end, header.base_offset)), each)
-        marked.append(each)
+            if partition.log.options.compaction is None:
+                marked += _marks(Range(offset, header.base_offset), entry)
+            else:
+                for first, end in partition.damage.lost_records:
+                    lost_in_gap = Range(max(first, offset), min(end, header.base_offset))
+                    marked += _marks(lost_in_gap, entry)
+        marked.append(entry)
         offset = header.next_offset
     return marked
 
@@ -42,6 +47,7 @@ def gaps_of(partition: Partition) -> OffsetSet:
 
 
 def _marks(gap: Range, following: StoredBatch) -> Iterator[StoredBatch]:
+    """Yield the marks for a gap, with the leader epoch of the batch after it. An empty gap gets none."""
     epoch = following.batch.header.leader_epoch
     for first in range(gap.start, gap.end, SPAN_MAX):
         empty = batch_without_records(first, min(first + SPAN_MAX, gap.end), epoch)

@@ -2,18 +2,24 @@
 
 Partitions request a sync when they have appended something. A *round* syncs some of them in another thread;
 its results are applied on the event loop, where the partitions then send their acknowledgements. A log is in
-one round at a time, and what it takes meanwhile shares its next one, so load makes syncs larger, not more
-frequent. With flush=interval, a log is synced `flush_interval_ms` after its first unsynced byte.
+one round at a time. All that is appended to it meanwhile shares its next round, so load makes syncs larger,
+not more frequent. With flush=interval, a log is synced `flush_interval_ms` after its first unsynced byte.
 
-- Each log gets a round of its *own* at once, so that no write waits for the sync of another file.
-- If there are more logs than threads, their small appends go to the *journal*, in one sync (rule 72).
-- The rest then have a *shared* round. So do all if the disk is so quick that waking threads would cost more.
+There are three kinds of rounds:
+
+- *own*: normally each log gets its own round at once, so that no write waits for the sync of another file.
+- *journal*: if more logs are due than there are threads, their small appends are copied to the journal, and
+  only that is synced (rule 72).
+- *shared*: if there are still too many logs, they are synced in one round. So are all logs while the disk is
+  so quick that waking several threads would cost more than the syncs.
 
 When a few records are all that waits and the last sync was quick, the event loop stands still for the sync
 instead of being woken by it. The sync still runs in the thread, so a disk that hangs stalls no heartbeat.
 
 If a sync fails, nothing that it covered is acknowledged, and the log is out of service until it was cut and
 reopened (rule 40; `replica_manager` sees to that).
+
+`partition`, `follower`, `background_writer` and `log_tasks` request syncs. `broker.py` runs the task.
 """
 
 from __future__ import annotations
@@ -40,15 +46,16 @@ _log: Final = logging.getLogger(__name__)
 OWN_ROUNDS_MAX: Final = 16
 """How many logs are synced side by side, each by itself."""
 SYNC_THREADS: Final = OWN_ROUNDS_MAX + 4
-"""The others are for the shared round, the journal's, writing the journal back, and noting its ends."""
+"""The four further threads are for the shared round, the journal's round, writing the journal back, and
+saving its ends."""
 JOURNAL_LOGS_MIN: Final = 8
 """Fewer logs are not worth a round of the journal, which writes their bytes twice."""
 JOURNAL_LOGS_MAX: Final = 1024
-"""Bounds the size of its round."""
+"""The most logs in one round of the journal."""
 WRITE_BACK_SECONDS: Final = 10.0
 """How long the journal keeps its copies, also of records that were deleted meanwhile."""
 ENDS_SECONDS: Final = 1.0
-"""How often the ends of the journal's files are noted. A new file is noted at once."""
+"""How often it is saved how far the journal's files are synced. A new file is listed at once."""
 QUICK_SECONDS: Final = 0.001
 """The event loop waits for a sync only if the one before took no longer than this."""
 BLOCK_SECONDS_MAX: Final = 0.002
@@ -56,7 +63,8 @@ BLOCK_SECONDS_MAX: Final = 0.002
 SYNC_BACKOFF: Final = Backoff.fixed(0.05)
 """The pause before a sync is repeated that lacked a descriptor, or that the journal did not take."""
 FEW_RECORDS: Final = 4
-"""With more unsynced records, the next ones are probably arriving, and are better read during the sync."""
+"""The event loop waits only for a sync of at most this many records. With more, the next ones are probably
+arriving, and the loop had better read them during the sync."""
 
 Kind = Literal["own", "shared", "journal"]
 
@@ -82,27 +90,35 @@ class Syncer:
         self._clock = clock
         self._metrics = metrics
         self._failed = failed
-        # The partitions to sync next, each once in one of the two; at most those of this broker. None of
-        # them is in a round. The second wait for the journal's running round.
+        # The partitions to sync next; at most those of this broker. Those in `_for_journal` wait for the end
+        # of the journal's running round. A partition is in at most one of the two, and then in no round.
         self._due: dict[Partition, None] = {}
         self._for_journal: dict[Partition, None] = {}
+        # The partitions that become due later: after their flush interval, or a pause before a retry.
         self._timers: dict[Partition, asyncio.TimerHandle] = {}
-        # Logs that are being synced, with whether they are due again. They must not be closed or reopened.
+        # The partitions in a round, with whether they are due again. Their logs must not be closed or
+        # reopened.
         self._syncing: dict[Partition, bool] = {}
         # The monotonic time at which each running round began, by its first partition, oldest first.
         self._began: dict[Partition, float] = {}
+        # The number of running rounds of each kind.
         self._rounds: dict[Kind, int] = {"own": 0, "shared": 0, "journal": 0}
+        # Whether a call of `_begin_rounds` is scheduled.
         self._is_beginning = False
+        # Schedules a callback in the context of `run`. None unless that is running.
         self._call_soon: Callable[[Callable[[], None]], object] | None = None
         # Set when a round has ended; None unless somebody waits for that.
         self._synced: asyncio.Event | None = None
+        # Rounds of the journal set these. The first two wake `_write_journal_back`, and the others
+        # `_save_journal_ends`.
         self._has_journaled = asyncio.Event()
         self._is_journal_full = asyncio.Event()
         self._has_journal_grown = asyncio.Event()
         self._has_journal_begun_file = asyncio.Event()
+        # Whether the last round took at most QUICK_SECONDS.
         self._was_quick = False
         self.on_synced: Callable[[float], None] = lambda _seconds: None
-        """Is told how long each sync took."""
+        """Called with the seconds that each round took."""
 
     def request(self, partition: Partition) -> None:
         """Schedule a sync after an append, or a repair after a failure. Repeated requests cost next to
@@ -110,12 +126,16 @@ class Syncer:
         """
         if partition in self._due or partition in self._for_journal:
             return
-        log = partition.log
-        is_awaited = partition.options.waits_for_sync or partition.options.is_restoring
-        if is_awaited or log is None or log.failure is not None or log.is_sealing:
+        options = partition.options
+        is_due = options.waits_for_sync or options.is_restoring
+        if not is_due:
+            # Neither the repair of a log nor the seal of a segment waits for the flush interval.
+            log = partition.log
+            is_due = log is None or log.failure is not None or log.is_sealing
+        if is_due:
             self._make_due(partition)
         else:
-            self._make_due_in(partition.options.flush_interval_ms / 1000, partition)
+            self._make_due_in(options.flush_interval_ms / 1000, partition)
 
     def _make_due_in(self, seconds: float, partition: Partition) -> None:
         loop = asyncio.get_running_loop()
@@ -147,11 +167,13 @@ class Syncer:
     def pending_seconds(self) -> float:
         """How long the oldest round has been running; 0 if there is none."""
         began = next(iter(self._began.values()), None)
-        return 0.0 if began is None else self._clock.monotonic() - began
+        if began is None:
+            return 0.0
+        return self._clock.monotonic() - began
 
     async def forget(self, partition: Partition) -> None:
-        """Cancel requests for the partition and wait for its sync. Once the journal has released its log,
-        that may be closed or truncated.
+        """Cancel the partition's requests, and wait for the end of its round. Its log may then be closed or
+        truncated, once the journal has released it too.
         """
         if (timer := self._timers.pop(partition, None)) is not None:
             timer.cancel()
@@ -192,39 +214,50 @@ class Syncer:
         if not self._calls.is_open:
             return
         try:
-            free = OWN_ROUNDS_MAX - self._rounds["own"]
-            if len(self._due) > free or self._for_journal or self._rounds["journal"]:
+            free_threads = OWN_ROUNDS_MAX - self._rounds["own"]
+            is_journal_in_use = self._for_journal or self._rounds["journal"]
+            if len(self._due) > free_threads or is_journal_in_use:
                 self._offer_to_journal()
-            due, is_quick = self._due, self._was_quick and not self._began
-            if len(due) <= free and not is_quick:
+            due = self._due
+            is_quick = self._was_quick and not self._began  # and no round is running
+            if len(due) <= free_threads and not is_quick:
                 self._due = {}
                 for partition in due:
                     self._begin_round("own", (partition,))
-            elif not self._rounds["shared"]:  # otherwise its end begins the next
+            elif not self._rounds["shared"]:  # otherwise the end of the running shared round begins the next
                 self._due = {}
                 self._begin_round("shared", due, may_block=is_quick)
         except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
             self._calls.fail(error)
 
     def _offer_to_journal(self) -> None:
-        """Move the due logs that the journal can take to it, if they are enough or its round is running."""
-        is_running = self._rounds["journal"]
+        """Give the journal the due logs whose unsynced bytes fit into it. While a round of the journal is
+        running, they wait for its next. Otherwise a round begins, if there are enough of them.
+        """
+        is_running = self._rounds["journal"] > 0
         device = self.journal.device
-        if not is_running:  # they may have grown while they waited
+        if not is_running:  # the logs that have waited are judged again, since they may have grown too much
             self._due = self._for_journal | self._due
             self._for_journal = {}
         if not self.journal.has_room:
             return
-        small = [each for each in self._due if each.log is not None and each.log.fits_journal(device)]
-        if is_running or len(small) >= JOURNAL_LOGS_MIN:
-            for partition in small:
-                del self._due[partition]
-            taken = 0 if is_running else JOURNAL_LOGS_MAX
-            self._for_journal.update(dict.fromkeys(small[taken:]))
-            if not is_running:
-                self._begin_round("journal", small[:taken])
+        small = [
+            partition
+            for partition in self._due
+            if partition.log is not None and partition.log.fits_journal(device)
+        ]
+        if not is_running and len(small) < JOURNAL_LOGS_MIN:
+            return
+        for partition in small:
+            del self._due[partition]
+        if is_running:
+            self._for_journal.update(dict.fromkeys(small))
+        else:
+            self._for_journal.update(dict.fromkeys(small[JOURNAL_LOGS_MAX:]))
+            self._begin_round("journal", small[:JOURNAL_LOGS_MAX])
 
     def _begin_round(self, kind: Kind, due: Iterable[Partition], *, may_block: bool = False) -> None:
+        """Sync these partitions in another thread. With `may_block`, the event loop may wait for that."""
         parts: dict[Partition, PendingSync] = {}
         records = 0
         for partition in due:
@@ -233,10 +266,12 @@ class Syncer:
                 continue
             if log.failure is not None:
                 self._failed(partition)
-            elif (part := log.begin_sync(for_journal=kind == "journal")) is not None:
+                continue
+            part = log.begin_sync(for_journal=kind == "journal")
+            if part is not None:
                 parts[partition] = part
                 self._syncing[partition] = False
-                self._due.pop(partition, None)  # the `advance` of another may have appended to it
+                self._due.pop(partition, None)  # `advance` below may have led to an append to it
                 records += part.next_offset - log.durable_end
             else:
                 partition.advance()  # the log has synced itself: it does so to remove a refused append
@@ -245,10 +280,12 @@ class Syncer:
             return
         self._began[next(iter(parts))] = self._clock.monotonic()
         self._rounds[kind] += 1
+        sync = self.journal.sync if kind == "journal" else self._group_commit.sync
+        block_seconds = 0.0
+        if may_block and records <= FEW_RECORDS:
+            block_seconds = BLOCK_SECONDS_MAX
         self._calls.start(
-            partial(self.journal.sync if kind == "journal" else self._group_commit.sync, [*parts.values()]),
-            partial(self._end_round, kind, parts),
-            BLOCK_SECONDS_MAX if may_block and records <= FEW_RECORDS else 0.0,
+            partial(sync, [*parts.values()]), partial(self._end_round, kind, parts), block_seconds
         )
 
     def _end_round(self, kind: Kind, parts: Collection[Partition], results: Sequence[Synced]) -> None:
@@ -260,7 +297,8 @@ class Syncer:
         self._metrics.syncs += 1
         self.on_synced(seconds)
         for partition in parts:
-            if self._syncing.pop(partition):
+            is_due_again = self._syncing.pop(partition)
+            if is_due_again:
                 self._due[partition] = None
         if kind == "journal":
             self._has_journaled.set()
@@ -284,12 +322,15 @@ class Syncer:
                 self._failed(partition)
                 continue
             partition.advance()
-            if result.error is not None:
+            if result.error is not None:  # nothing was synced, but the log is still in service
                 self._make_due_in(SYNC_BACKOFF.fixed_s, partition)
             elif log.is_dirty:
                 self.request(partition)
 
+    # --- the journal's tasks (rule 72) ------------------------------------------------------------------
+
     async def _save_journal_ends(self) -> None:
+        """Keep saving how far the journal's files are synced, by which a start recognizes a loss."""
         while True:
             await self._has_journal_grown.wait()
             self._has_journal_grown.clear()
@@ -306,6 +347,7 @@ class Syncer:
                         await self._has_journal_begun_file.wait()
 
     async def _write_journal_back(self) -> None:
+        """Keep writing the journal's copies to their logs: after WRITE_BACK_SECONDS, or when it is full."""
         while True:
             if self.journal.is_empty:
                 self._has_journaled.clear()

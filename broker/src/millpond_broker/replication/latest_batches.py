@@ -1,5 +1,9 @@
-"""The last batches of a log that this broker leads, in memory: followers, consumers and workers that keep up
-get them without a read from the disk for each small batch.
+"""Keeps the last batches of a log that this broker leads in memory.
+
+Followers, consumers and workers that keep up then get each small batch without a read from the disk. The
+cache answers only while it agrees with the log; otherwise its caller reads the log.
+
+`partition` fills the cache and reads from it, and `push_reader` reads from it.
 """
 
 from __future__ import annotations
@@ -46,27 +50,28 @@ class LatestBatches:
         """Like `Log.read`, but return an empty list if the batches are not all cached or may differ from the
         log.
         """
-        is_same = log.log_end == self._end and offset >= log.compacted_to and log.corruption is None
-        if not (is_same and log.log_start <= offset < below):
+        if log.log_end != self._end or log.corruption is not None:
+            return []
+        if offset < log.compacted_to or not log.log_start <= offset < below:
             return []
         if self._batches and self._batches[-1].batch.header.base_offset == offset:
             return [self._batches[-1]]  # what readers that keep up ask for
-        found: list[StoredBatch] = []
+        newest_first: list[StoredBatch] = []
         for stored in reversed(self._batches):
             header = stored.batch.header
             if header.next_offset <= offset:
-                return []
+                return []  # no cached batch has this offset
             if header.base_offset < below:
-                found.append(stored)
+                newest_first.append(stored)
             if header.base_offset <= offset:
                 break
         else:
-            return []
+            return []  # the cache does not go back to this offset
+        batches: list[StoredBatch] = []
         size_bytes = 0
-        count = 0
-        for stored in reversed(found):
+        for stored in reversed(newest_first):
             size_bytes += stored.batch.header.size_bytes
-            if count and size_bytes > bytes_max:
+            if batches and size_bytes > bytes_max:  # the first batch is returned whatever its size
                 break
-            count += 1
-        return found[: -count - 1 : -1]
+            batches.append(stored)
+        return batches

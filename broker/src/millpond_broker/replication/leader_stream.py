@@ -1,9 +1,12 @@
-"""The streams that followers open to this broker: it answers their position reports and pushes the records
-they lack.
+"""Serves the streams that followers open to this broker: answers their position reports, and pushes batches.
 
-Of each follower broker, only the stream with the greatest number counts (rule 37). Partitions report which
-followers they have data for; these partitions take turns within the credit of the stream (rule 38). Answers,
-and pushes without batches, cost no credit and never wait for data.
+- Of each follower broker, only the latest stream is served: that with the greatest number (rule 37).
+- Partitions say for which followers they have data. They then take turns within the stream's credit (rule
+  38), and those whose follower is not in sync also wait for a throttle.
+- Answers, and pushes without batches, cost no credit and never wait for data.
+
+`replica_manager` hands over each new stream, and `partition` calls `push` and `announce_high_watermark`.
+`follower_stream` is the other end.
 """
 
 from __future__ import annotations
@@ -37,14 +40,16 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 WINDOW_BYTES: Final = 8 << 20
-"""The limit of bytes that were pushed to one follower but not received yet: the memory that a slow one
-needs."""
+"""The most bytes that were pushed to one follower but not received yet. It bounds the memory that a slow
+follower takes."""
 PARTITION_BYTES_MAX: Final = 2 << 20
 """The limit for one partition, which leaves room for the others."""
 PUSH_BYTES_MAX: Final = 1 << 20
 """The limit for one push, so that other tasks can run in between."""
 URGENT_DEBT_SECONDS: Final = 1.0
-"""About how long other copies still wait after that of a partition that refused writes, however large."""
+"""A partition that refuses writes is copied without a throttle, but its bytes are charged to the throttle of
+the other copies. That stops at a wait of this long, so they resume soon after it, however large it was.
+"""
 TURN_BYTES: Final = 64 << 10
 """After this many bytes have been pushed, the stream yields to other tasks."""
 PUSH_COST_BYTES: Final = TURN_BYTES // 50
@@ -81,11 +86,13 @@ class CatchUpThrottle:
         clock: Clock,
         rate_of_move: Callable[[Key, int], int | None] = lambda _key, _follower: None,
     ) -> None:
-        """`rate_of_move` returns the rate of a follower that gets a partition while balancing is on."""
+        """`rate_of_move(key, follower)` returns the rate for a follower to which balancing is moving a
+        partition, and otherwise None.
+        """
         self.bytes_per_second = bytes_per_second
         self.rate_of_move: Final = rate_of_move
         self.left_bytes = math.inf
-        """After so many more bytes, it holds nothing back."""
+        """The bytes after which this throttle ends, and holds nothing back any more."""
         self._throttle = Throttle(bytes_per_second)
         self._clock = clock
 
@@ -95,7 +102,9 @@ class CatchUpThrottle:
 
     def wait_seconds(self) -> float:
         """Return how long nothing should be pushed to replicas that are catching up."""
-        return self._throttle.wait_ms(self._clock.monotonic() * 1000) / 1000 if self.left_bytes > 0 else 0.0
+        if self.left_bytes <= 0:
+            return 0.0
+        return self._throttle.wait_ms(self._clock.monotonic() * 1000) / 1000
 
     def took(self, size_bytes: int) -> None:
         """Charge pushed bytes to the catch-up rate."""
@@ -130,6 +139,7 @@ class StreamToFollower:
         # The throttles of partitions that have a rate of their own, while they are catching up.
         self._throttles: dict[Key, CatchUpThrottle] = {}
         self._call_soon = asyncio.get_running_loop().call_soon
+        # The scheduled call of `_push_all`, and an exception of that callback for `run` to raise.
         self._pushing: asyncio.Handle | None = None
         self._failure: Exception | None = None
 
@@ -185,7 +195,7 @@ class StreamToFollower:
     def _answer_report(self, message: PositionReported) -> None:
         key = (message.topic_id, message.partition)
         report = message.report
-        if (report.follower, report.broker_epoch) != self._member:
+        if Member(report.follower, report.broker_epoch) != self._member:
             event(_log, logging.WARNING, "statement_refused", follower=self._member.broker_id)
             self._stream.close()
             return
@@ -212,27 +222,36 @@ class StreamToFollower:
             self._pushing = self._call_soon(self._push_all)
 
     def _push_all(self) -> None:
-        """Send what needs no credit, and one turn's worth of batches."""
+        """Send all that needs no credit, and about TURN_BYTES of batches. Another call sends the rest."""
         due = self._due
         self._due = {}
         self._pushing = None
         credit = self._credit
         left_bytes = TURN_BYTES
         try:
+            # A follower that is in sync gets its batches at once, unless other partitions wait for a turn.
             for key, partition in due.items():
-                is_at_once = left_bytes > 0 and partition.is_in_sync(self._member.broker_id)
-                if (size := self._push(key, credit.unclaimed(key) if is_at_once else 0)) is None:
+                bytes_max = 0
+                if left_bytes > 0 and partition.is_in_sync(self._member.broker_id):
+                    bytes_max = credit.unclaimed(key)
+                size_bytes = self._push(key, bytes_max)
+                if size_bytes is None:
                     credit.ready(key)
                 else:
-                    left_bytes -= size + PUSH_COST_BYTES
+                    left_bytes -= size_bytes + PUSH_COST_BYTES
+            # All other pushes take turns.
             while credit.turns:
                 if left_bytes <= 0:
                     self._push_soon()
                     return
-                if (turn := credit.take()) is None:
-                    return
-                if not self._defer_if_throttled(turn.key) and (size := self._push(*turn)) is not None:
-                    left_bytes -= size + PUSH_COST_BYTES
+                turn = credit.take()
+                if turn is None:
+                    return  # the pushes go on when credit is returned
+                if self._defer_if_throttled(turn.key):
+                    continue
+                size_bytes = self._push(turn.key, turn.bytes_max)
+                if size_bytes is not None:
+                    left_bytes -= size_bytes + PUSH_COST_BYTES
         except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
             self._failure = error
             self._stream.close()
@@ -251,32 +270,42 @@ class StreamToFollower:
         return wait_seconds > 0
 
     def _throttles_of(self, partition: Partition) -> list[CatchUpThrottle]:
-        """Return the throttle for all partitions, and the partition's own if it has one. One that refuses
-        writes waits for none, but its bytes count, so that the others make room while it is copied.
+        """Return the throttles to which a partition's bytes are charged: the broker's, and its own if its
+        topic or its move has a rate.
+
+        A partition that refuses writes waits for no throttle (rule 55). Its bytes are still charged to the
+        broker's, so that other copies make room for it.
         """
         if _refuses_writes(partition):
             self._throttles.pop(partition.key, None)
-            return [self._throttle] if self._throttle.wait_seconds() < URGENT_DEBT_SECONDS else []
+            if self._throttle.wait_seconds() < URGENT_DEBT_SECONDS:
+                return [self._throttle]
+            return []
         rate = partition.options.catch_up_rate
-        own = self._throttles.get(partition.key)
-        if is_move := rate is None:
+        has_topic_rate = rate is not None
+        if not has_topic_rate:
             rate = self._throttle.rate_of_move(partition.key, self._member.broker_id)
         if rate is None:
             return [self._throttle]
+        own = self._throttles.get(partition.key)
         if own is None or own.bytes_per_second != rate:
             left_bytes = math.inf if own is None else own.left_bytes
-            own = self._throttles[partition.key] = self._throttle.another(rate)
-            if is_move and partition.log is not None:  # else faster producers would keep it from ever ending
-                # A move's rate changes as other moves begin and end, which must not begin its count anew.
+            own = self._throttle.another(rate)
+            self._throttles[partition.key] = own
+            if not has_topic_rate and partition.log is not None:
+                # A move is throttled only for the size of the log. Otherwise producers that are faster than
+                # the rate would keep it from ever ending. The rate changes as other moves begin and end,
+                # which must not begin this count anew.
                 own.left_bytes = min(left_bytes, partition.log.size_bytes)
         return [self._throttle, own]
 
     def _throttle_for(self, key: Key, seconds: float) -> None:
+        """Give the partition another turn within `seconds`. All partitions that wait share one timer."""
         self._throttled[key] = None
         loop = asyncio.get_running_loop()
         at = loop.time() + seconds
         if self._throttle_end is not None and self._throttle_end.when() > at:
-            self._throttle_end.cancel()  # another partition has to wait for longer
+            self._throttle_end.cancel()  # it was set for a partition that waits longer
             self._throttle_end = None
         if self._throttle_end is None:
             self._throttle_end = loop.call_at(at, self._end_throttle)
@@ -290,13 +319,14 @@ class StreamToFollower:
         self._push_soon()
 
     def _push(self, key: Key, bytes_max: int) -> int | None:
-        """Push up to `bytes_max` bytes of a partition; 0 for only what needs no credit. Return how many, or
-        None if nothing was sent.
+        """Push up to `bytes_max` bytes of a partition; with 0, only a push without batches. Return the size
+        of the batches that were sent, or None if there was no push.
         """
         partition = self._find(key)
         if partition is None or key not in self._sessions:
             return None
-        if (own := self._throttles.get(key)) is not None and own.left_bytes > 0:
+        own = self._throttles.get(key)
+        if own is not None and own.left_bytes > 0:
             bytes_max = min(bytes_max, own.bytes_per_second)  # or a small partition would pass in one push
         log = partition.log
         leader = partition.leader
@@ -349,7 +379,7 @@ class StreamsToFollowers:
     async def serve(self, stream: PeerStream) -> None:
         """Serve a stream that another broker has opened, until it is closed."""
         try:
-            first, *rest = await stream.receive()
+            first, *later_messages = await stream.receive()
         except StreamClosed:
             return
         if not isinstance(first, Hello) or first.broker_id != stream.peer.broker_id:
@@ -363,7 +393,7 @@ class StreamsToFollowers:
         served = self._current[first.broker_id] = StreamToFollower(stream, first, self._find, self._throttle)
         event(_log, logging.INFO, "follower_came", follower=first.broker_id, number=first.number)
         try:
-            await served.run(rest)
+            await served.run(later_messages)
         finally:
             if self._current.get(first.broker_id) is served:
                 del self._current[first.broker_id]
@@ -376,8 +406,12 @@ class StreamsToFollowers:
 
     def announce_high_watermark(self, partition: Partition) -> None:
         """Send a new high watermark soon, unless batches carry it before."""
-        if self._current:
-            (self._internal_notifier if is_internal(partition.topic_id) else self._notifier).add(partition)
+        if not self._current:
+            return
+        if is_internal(partition.topic_id):
+            self._internal_notifier.add(partition)
+        else:
+            self._notifier.add(partition)
 
     def close(self) -> None:
         """Cancel the timers."""
@@ -408,7 +442,7 @@ class _HighWatermarkNotifier:
         for partition, high_watermark in unannounced.items():
             partition.owe(high_watermark)
             if partition.leader is not None and partition.high_watermark > high_watermark:
-                self.add(partition)
+                self.add(partition)  # it has moved on meanwhile, and the newer value gets its own delay
 
     def close(self) -> None:
         """Cancel the timer."""
@@ -422,4 +456,5 @@ def _refuses_writes(partition: Partition) -> bool:
 
 
 def _stream_order(hello: Hello) -> tuple[int, int]:
+    """Return a key by which the later of two streams of a follower is the greater."""
     return hello.broker_epoch, hello.number

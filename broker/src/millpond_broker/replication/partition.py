@@ -1,10 +1,18 @@
-"""One partition on this broker: its log, its role in replication, and the callers that wait for either.
+"""One replica of a partition: its log, its role, and the paths of an append and of a read.
 
-The path of a produced batch ends here: it is validated, checked against the sequence of its producer,
-appended, and acknowledged when the `Leader` machine says so. The partition requests syncs from the `Syncer`,
-which reports what has become durable. Everything runs on the event loop, and nothing awaits.
+The path of a produced batch ends here. The batch is validated, checked against the sequence of its producer,
+appended, and acknowledged when the `Leader` machine says so. The partition asks `group_sync` for a sync,
+which calls `advance` when more is durable.
 
-A replica leads (`leader`, in this module), follows (`following`), or waits for the metadata or for its log.
+A replica leads (`leader`), follows (`following`), or waits for the metadata or for its log. The invariants:
+
+- Everything runs on the event loop, and no change of the partition is interrupted by an `await`.
+- `error` is None exactly while the replica leads.
+- Each `AckReceiver` that has to wait is settled once: when its acks are met, the ISR has become too small, or
+  the leadership ends (rule 8).
+
+`roles` assigns the role, and `leader_stream` passes on what the followers say. `serving/`, `queues/`, `keys/`
+and the coordinators append and read. Appends and reads are hot paths, on which each further call shows.
 """
 
 from __future__ import annotations
@@ -99,17 +107,19 @@ class Watcher(Protocol):
 
 @dataclass(slots=True)
 class Appended:
-    """The result of producing a batch. `settled` means that it needs no further acknowledgement."""
+    """The result of producing a batch."""
 
     base_offset: int
     records: int
     is_duplicate: bool
+    """The log had the batch already, from an earlier attempt of its producer (rule 17)."""
     settled: bool
+    """The batch waits for nothing more, so its `AckReceiver` is not called."""
     at_ms: int
     """The cluster's time when the batch was admitted."""
     log_start: int
     append_time: int | None = None
-    """The time that its records have got (ms), if the topic gives them one."""
+    """The timestamp (ms) that the broker has given the records, if the topic stamps them at the append."""
 
 
 class Bounds(NamedTuple):
@@ -162,7 +172,7 @@ class State(enum.Enum):
     """The role of a replica."""
 
     OPENING = "opening"
-    """The log is being recovered or truncated, or the metadata do not say yet which replica leads."""
+    """The replica stands by: its log is being opened, truncated or repaired, or it has no role for now."""
     LEADING = "leading"
     FOLLOWING = "following"
     OFFLINE = "offline"
@@ -197,26 +207,27 @@ class Partition:
         # Set only in the states LEADING and FOLLOWING, respectively.
         self.leader: Leader[AckReceiver] | None = None
         self.following: Following | None = None
-        self.leading_since = 0.0
-        self.lag_asked_at = -math.inf
-        """When a coordinator last measured the lag of a consumer group here. Both times are monotonic."""
-        # Set only while it leads a topic with a key index.
+        # The key index, while this replica leads a topic that has one.
         self.keys: KeyIndex | None = None
-        # The latest epoch in which this replica led. A log that was truncated can lead only in a later one
-        # (rule 12).
+        # The latest leader epoch in which this replica has led. After a truncation of its log, it can lead
+        # only in a later epoch (rule 12).
         self.last_epoch = -1
-        self.damage: Final = ReplicaDamage()
-        # Where the records end that this replica has taken from a backup, and the steady time of that.
-        self.restored = (0, 0)
-        # The greatest floor that the metadata have had for this replica: it has given up every ISR and ELR
-        # membership from before that partition epoch. The metadata drop the floor when the replica is in sync
-        # again.
+        # The greatest of this replica's entries in `PartitionImage.floors` so far. The replica has given up
+        # every membership in the ISR and the ELR from before that partition epoch. The value is kept here,
+        # because the metadata drop the entry when the replica is in sync again.
         self.floor = 0
         # The high watermark, and the leader epoch from which it is known, while this replica neither leads
         # nor follows. The next leader or follower machine starts with them.
         self.known_high_watermark = 0
         self.known_in_epoch = -1
-        self._latest = LatestBatches()  # of this leadership
+        # When this replica began to lead, and when a coordinator last measured the lag of a consumer group
+        # here. From these monotonic times, `queues/early_trims.py` tells whether a group reads the partition.
+        self.leading_since = 0.0
+        self.lag_asked_at = -math.inf
+        # The end of the records that were appended from a backup, and the steady time (ms) of that append.
+        self.restored = (0, 0)
+        self.damage: Final = ReplicaDamage()
+        self._latest = LatestBatches()  # only batches of the current leadership
         self.preloader: Final = Preloader(lambda: self.log, clock, cold_reads)
         self.pushes: Final = PushReader(
             self._latest,
@@ -250,19 +261,22 @@ class Partition:
 
     @property
     def settled_end(self) -> int:
-        """All replicas have everything below this offset, as far as this one knows (rule 43). A key index
-        counts as a replica (rule K1).
+        """The offset below which all replicas are known to have everything, so that compaction may remove
+        tombstones there (rule 43). A key index counts as a replica (rule K1).
         """
         if self.leader is not None:
-            end = self.leader.replicated_end
-            return end if self.keys is None else min(end, self.keys.end)
-        return 0 if self.following is None else self.following.settled_below
+            if self.keys is not None:
+                return min(self.leader.replicated_end, self.keys.end)
+            return self.leader.replicated_end
+        if self.following is not None:
+            return self.following.settled_below
+        return 0
 
     # --- role -----------------------------------------------------------------------------------------
 
     def configure(self, settings: TopicSettings) -> None:
-        """Apply the topic's name and settings from the metadata. Before that, the name is taken from the
-        directory of the log, which may contain only a part of it.
+        """Apply the topic's name and settings from the metadata. Until the first call, the name may be that
+        of the log's directory, which shortens a long name.
         """
         self.name = TopicPartition(settings.topic_name, self.name.partition)
         self.options = settings.options
@@ -272,10 +286,15 @@ class Partition:
         self._start_or_drop_key_index()
 
     def _start_or_drop_key_index(self) -> None:
-        if self.options.keys is None and self.keys is not None:
-            self.keys = None
-            self.wake_watchers()
-        elif self.options.keys is not None and self.keys is None and self.leader and self.log:
+        """Make a leader have a key index exactly if the topic's settings ask for one."""
+        if self.options.keys is None:
+            if self.keys is not None:
+                self.keys = None
+                self.wake_watchers()
+            return
+        if self.leader is None or self.log is None:
+            return
+        if self.keys is None:
             self.keys = KeyIndex(self.log.log_start)
             self._host.on_key_index(self)
 
@@ -324,12 +343,12 @@ class Partition:
 
     def _with_broker_id(self, error: MillpondError) -> MillpondError:
         """Add this broker's id to the path in a storage error, since all brokers may have the same paths."""
-        if isinstance(error, StorageFull | StorageFailed):
-            path = f"{error.path} on broker {self._host.broker_id}"
-            if isinstance(error, StorageFull):
-                return StorageFull(path=path, outcome=error.outcome)
-            return StorageFailed(path=path, reason=error.reason, outcome=error.outcome)
-        return error
+        if not isinstance(error, StorageFull | StorageFailed):
+            return error
+        path = f"{error.path} on broker {self._host.broker_id}"
+        if isinstance(error, StorageFull):
+            return StorageFull(path=path, outcome=error.outcome)
+        return StorageFailed(path=path, reason=error.reason, outcome=error.outcome)
 
     def close(self, error: MillpondError) -> None:
         """Close the partition permanently. The caller closes the log."""
@@ -345,6 +364,7 @@ class Partition:
         self.error = error
 
     def _step_down(self, error: MillpondError) -> None:
+        """End the current role, and keep its high watermark for the next. Waiting callers get `error`."""
         leader = self.leader
         self.leader = None
         following = self.following
@@ -358,10 +378,10 @@ class Partition:
         if leader is not None:
             self.known_high_watermark = leader.high_watermark
             self.known_in_epoch = leader.term.leader_epoch
-            told = copy(error)
-            told.outcome = Outcome.UNKNOWN  # the batches may have been replicated (rule 8)
+            unknown_outcome = copy(error)
+            unknown_outcome.outcome = Outcome.UNKNOWN  # the batches may have been replicated (rule 8)
             for answer in leader.retire():
-                answer.settle(told)
+                answer.settle(unknown_outcome)
         self.wake_watchers()
 
     def leading(self) -> tuple[Log, Leader[AckReceiver]]:
@@ -372,7 +392,9 @@ class Partition:
         return self.log, self.leader
 
     def note_restored(self, end: int) -> None:
-        """Note that records of a backup were appended, which other clocks have stamped (rule K5)."""
+        """Note that records of a backup were appended up to offset `end`. Other clocks have stamped them, so
+        their keys must not expire by those times alone (rule K5).
+        """
         self.restored = end, self._clock.steady_ms()
 
     def check_restored(self) -> None:
@@ -387,6 +409,7 @@ class Partition:
     ) -> Appended:
         """Append a batch, or recognize a duplicate. Unless the result is settled, `answer` is called later.
 
+        `answer` is None if nobody waits for the batch. `first_epoch` is as in `Producers.check`.
         Raises the errors of `admit`, `Producers.check`, `Log.append` and `leading`, and NotEnoughReplicas.
         After an error, the batch is not in the log unless the error's outcome says otherwise.
         """
@@ -403,9 +426,9 @@ class Partition:
                 raise UnsupportedFormat(what="transactional batch: some brokers have no transactions yet")
             if acks is not Acks.ALL:
                 raise InvalidRequest(reason="records of a transaction need acks=all")
-        seen = log.producers.check(header, first_epoch)
+        original = log.producers.check(header, first_epoch)  # the stored batch, if this one is a retry
         append_time = None
-        if seen is None:
+        if original is None:
             if self.options.batches is not AS_SENT:
                 batch = self._apply_batch_settings(batch)
                 if self.options.batches.has_append_time:
@@ -414,22 +437,25 @@ class Partition:
                 self.options.keys.check(batch, self.keys, self.name)
             base_offset = self._append(log, leader, batch)
         else:
-            base_offset = seen.base_offset
+            base_offset = original.base_offset
             self._metrics.duplicates += 1
-        settled = answer is None or leader.wait(base_offset + header.last_offset_delta + 1, acks, answer)
-        if (
-            settled
-            and acks is Acks.LEADER
-            and (lapsed := self._lease_expired_error(Outcome.UNKNOWN)) is not None
-        ):
-            raise lapsed
+        # A duplicate waits like a new batch, since its original may not be committed yet (rule 17).
+        next_offset = base_offset + header.last_offset_delta + 1
+        settled = answer is None or leader.wait(next_offset, acks, answer)
+        if settled and acks is Acks.LEADER:
+            lease_error = self._lease_expired_error(Outcome.UNKNOWN)
+            if lease_error is not None:
+                raise lease_error
+        is_duplicate = original is not None
         return Appended(
-            base_offset, header.record_count, seen is not None, settled, now_ms, log.log_start, append_time
+            base_offset, header.record_count, is_duplicate, settled, now_ms, log.log_start, append_time
         )
 
     def produce_together(self, sent: Sequence[tuple[bytes, AckReceiver]]) -> list[Appended] | None:
-        """Do what `produce` does with acks=all, for several batches in one write. Returns None without any
-        effect unless all are plain, valid and new. Raises the errors of `Log.append`, for all of them.
+        """Do what `produce` does with acks=all, for several batches in one write.
+
+        Return None, without any effect, unless all batches are valid, new, and need nothing but an append.
+        The caller then produces them one by one. An error of `Log.append` is raised, and holds for all.
         """
         now_ms = self._clock.now_ms()
         try:
@@ -439,7 +465,7 @@ class Partition:
             batches = [admit(data, self.options.limits, now_ms) for data, _ in sent]
             if not self._are_plain_and_new(log, batches):
                 return None
-        except MillpondError:  # `produce` finds out whose fault it is
+        except MillpondError:  # `produce` finds out which batch is at fault
             return None
         offset = self._append(log, leader, *batches)
         results = []
@@ -453,7 +479,11 @@ class Partition:
         return results
 
     def _are_plain_and_new(self, log: Log, batches: Sequence[Batch]) -> bool:
-        """Whether no batch needs more than an append, or depends on another of them. Raises as `produce`."""
+        """Whether the batches need nothing but an append, and none is a retry. Raises as `produce`.
+
+        Each must be from another producer: the sequence of a second batch can be checked only after the first
+        was appended.
+        """
         if self.options.batches is not AS_SENT or self.keys is not None:
             return False
         producers: set[int] = set()
@@ -473,11 +503,12 @@ class Partition:
         self._host.check_space(self, size_bytes, need)
 
     def note_lag_asked(self) -> None:
+        """Note that a coordinator has measured the lag of a consumer group here."""
         self.lag_asked_at = self._clock.monotonic()
 
     def append_keys(self, batch: Batch, changes: Changes | None = None) -> int:
-        """Append a batch that this leader has decided on (rules K3 to K5), and return its offset. Raises as
-        `produce`. With its `changes`, the index need not decode it.
+        """Append a batch of writes to keys, whose conditions this leader has checked (rules K3 to K5). Return
+        its offset. If its `changes` are given, the key index need not decode the batch. Raises as `produce`.
         """
         log, leader = self.leading()
         leader.check_in_sync(has_lease=self._host.has_lease())
@@ -507,12 +538,17 @@ class Partition:
     def _append(
         self, log: Log, leader: Leader[AckReceiver], *batches: Batch, changes: Changes | None = None
     ) -> int:
+        """Write the batches to the log, update the key index, and start their replication and their sync.
+        Return the offset of the first. With a key index, there is only one batch.
+        """
         began = self._clock.monotonic()
-        index = self.keys if self.keys is not None and is_current(self.keys, log) else None
+        index = self.keys
+        if index is not None and not is_current(index, log):
+            index = None  # it has not reached the log end, and will read this batch from the log
         try:
             appended = log.append(batches, leader.term.leader_epoch)
         except (StorageFull, StorageFailed) as error:
-            if log.failure is None:
+            if log.failure is None:  # the append was taken back, and the log is still in service
                 self._host.cannot_write(self)
             else:
                 self.fail(error)
@@ -549,10 +585,10 @@ class Partition:
             self.following.advance()
         elif leader is not None and log is not None:
             now_ms = self._monotonic_ms()
-            first = log.first_offset
-            self._apply_effects(
-                leader.advance(log.log_start, log.log_end, log.durable_end, now_ms, first_offset=first)
+            effects = leader.advance(
+                log.log_start, log.log_end, log.durable_end, now_ms, first_offset=log.first_offset
             )
+            self._apply_effects(effects)
 
     def _apply_effects(self, effects: LeaderEffects[AckReceiver]) -> None:
         """Carry out the effects that the `Leader` machine asks for."""
@@ -601,22 +637,30 @@ class Partition:
     def position_reported(self, report: PositionReport) -> Answered:
         """Handle a follower's position report. The answer must be sent before any push."""
         if self.leader is None or self.log is None:
-            refusal = FencedLeaderEpoch if report.leader_epoch < self.last_epoch else UnknownLeaderEpoch
-            return refusal(report.leader_epoch, report.session, max(0, self.last_epoch))
+            current_epoch = max(0, self.last_epoch)
+            if report.leader_epoch < self.last_epoch:
+                return FencedLeaderEpoch(report.leader_epoch, report.session, current_epoch)
+            return UnknownLeaderEpoch(report.leader_epoch, report.session, current_epoch)
+
+        # Is there any producer state where the follower lacks it (rule 16)?
         producers = self.log.producers
-        has_keys = producers.keys.matter_below(report.lacks_keys_below)
-        has_producers = report.lacks_producers and producers.matter_below(report.lacks_keys_below)
-        must_fetch = (has_keys or has_producers) and self.log.options.postpones_files
-        if report.lacks_keys_below:  # the leader waits only for what the follower can get
-            can_serve_all = not producers.lacks_below and report.lacks_keys_below <= self.high_watermark
-            report = replace(
-                report,
-                lacks_keys_below=report.lacks_keys_below if must_fetch else 0,
-                lacks_producers=must_fetch and has_producers and can_serve_all,
-            )
+        lacks_below = report.lacks_keys_below
+        has_keys = producers.keys.matter_below(lacks_below)
+        has_producers = report.lacks_producers and producers.matter_below(lacks_below)
+        has_producer_state = has_keys or has_producers
+        if lacks_below:
+            # The machine keeps a follower out of the ISR for what its report lacks. So the report is reduced
+            # to what the follower can get. Below feature level 11, which `postpones_files` shows, that is
+            # nothing.
+            if has_producer_state and self.log.options.postpones_files:
+                can_serve_all = not producers.lacks_below and lacks_below <= self.high_watermark
+                report = replace(report, lacks_producers=has_producers and can_serve_all)
+            else:
+                report = replace(report, lacks_keys_below=0, lacks_producers=False)
+
         answer, effects = self.leader.position_reported(report, self.log.epochs, self._monotonic_ms())
         self._apply_effects(effects)
-        if isinstance(answer, Serving) and (has_keys or has_producers):
+        if isinstance(answer, Serving) and has_producer_state:
             return replace(answer, has_keys=has_keys, has_producers=has_producers)
         return answer
 
@@ -636,12 +680,16 @@ class Partition:
 
     def owe(self, high_watermark: int) -> None:
         """Push this high watermark to the followers that have not received it yet."""
-        if self.leader is not None and (followers := self.leader.owe(high_watermark)):
+        if self.leader is None:
+            return
+        if followers := self.leader.owe(high_watermark):
             self._host.push(self, followers)
 
     def _handle_read_error(self, error: StorageFailed | CorruptBatch) -> MillpondError:
-        """Handle a damaged log: the replica resigns if there are others (rule 15), and the damaged part is
-        not read. Return the error for the caller, which may retry if another replica can lead soon.
+        """Handle a log that has proved damaged, or has failed. Return the error for the caller.
+
+        A damaged replica resigns if there are others (rule 15). The caller then gets an error that it may
+        retry, since another replica can lead soon.
         """
         log = self.log
         assert log is not None, "it was just read"
@@ -661,7 +709,7 @@ class Partition:
 
     def read(self, offset: int, bytes_max: int, below: int | None = None) -> list[StoredBatch]:
         """Return batches below the high watermark, from the one that contains `offset`; empty at the high
-        watermark. `below`: an offset before it, at which to stop.
+        watermark. `below` is an offset before the high watermark at which to stop instead.
 
         Raises the errors of `Log.read` and `leading`.
         """
@@ -683,7 +731,9 @@ class Partition:
         return self._latest.reaches(offset) or self.preloader.is_fresh(offset)
 
     def forget_latest_batches(self) -> None:
-        """Empty their cache before a compaction. `is_cached` would count batches that it no longer serves."""
+        """Empty the cache of the latest batches before a compaction. The cache serves no compacted batches,
+        so `is_cached` would promise a read from memory that then goes to the disk.
+        """
         self._latest.clear()
 
     def is_cached(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
@@ -691,24 +741,32 @@ class Partition:
         return self._latest.reaches(offset) or self.preloader.is_cached(offset, bytes_max, wake)
 
     def without_aborted(self, stored: Sequence[StoredBatch]) -> list[bytes | memoryview]:
-        """Return these batches for a reader of committed records: aborted ones are empty (rule 21)."""
-        if self.log is None or not (transactions := self.log.producers.transactions).aborted:
-            return [each.batch.data for each in stored]
-        return [
-            concealed(each.batch.header) if transactions.is_aborted(each.batch.header) else each.batch.data
-            for each in stored
-        ]
+        """Return the bytes of these batches for a reader of committed records. Batches of aborted
+        transactions are replaced by empty ones (rule 21).
+        """
+        log = self.log
+        if log is None or not log.producers.transactions.aborted:
+            return [entry.batch.data for entry in stored]
+        transactions = log.producers.transactions
+        visible: list[bytes | memoryview] = []
+        for entry in stored:
+            batch = entry.batch
+            if transactions.is_aborted(batch.header):
+                visible.append(concealed(batch.header))
+            else:
+                visible.append(batch.data)
+        return visible
 
     def aborted_among(self, stored: Sequence[StoredBatch]) -> tuple[int, ...]:
         """Return the base offsets of those batches that belong to aborted transactions."""
-        if self.log is None or not (transactions := self.log.producers.transactions).aborted:
+        log = self.log
+        if log is None or not log.producers.transactions.aborted:
             return ()
-        return tuple(
-            each.batch.header.base_offset for each in stored if transactions.is_aborted(each.batch.header)
-        )
+        is_aborted = log.producers.transactions.is_aborted
+        return tuple(entry.batch.header.base_offset for entry in stored if is_aborted(entry.batch.header))
 
     def bounds(self, high_watermark: int | None = None) -> Bounds:
-        """Return the bounds of the partition, for a reader with another high watermark if that is given.
+        """Return the bounds of the partition. A given `high_watermark` takes the place of the leader's.
         Raises the errors of `leading`.
         """
         log, leader = self.leading()
@@ -722,10 +780,11 @@ class Partition:
         return self.bounds(self.stable_end)
 
     def diverged_at(self, offset: int, leader_epoch: int, *, before_log_start: bool = False) -> int | None:
-        """Return the offset from which this log lacks records that a reader has read, or None. Raises
-        NotLeader, also if the epoch is later than that of this leadership.
+        """Return the offset from which this log lacks records that a reader has read, or None if it has all
+        (rule 3). The reader stands at `offset`, and has read its last record in `leader_epoch`.
 
-        `before_log_start`: compare the offsets of deleted records too.
+        With `before_log_start`, the offsets of deleted records are compared too. Raises as `leading`, and
+        NotLeader if the reader's epoch is later than that of this leadership.
         """
         log, leader = self.leading()
         if leader_epoch > leader.term.leader_epoch:
@@ -734,9 +793,10 @@ class Partition:
         return log.epochs.diverged_at(offset, leader_epoch, compared_from, log.log_end)
 
     def resumed_at(self, offset: int, leader_epoch: int | None) -> int:
-        """Return where a reader continues that has stored this position. Raises as `leading`.
+        """Return where a reader that has stored this position continues: at `offset`, or earlier if the log
+        has since lost records that the reader had passed. Raises as `leading`.
 
-        An epoch later than this leadership tells nothing: a Kafka client may store that of another log.
+        An epoch later than this leadership is ignored: a Kafka client may have stored that of another log.
         """
         _, leader = self.leading()
         if leader_epoch is None or leader_epoch > leader.term.leader_epoch:
@@ -751,7 +811,9 @@ class Partition:
         log, leader = self.leading()
         if offset > leader.high_watermark:
             return None
-        return leader.term.leader_epoch if log.epochs.latest is None else log.epochs.at(offset)
+        if log.epochs.latest is None:  # the log knows of no batch
+            return leader.term.leader_epoch
+        return log.epochs.at(offset)
 
     def epoch_at_log_start(self) -> int | None:
         """Return `epoch_for` of the log start, also on a follower. None if that is not known."""
@@ -765,7 +827,8 @@ class Partition:
         """Return the leader epochs of the log, the current one included. Raises as `leading`."""
         log, leader = self.leading()
         epochs = log.epochs.entries()
-        if not epochs or epochs[-1][0] < leader.term.leader_epoch:
+        is_current_missing = all(epoch < leader.term.leader_epoch for epoch, _ in epochs)
+        if is_current_missing:  # this leader has appended nothing yet
             epochs.append((leader.term.leader_epoch, leader.epoch_start))
         return History(tuple(epochs), log.log_end)
 
@@ -785,14 +848,21 @@ class Partition:
             raise BrokerNotReady(reason=f"{self.name.topic}-{self.name.partition} has a new leader")
         try:
             end = self.stable_end if is_committed else leader.high_watermark
-            found = None if timestamp is None else log.find_time(timestamp, end)
+            record = None if timestamp is None else log.find_time(timestamp, end)
         except (StorageFailed, CorruptBatch) as error:
             raise self._handle_read_error(error) from None
-        return self.bounds(end), None if found is None else found[0]
+        if record is None:
+            return self.bounds(end), None
+        offset, _ = record
+        return self.bounds(end), offset
+
+    # --- waiting --------------------------------------------------------------------------------------
 
     def confirm(self, answer: AckReceiver) -> None:
-        """Call `answer` once it is certain that no later leader of this partition has begun yet (rule 49),
-        perhaps within this call. Needs feature level 10. Raises NotEnoughReplicas, and as `leading`.
+        """Begin a roll call (rule 49). `answer` is called, perhaps within this call, once it is certain that
+        the partition had no later leader when the roll call began.
+
+        Needs feature level 10. Raises NotEnoughReplicas, and as `leading`.
         """
         _, leader = self.leading()
         leader.check_in_sync(has_lease=self._host.has_lease())

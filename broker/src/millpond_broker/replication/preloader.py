@@ -1,16 +1,21 @@
 """Keeps the readers of a partition from waiting for the disk on the event loop (rule 70).
 
-A reader asks before it changes anything. If what it needs is cold, a thread brings that into memory, and the
-reader starts over. The answers are only advice: the read itself verifies, fails and reports as ever.
+Before a reader changes anything, it asks whether what it is about to read is in memory. The answer comes from
+a *probe* of the page cache. If something is *cold*, a thread of `cold_reads` loads it, and the reader starts
+over. The answers are only advice: the read itself verifies, fails and reports as ever.
+
+Each `Partition` has one preloader. Its users are all that read a log on the event loop: pushes, queues, keys,
+jobs, schedules, coordinators, lag, compaction and retention.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from millpond.wire.errors import BrokerNotReady
 from millpond_broker.storage.log import Log
@@ -21,17 +26,30 @@ from millpond_broker.system import Blocking, Clock
 FRESH_SECONDS: Final = 1.0
 """What a leader has appended counts as cached for at least so long, and at most twice as long."""
 LOADING_MAX: Final = 8
-"""For how many places of a partition `is_cached` has threads read. Further readers wait for one of those."""
+"""How many offsets of a partition `is_cached` has loaded at a time. Further readers wait for one of those
+loads, and then ask again."""
 TURN_PROBES: Final = 500
-"""How many batches `wait_for_each` asks for before it lets other tasks run."""
+"""How many probes `wait_for_each` makes before it lets other tasks run."""
 LOADED_SECONDS: Final = 5.0
-"""How long pages that a thread has read are taken to be in memory. Their reader may never have come back."""
+"""For how long pages that a thread has loaded are taken to be in memory. The limit matters if the reader that
+they were loaded for has never come back."""
 WAIT_SECONDS_MAX: Final = 30.0
-"""After this, a reader is refused. If it read all the same, a disk that hangs would stop the event loop."""
+"""How long a reader waits before it is refused. If it read all the same, a disk that hangs would stop the
+event loop."""
 
 Job = Callable[[Blocking], Awaitable[None]]
+"""A read that is done with the given threads."""
 Wake = Callable[[], object]
+"""Tells a reader to ask again."""
 _Probe = Callable[[Log], Cold | None]
+"""Returns the index or the pages that a read would have to wait for; None if all is in memory."""
+
+
+class _Loaded(NamedTuple):
+    """How much a thread has loaded from some offset on, and the monotonic time of that."""
+
+    size_bytes: int
+    at: float
 
 
 class ReadQueue(Protocol):
@@ -45,79 +63,112 @@ class ReadQueue(Protocol):
 
 
 class Preloader:
-    """Answers for one partition. Anything may have changed after a wait, also who leads."""
+    """Loads the cold parts of one partition's log. After a wait, anything may have changed, also the leader."""
 
     def __init__(self, log: Callable[[], Log | None], clock: Clock, reads: ReadQueue) -> None:
         """`log` returns the partition's log, or None while the log must not be touched."""
         self._log = log
         self._now = clock.monotonic
         self._reads = reads
-        # The first offset and the time of the last two periods with appends.
-        self._older = self._newer = 0, float("-inf")
+        # Appends are grouped into periods of FRESH_SECONDS. These are the first offsets and the monotonic
+        # start times of the last two periods.
+        self._newer_offset = 0
+        self._newer_since = -math.inf
+        self._older_offset = 0
+        self._older_since = -math.inf
+        # The offsets that threads are loading, each with the readers to wake.
         self._loading: dict[int, dict[Wake, None]] = {}
-        # Sizes and times by offset. Each lets one read pass without a probe, which may stay cold if memory is
-        # short.
-        self._loaded: dict[int, tuple[int, float]] = {}
+        # The latest loads, by offset. Each lets one read pass without a probe. If memory is short, a probe
+        # might find the pages cold again, and the reader would never advance.
+        self._loaded: dict[int, _Loaded] = {}
+        # Set when the load for `wait_for_retention` has ended; None if there is no such load.
         self._for_retention: asyncio.Event | None = None
-        # Who waits for look-ups by time, and whether the next of those may pass without a probe.
+        # The reader that waits in `is_cached_for_times`, and whether its next call passes without a probe.
         self._wake_for_times: Wake | None = None
         self._has_loaded_times = False
 
     def note_append(self, offset: int, now: float) -> None:
-        """A batch was appended at this offset."""
-        if now - self._newer[1] >= FRESH_SECONDS:
-            self._older = self._newer
-            self._newer = (offset, now)
+        """Note that a batch was appended at this offset and this monotonic time."""
+        if now - self._newer_since >= FRESH_SECONDS:
+            self._older_offset = self._newer_offset
+            self._older_since = self._newer_since
+            self._newer_offset = offset
+            self._newer_since = now
 
     def is_fresh(self, offset: int) -> bool:
-        """Whether all from this offset on was appended so recently that it needs no probe."""
-        first, since = self._newer if offset >= self._newer[0] else self._older
-        return offset >= first and self._now() - since < 2 * FRESH_SECONDS
+        """Whether everything from this offset on was appended so recently that it needs no probe."""
+        if offset >= self._newer_offset:
+            since = self._newer_since
+        elif offset >= self._older_offset:
+            since = self._older_since
+        else:
+            return False
+        return self._now() - since < 2 * FRESH_SECONDS
 
     def is_cached(self, offset: int, bytes_max: int = 1, wake: Wake | None = None) -> bool:
-        """Whether to read now. If not, `wake` is called when it is time to ask again; equal ones once."""
-        if self.is_fresh(offset) or (wake is not None and self._was_just_loaded(offset, bytes_max)):
+        """Return whether a read from this offset would not wait for the disk.
+
+        If it would and `wake` is given, a load is begun, and `wake` is called when it is time to ask again.
+        Callbacks that are equal are called once. Without `wake`, this only probes.
+        """
+        if self.is_fresh(offset):
             return True
-        cold = None
-        probe = partial(self._cold_part, offset, bytes_max)
-        if offset not in self._loading and (cold := self._run_probe(probe)) is None:
+        if wake is not None and self._was_just_loaded(offset, bytes_max):
             return True
-        if wake is not None:
-            if cold is not None and len(self._loading) < LOADING_MAX:
+        if offset not in self._loading:
+            probe = partial(self._cold_part, offset, bytes_max)
+            cold = self._run_probe(probe)
+            if cold is None:
+                return True
+            if wake is not None and len(self._loading) < LOADING_MAX:
                 self._loading[offset] = {}
                 self._reads.add(partial(self._load, cold, probe, partial(self._on_loaded, offset, bytes_max)))
-            self._loading[offset if offset in self._loading else next(iter(self._loading))][wake] = None
+        if wake is not None:
+            readers = self._loading.get(offset)
+            if readers is None:  # too many loads are running, so the reader waits for the oldest
+                readers = next(iter(self._loading.values()))
+            readers[wake] = None
         return False
 
     def _was_just_loaded(self, offset: int, bytes_max: int) -> bool:
-        """Whether a thread has just read this. Each of its reads answers once."""
+        """Whether a thread has just loaded these bytes. Each load counts only once."""
         if offset not in self._loaded:
             return False
-        size_bytes, at = self._loaded.pop(offset)
-        return size_bytes >= bytes_max and self._now() - at < LOADED_SECONDS
+        loaded = self._loaded.pop(offset)
+        return loaded.size_bytes >= bytes_max and self._now() - loaded.at < LOADED_SECONDS
 
     async def wait(self, offset: int, bytes_max: int = 1) -> bool:
-        """Return when it is time to read, and whether other tasks have run. Raises BrokerNotReady."""
-        return not self.is_fresh(offset) and await self._wait(partial(self._cold_part, offset, bytes_max))
+        """Wait until a read from this offset would not wait for the disk. Return whether there was a wait, in
+        which other tasks have run. Raises BrokerNotReady after WAIT_SECONDS_MAX.
+        """
+        if self.is_fresh(offset):
+            return False
+        return await self._wait(partial(self._cold_part, offset, bytes_max))
 
     async def wait_for_each(self, offsets: Iterable[int]) -> None:
         """As `wait`, for the batches with these offsets."""
-        end = probes = 0
+        covered_end = 0  # one wait covers all offsets up to the next entry of the index
+        probes = 0
         for offset in sorted(offsets):
-            if offset >= end:
-                if self.is_fresh(offset):
-                    return
-                if (probes := probes + 1) % TURN_PROBES == 0:
-                    await asyncio.sleep(0)
-                await self.wait(offset)
-                end = 0 if (log := self._log()) is None else log.indexed_offset_after(offset)
+            if offset < covered_end:
+                continue
+            if self.is_fresh(offset):
+                return
+            probes += 1
+            if probes % TURN_PROBES == 0:
+                await asyncio.sleep(0)
+            await self.wait(offset)
+            log = self._log()
+            covered_end = 0 if log is None else log.indexed_offset_after(offset)
 
     async def wait_for_time(self, timestamp: int) -> None:
         """As `wait`, for `Log.find_time`."""
         await self._wait(partial(self._cold_part_at_time, timestamp))
 
     def is_cached_for_times(self, timestamps: Iterable[int], wake: Wake) -> bool:
-        """As `is_cached`, for `Log.find_time`. It has one reader, so only the latest `wake` is called."""
+        """As `is_cached`, for `Log.find_time`. This method serves one reader at a time, so only the latest
+        `wake` is called.
+        """
         if self._has_loaded_times:
             self._has_loaded_times = False
             return True
@@ -142,17 +193,20 @@ class Preloader:
         return log.page_cache.lacks_at_time(timestamp, log.log_start, self._now())
 
     async def wait_for_retention(self, now_ms: int, seconds: float) -> bool:
-        """Return within `seconds` whether it is time for `Log.retain`. If not, the read goes on, and the next
-        call waits for the same one.
+        """Wait at most `seconds` for what `Log.retain` has to read, and return whether that is in memory. If
+        not, the load goes on, and the next call waits for the same load.
         """
 
         def probe(log: Log) -> Cold | None:
             return log.page_cache.lacks_for_retention(log.options, now_ms)
 
-        if (done := self._for_retention) is None:
-            if (cold := self._run_probe(probe)) is None:
+        done = self._for_retention
+        if done is None:
+            cold = self._run_probe(probe)
+            if cold is None:
                 return True
-            done = self._for_retention = asyncio.Event()
+            done = asyncio.Event()
+            self._for_retention = done
             self._reads.add(partial(self._load, cold, probe, done.set))
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -165,11 +219,16 @@ class Preloader:
         if offset < log.first_offset:
             return None
         # Twice the size, because a scan takes a second chunk if frames have filled a part of the first.
+        size_bytes = 2 * bytes_max
         ahead_bytes = CHUNK_BYTES if bytes_max > 1 else 0
-        return log.page_cache.lacks(range(offset, log.log_end), 2 * bytes_max, self._now(), ahead_bytes)
+        return log.page_cache.lacks(range(offset, log.log_end), size_bytes, self._now(), ahead_bytes)
 
     def _run_probe(self, probe: _Probe) -> Cold | None:
-        if (log := self._log()) is None or log.failure is not None or log.corruption is not None:
+        """Return what is cold. A log with any problem counts as cached, so that the read meets the problem."""
+        log = self._log()
+        if log is None:
+            return None
+        if log.failure is not None or log.corruption is not None:
             return None
         try:
             return probe(log)
@@ -180,7 +239,8 @@ class Preloader:
         if (cold := self._run_probe(probe)) is None:
             return False
         done = asyncio.Event()
-        self._reads.add(job := partial(self._load, cold, probe, done.set))
+        job = partial(self._load, cold, probe, done.set)
+        self._reads.add(job)
         try:
             async with asyncio.timeout(WAIT_SECONDS_MAX):
                 await done.wait()
@@ -193,27 +253,34 @@ class Preloader:
         return True
 
     def _on_loaded(self, offset: int, bytes_max: int) -> None:
-        self._loaded[offset] = bytes_max, self._now()
+        self._loaded[offset] = _Loaded(bytes_max, self._now())
         if len(self._loaded) > LOADING_MAX:
             del self._loaded[next(iter(self._loaded))]
         for wake in self._loading.pop(offset):
             wake()
 
     async def _load(self, cold: Cold | None, probe: _Probe, then: Wake, disk: Blocking) -> None:
-        """Bring the indexes, each at most once, and then the pages with their open files. Those are not
-        probed again: a probe makes the kernel read its own pages, but not those in between.
+        """Load the cold indexes, each at most once, and then the cold pages. Then call `then`.
+
+        The pages are not probed again before they are loaded: the first probe has made the kernel read the
+        pages that it touched, but not those in between. The log adopts a loaded index or an opened file only
+        if it was not truncated or taken away meanwhile.
         """
-        tried = set()
+        tried_segments = set()
         if isinstance(cold, ColdIndex):
-            cold = self._run_probe(probe)  # the log may have changed while this waited for its turn
-        while isinstance(cold, ColdIndex) and cold.segment not in tried and (log := self._log()) is not None:
-            tried.add(cold.segment)
+            cold = self._run_probe(probe)  # the log may have changed while this job waited for its turn
+        while isinstance(cold, ColdIndex) and cold.segment not in tried_segments:
+            log = self._log()
+            if log is None:
+                break
+            tried_segments.add(cold.segment)
             generation = log.generation
             await disk.run(cold.run)
             if self._log() is log and log.generation == generation:
                 log.page_cache.adopt(cold)
             cold = self._run_probe(probe)
-        if isinstance(cold, ColdPages) and (log := self._log()) is not None:
+        log = self._log()
+        if isinstance(cold, ColdPages) and log is not None:
             generation = log.generation
             with closing(cold):
                 await disk.run(cold.run)
