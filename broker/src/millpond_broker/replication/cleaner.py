@@ -1,7 +1,11 @@
 """Compacts the logs of compacted topics, one after the other, while they are in use (rules 34 and 43).
 
-Every replica cleans its own log. The work is done elsewhere (`Cleaning`); the event loop only decides which
-logs are worth cleaning, and takes the new segments.
+Every replica cleans its own log. In a *pass*, a `Cleaning` writes new segments in another thread or process.
+The event loop only decides which logs are worth a pass, and puts the new segments in place. A pass whose log
+has been truncated or closed meanwhile is dropped.
+
+`replica_manager` runs the task, and `serving/admin_topics.py` asks for a pass on an administrator's behalf.
+`log_tasks` and `segment_repairer` end a pass before they change its log.
 """
 
 from __future__ import annotations
@@ -43,7 +47,8 @@ SOON_SECONDS: Final = 0.5
 """How often logs with a maximum compaction lag are checked. They are also cleaned first."""
 MAKE_ROOM_SECONDS: Final = 2.0
 MAKE_ROOM_PAUSE_FACTOR: Final = 3
-"""On a short disk, the pause between two rounds is that time, or this many times the length of a round."""
+"""While disk space is short, all logs are compacted in rounds. The pause after a round is MAKE_ROOM_SECONDS,
+or this many times the round's length if that is longer."""
 PASS_BACKOFF: Final = Backoff.between(SOON_SECONDS, 60.0)
 """The pause after a pass that failed, for instance because the disk is full. It is a quarter of the
 log's maximum compaction lag, within these bounds."""
@@ -53,7 +58,7 @@ class Cleaning(Protocol):
     """Runs compaction jobs without blocking the event loop."""
 
     async def run(self, job: CleaningJob, take: Callable[[CleanedSegment], None]) -> CleaningReport:
-        """Do the job. `take` is called on the event loop for each new segment; if it raises, the job ends.
+        """Do the job. `take` is called on the event loop for each new segment; if that raises, the job ends.
 
         Raises LogDamaged and OSError. When this returns, raises or was cancelled, nothing works on the log
         any more.
@@ -85,6 +90,13 @@ class PassResult(NamedTuple):
     records_removed: int
 
 
+class _RunningPass(NamedTuple):
+    """The pass that is running, and its task."""
+
+    partition: Partition
+    task: asyncio.Task[PassResult | MillpondError]
+
+
 class _PassOutdated(Exception):
     """The log has changed, so the results of the pass are of no use."""
 
@@ -113,11 +125,13 @@ class Cleaner:
         self._name = name
         self._log_failed = log_failed
         self._is_space_short = is_space_short
+        # The monotonic time before which no further round for space begins.
         self._make_room_at = 0.0
+        # Counts the passes, so that the files of each have their own names.
         self._passes = 0
         # Held during a pass: there is one at a time, which bounds memory and the load on the disk.
         self._turn = asyncio.Lock()
-        self._pass: tuple[Partition, asyncio.Task[PassResult | MillpondError]] | None = None
+        self._pass: _RunningPass | None = None
         # When a pass over the log of a partition may be tried again, by a monotonic clock.
         self._retry_at: dict[Partition, float] = {}
 
@@ -127,7 +141,7 @@ class Cleaner:
         while True:
             await next_tick(min(SOON_SECONDS, POLL_SECONDS))
             now = self._clock.monotonic()
-            self._retry_at = {at: retry for at, retry in self._retry_at.items() if retry > now}
+            self._retry_at = {partition: at for partition, at in self._retry_at.items() if at > now}
             due = [partition for partition in partitions() if _lag_seconds_max(partition) < math.inf]
             if now >= check_at:
                 check_at = now + POLL_SECONDS
@@ -136,7 +150,8 @@ class Cleaner:
                 # Compaction lags and tombstone lifetimes depend on the wall clock (rule 45).
                 if partition not in self._retry_at and not self._clock.is_in_doubt():
                     await self._clean_if_due(partition)
-            if self._is_space_short() and now >= self._make_room_at and not self._clock.is_in_doubt():
+            must_make_room = self._is_space_short() and now >= self._make_room_at
+            if must_make_room and not self._clock.is_in_doubt():
                 await self._make_room(list(filter(_is_compacted, partitions())))
 
     async def _make_room(self, partitions: list[Partition]) -> None:
@@ -168,15 +183,19 @@ class Cleaner:
         is_dry: bool = False,
         needs_sure_time: bool = False,
     ) -> PassResult | None:
-        """Clean the log of a partition now. Return None if it is not worth it; with `is_forced`, everything
-        removable is removed. With `is_dry`, nothing changes, and the result says what would be removed.
-        If it `needs_sure_time`, return None while the cluster's time is in doubt (rule 45).
+        """Make a pass over a partition's log, as soon as no other pass is running. Return None if the log is
+        not worth a pass.
+
+        With `is_forced`, everything removable is removed, however little. With `is_dry`, nothing changes, and
+        the result says what would be removed. With `needs_sure_time`, None is also returned while the
+        cluster's time is in doubt (rule 45).
 
         Raises InvalidRequest unless the topic is compacted, StorageFailed, StorageFull and CorruptBatch, and
         BrokerNotReady if the log was truncated or closed meanwhile.
         """
         async with self._turn:
-            if partition.log is not None and (rules := partition.log.options.compaction) and rules.lag_ms_min:
+            rules = None if partition.log is None else partition.log.options.compaction
+            if rules is not None and rules.lag_ms_min:  # the plan looks up the offset of this time
                 await partition.preloader.wait_for_time(self._clock.now_ms() - rules.lag_ms_min)
             if needs_sure_time and self._clock.is_in_doubt():  # it may have jumped during these waits
                 return None
@@ -187,14 +206,19 @@ class Cleaner:
                 return None
             job = self._plan(partition, log, is_forced=is_forced, is_dry=is_dry)
             if job is None:
-                return PassResult(log.size_bytes, 0, 0) if is_forced or is_dry else None
+                if is_forced or is_dry:
+                    return PassResult(log.size_bytes, 0, 0)
+                return None
             try:
                 async with asyncio.TaskGroup() as tasks:
+                    # A task of its own, so that `forget` can cancel the pass without cancelling its caller.
                     running = tasks.create_task(self._run_pass(partition, log, job), name="clean a log")
-                    self._pass = partition, running
+                    self._pass = _RunningPass(partition, running)
             finally:
                 self._pass = None
-            result = BrokerNotReady(reason="the log has changed") if running.cancelled() else running.result()
+            if running.cancelled():
+                raise BrokerNotReady(reason="the log has changed")
+            result = running.result()
             if isinstance(result, MillpondError):
                 raise result
             return result
@@ -212,9 +236,11 @@ class Cleaner:
             )
         finally:
             self._report_log_failure(partition, log)
-        if job is not None and self._is_space_short():
+        if job is None:
+            return None
+        if self._is_space_short():
             job = job.as_urgent()
-        if job is not None and self._clock.is_in_doubt():
+        if self._clock.is_in_doubt():
             # An administrator has asked for this pass. It neither dates nor removes tombstones (rule 45).
             return replace(job, rules=replace(job.rules, delete_retention_ms=None))
         return job
@@ -231,12 +257,8 @@ class Cleaner:
             removed_bytes += cleaned.size_bytes_before - cleaned.size_bytes
 
         try:
-            while not job.is_dry and log.durable_end < job.segments[-1].next_offset:
-                if partition.log is not log or not log.is_current(job, partition.settled_end):
-                    raise _PassOutdated
-                await self._syncer.next_sync()
-            if not job.is_dry and self._syncer.journal.holds(log.directory):  # rule 72
-                await self._disk.run(partial(self._syncer.journal.release, log.directory))
+            if not job.is_dry:
+                await self._wait_until_replaceable(partition, log, job)
             report = await self._cleaning.run(job, take)
             if not job.is_dry:
                 if partition.log is not log or log.generation != job.generation:
@@ -245,13 +267,15 @@ class Cleaner:
                 await self._disk.run(log.postponed.catch_up)
             return PassResult(size_bytes, removed_bytes, report.records_removed)
         except (_PassOutdated, FileNotFoundError):  # trimmed or truncated, or the leader has changed
-            if partition.log is log and (offset := self._first_missing_segment(log)) is not None:
-                return self._report_damage(partition, log, LogDamaged(offset, "a segment is missing"))
+            if partition.log is log:
+                offset = self._first_missing_segment(log)
+                if offset is not None:
+                    return self._report_damage(partition, log, LogDamaged(offset, "a segment is missing"))
             return BrokerNotReady(reason="the log has changed")
         except MillpondError as error:
             return error
-        except LogDamaged as found:
-            return self._report_damage(partition, log, found)
+        except LogDamaged as damage:
+            return self._report_damage(partition, log, damage)
         except OSError as error:
             if error.errno in DISK_FULL:
                 return StorageFull(path=str(log.directory))
@@ -260,6 +284,15 @@ class Cleaner:
             self._report_log_failure(partition, log)
             if not job.is_dry:
                 await self._remove_leftovers(log)
+
+    async def _wait_until_replaceable(self, partition: Partition, log: Log, job: CleaningJob) -> None:
+        """Wait until the job's segments are durable, and the journal has no copies of them (rule 72)."""
+        while log.durable_end < job.segments[-1].next_offset:
+            if partition.log is not log or not log.is_current(job, partition.settled_end):
+                raise _PassOutdated
+            await self._syncer.next_sync()
+        if self._syncer.journal.holds(log.directory):
+            await self._disk.run(partial(self._syncer.journal.release, log.directory))
 
     def _install_cleaned_segment(
         self, partition: Partition, log: Log, job: CleaningJob, cleaned: CleanedSegment
@@ -274,27 +307,31 @@ class Cleaner:
 
     def _first_missing_segment(self, log: Log) -> int | None:
         """Return the base offset of the first segment whose file somebody has removed."""
-        offsets = (info.base_offset for info in log.segments())
-        return next((at for at in offsets if not self._files.exists(segment_path(log.directory, at))), None)
+        for info in log.segments():
+            if not self._files.exists(segment_path(log.directory, info.base_offset)):
+                return info.base_offset
+        return None
 
-    def _report_damage(self, partition: Partition, log: Log, found: LogDamaged) -> MillpondError:
+    def _report_damage(self, partition: Partition, log: Log, damage: LogDamaged) -> MillpondError:
         """Make the log detect the damage too, so that it is repaired (rule 15). Return the error."""
         try:
             if partition.log is log:
-                log.verify_at(found.offset)
+                log.verify_at(damage.offset)
         except MillpondError as error:
             if partition.following is not None and log.corruption is not None:
                 partition.following.log_corrupt()
             return error
-        return CorruptBatch(reason=found.reason, offset=found.offset)
+        return CorruptBatch(reason=damage.reason, offset=damage.offset)
 
     def _report_log_failure(self, partition: Partition, log: Log) -> None:
         if partition.log is log and log.failure is not None:
             self._log_failed(partition)
 
     async def _remove_leftovers(self, log: Log) -> None:
+        """Delete the files that a pass has written and the log has not taken."""
+
         def remove() -> None:
-            log.postponed.catch_up()  # that moves the new segments away
+            log.postponed.catch_up()  # first, since this moves the segments that were taken into place
             remove_outputs(self._files, log.directory)
 
         try:
@@ -305,20 +342,23 @@ class Cleaner:
     async def forget(self, partition: Partition) -> None:
         """Cancel and await any compaction of a log that is about to be truncated, closed or deleted."""
         self._retry_at.pop(partition, None)
-        if self._pass is not None and self._pass[0] is partition:
-            running = self._pass[1]
+        if self._pass is not None and self._pass.partition is partition:
+            running = self._pass.task
             running.cancel()
             await asyncio.wait((running,))
 
 
 def _is_compacted(partition: Partition) -> bool:
-    return (
-        partition.log is not None
-        and partition.log.options.compaction is not None
-        and partition.state in (State.LEADING, State.FOLLOWING)
-    )
+    """Whether the replica is in service, and its topic is compacted."""
+    log = partition.log
+    if log is None or log.options.compaction is None:
+        return False
+    return partition.state in (State.LEADING, State.FOLLOWING)
 
 
 def _lag_seconds_max(partition: Partition) -> float:
+    """Return the maximum compaction lag of the partition's log; infinity if it has none."""
     options = None if partition.log is None else partition.log.options.compaction
-    return math.inf if options is None or options.lag_ms_max is None else options.lag_ms_max / 1000
+    if options is None or options.lag_ms_max is None:
+        return math.inf
+    return options.lag_ms_max / 1000

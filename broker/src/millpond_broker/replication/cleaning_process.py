@@ -1,6 +1,9 @@
-"""Cleans logs in a process of its own, with a low priority: a thread would delay the event loop at every
-iteration, and the memory for the keys is free again afterwards. The other side is
-`millpond_broker.log_cleaner`.
+"""Runs each pass of compaction in a child process with a low priority.
+
+A thread would compete with the event loop for the interpreter, and delay every iteration. A process also
+gives back the memory for the keys when it ends.
+
+`app.py` hands this `Cleaning` to the broker, for `cleaner`. The child is `millpond_broker.log_cleaner`.
 """
 
 from __future__ import annotations
@@ -45,7 +48,8 @@ class ProcessCleaning:
     ) -> CleaningReport:
         assert process.stdin is not None, "it is a pipe"
         assert process.stdout is not None, "likewise"
-        # A log may have many segments. The pipe stays open: when it closes, the process ends.
+        # The job is encoded in a thread, since a log may have many segments. The pipe stays open afterwards:
+        # the child ends when it closes.
         process.stdin.write(await asyncio.to_thread(to_line, job))
         async for line in process.stdout:
             match from_line(line, CleanerMessage):

@@ -22,8 +22,8 @@ from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import Blocking, Clock
 
 AT_ONCE: Final = 4
-"""How many reads run at once: half of the threads for logs. The rest stay free, so that a fail-over can still
-truncate and open logs."""
+"""How many of the threads for logs read at once. The rest stay free, so that a fail-over can still truncate
+and open logs."""
 PER_STREAM: Final = 2
 """How many chunks one stream may have, in memory or on their way from the disk."""
 

@@ -1,7 +1,10 @@
 """Confirms that this broker still leads partitions, before it tells their ends (rule 24).
 
-A roll call is the cheap way (rule 49). It needs every member of a sufficient ISR, but ends are also wanted
-while a follower is silent or too few are in sync. The metadata then decide, after a barrier.
+A roll call is the cheap way (rule 49). It needs an answer from every member of an ISR that is large enough.
+But ends are also wanted while a follower is silent, or too few are in sync. The broker then commits a
+*barrier*, an empty metadata command, after which its image is current and shows who leads.
+
+`broker.py` is the caller.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader
 from millpond_broker.core.metadata.commands import KEYS_LEVEL, Barrier
+from millpond_broker.core.replication.isr import InSync
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.replication.partition import Key, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
@@ -21,8 +25,8 @@ ROLL_CALL_SECONDS_MAX: Final = 0.25
 """How long followers may take before the voters are asked instead."""
 BARRIER_SECONDS_MAX: Final = 3.0
 CONFIRM_SECONDS_MAX: Final = 4.0
-"""Without a barrier, followers may take so long in all: those with full disks answer every three seconds.
-Then the client is told to ask again, and so finds a new leader."""
+"""How long followers may take in all if the barrier fails. Those with full disks answer only every three
+seconds. After this time the client is told to ask again, and so finds a new leader if there is one."""
 
 
 class _RollCall:
@@ -41,7 +45,8 @@ class _RollCall:
             self._done.set()
 
 
-async def _answers(waiting: set[_RollCall], done: asyncio.Event, seconds: float) -> None:
+async def _wait_for_answers(waiting: set[_RollCall], done: asyncio.Event, seconds: float) -> None:
+    """Wait until no roll call is left in `waiting`, or for at most `seconds`."""
     if waiting:
         done.clear()
         with suppress(TimeoutError):
@@ -57,10 +62,13 @@ class Confirmations:
         self._metadata = metadata
         self._barrier = asyncio.Lock()
         # How many barriers were begun, and the number of the latest that was applied.
-        self._begun = self._applied = 0
+        self._begun = 0
+        self._applied = 0
 
     async def confirm(self, keys: Iterable[Key]) -> dict[Key, MillpondError]:
-        """Return an error for each partition, except those that had no later leader when this was called."""
+        """Confirm that these partitions had no later leader when this was called. Return an error for each
+        partition of which that is not certain.
+        """
         begun = self._begun
         done = asyncio.Event()
         loop = asyncio.get_running_loop()
@@ -72,35 +80,52 @@ class Confirmations:
             try:
                 partition = self._partitions.find(*key)
                 partition.offsets(None)  # raises at once if no end could be told anyway
-                leader = partition.leading()[1]
-                call = calls[partition] = _RollCall(leader.term.leader_epoch, waiting, done)
-                can_call = (
-                    self._metadata.image.feature_level >= KEYS_LEVEL or len(leader.in_sync.maximal) == 1
-                )
-                if can_call and leader.in_sync.has_enough and not leader.in_sync.committed.has_elr:
+                _, leader = partition.leading()
+                call = _RollCall(leader.term.leader_epoch, waiting, done)
+                calls[partition] = call
+                if self._can_call_roll(leader.in_sync):
                     waiting.add(call)
                     partition.confirm(call)
             except MillpondError as error:
                 errors[key] = error
-        await _answers(waiting, done, ROLL_CALL_SECONDS_MAX)
-        is_current = all(call.is_confirmed for call in calls.values()) or await self._pass_barrier(begun)
-        if not is_current:
-            await _answers(waiting, done, until - loop.time())
+        await _wait_for_answers(waiting, done, ROLL_CALL_SECONDS_MAX)
+        if all(call.is_confirmed for call in calls.values()):
+            return errors
+        is_image_current = await self._pass_barrier(begun)
+        if not is_image_current:
+            await _wait_for_answers(waiting, done, until - loop.time())
         for partition, call in calls.items():
-            if not call.is_confirmed and (refusal := self._refusal(partition, call, is_current=is_current)):
+            if call.is_confirmed:
+                continue
+            refusal = self._refusal(partition, call, is_image_current=is_image_current)
+            if refusal is not None:
                 errors[partition.key] = refusal
         return errors
 
-    def _refusal(self, partition: Partition, call: _RollCall, *, is_current: bool) -> MillpondError | None:
+    def _can_call_roll(self, in_sync: InSync) -> bool:
+        """Whether a roll call can be completed. Followers answer only from feature level 10 on."""
+        is_alone = len(in_sync.maximal) == 1
+        will_be_answered = self._metadata.image.feature_level >= KEYS_LEVEL or is_alone
+        may_commit = in_sync.has_enough and not in_sync.committed.has_elr
+        return will_be_answered and may_commit
+
+    def _refusal(
+        self, partition: Partition, call: _RollCall, *, is_image_current: bool
+    ) -> MillpondError | None:
+        """Judge by the metadata a leadership that its followers have not confirmed."""
         name, number = partition.name
         topic = self._metadata.image.topics.get(partition.topic_id)
         if topic is None or topic.partitions[number].leader_epoch != call.leader_epoch:
             return NotLeader(topic=name, partition=number)
+        if is_image_current:
+            return None
         reason = f"neither followers nor voters confirm that this broker still leads {name}-{number}"
-        return None if is_current else BrokerNotReady(reason=reason)
+        return BrokerNotReady(reason=reason)
 
     async def _pass_barrier(self, begun: int) -> bool:
-        """Wait for a barrier after the first `begun` ones. Return whether one was applied in time."""
+        """Return whether a barrier was applied in time. The first `begun` barriers do not count: they were
+        begun before the caller's request, so they may miss an election from before that request.
+        """
         with suppress(TimeoutError, MillpondError):
             async with asyncio.timeout(BARRIER_SECONDS_MAX), self._barrier:
                 if self._applied <= begun:

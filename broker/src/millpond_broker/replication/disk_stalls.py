@@ -1,8 +1,11 @@
 """Gives up leaderships and ISR memberships on this broker while its disk hangs (rule 40).
 
-A sync that does not return blocks every acks=all batch that this broker has to acknowledge. Therefore it
-resigns partitions that other brokers can lead, and asks other leaders to remove its replicas from the ISR.
-The replicas come back like any others that were out of sync (rule 10).
+A sync that does not return blocks every acks=all batch that this broker has to acknowledge. So the broker
+resigns the partitions that others can lead, and asks other leaders to remove its replicas from their ISRs.
+The replicas come back like any others that were out of sync (rule 10). Topics with flush=interval wait for no
+sync, and are left alone.
+
+`replica_manager` calls `tick`, and `roles` calls `withdraw_if_stalled`.
 """
 
 from __future__ import annotations
@@ -46,27 +49,33 @@ class DiskStalls:
         self._is_stalled = seconds > FLUSH_STALL_SECONDS
         if not self._is_stalled and not was_stalled:
             return
-        waiting = [partition for partition in self._held() if partition.options.waits_for_sync]
+        affected = [partition for partition in self._held() if partition.options.waits_for_sync]
         if self._is_stalled:
-            for partition in waiting:
-                # Repeated, since it may have been elected again. Without other replicas, resigning is
-                # useless.
-                if partition.leader is not None and len(partition.leader.in_sync.committed.isr) > 1:
+            # At every tick, since a replica may have been elected again meanwhile.
+            for partition in affected:
+                has_successor = (
+                    partition.leader is not None and len(partition.leader.in_sync.committed.isr) > 1
+                )
+                if has_successor:
                     self._resign(partition)
         if self._is_stalled == was_stalled:
             return
-        level = logging.ERROR if self._is_stalled else logging.WARNING
-        leading = sum(partition.state is State.LEADING for partition in waiting)
-        name = "disk_hangs" if self._is_stalled else "disk_hangs_no_more"
-        event(_log, level, name, seconds=seconds, led=leading, partitions=len(waiting))
-        for partition in waiting:
-            if partition.following is not None:
-                if self._is_stalled:
-                    partition.following.withdraw()
-                else:
-                    partition.following.resume()
+        led = sum(partition.state is State.LEADING for partition in affected)
+        fields = {"seconds": seconds, "led": led, "partitions": len(affected)}
+        if self._is_stalled:
+            event(_log, logging.ERROR, "disk_hangs", **fields)
+        else:
+            event(_log, logging.WARNING, "disk_hangs_no_more", **fields)
+        for partition in affected:
+            if partition.following is None:
+                continue
+            if self._is_stalled:
+                partition.following.withdraw()
+            else:
+                partition.following.resume()
 
     def withdraw_if_stalled(self, partition: Partition) -> None:
         """Withdraw a replica that has just started to follow, if the disk hangs."""
-        if self._is_stalled and partition.options.waits_for_sync and partition.following is not None:
+        is_affected = self._is_stalled and partition.options.waits_for_sync
+        if is_affected and partition.following is not None:
             partition.following.withdraw()

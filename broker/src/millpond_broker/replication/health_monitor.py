@@ -1,7 +1,10 @@
-"""The health problems of this broker, collected in one place.
+"""Collects the health problems of this broker in one place.
 
-Code that notices an event reports it (`report`, `clear`); states are checked once a second (`check_states`).
-The log, `/readyz`, the metrics and `cluster status` read `current`.
+A problem gets here in one of two ways. Code that notices an event calls `report`, and later `clear`. States,
+such as a damaged log, are found by the `check_` methods, which `broker.py` calls once a second.
+
+`/readyz`, the metrics and `cluster status` show `current`. The log gets one event when a kind of problem
+begins, and one when it ends.
 """
 
 from __future__ import annotations
@@ -36,14 +39,15 @@ from millpond_broker.system import ClusterClock
 _log: Final = logging.getLogger(__name__)
 
 LOW_SHARE: Final = 10
-"""A disk is low once less than this fraction of the space that the logs can have is free."""
+"""A disk is low once less than one part in this many is free, of the space that the logs have or can get."""
 POLL_SECONDS: Final = 1.0
 """How often states are checked, so what is shown is at most this old."""
 FEW_CHECKS_MIN: Final = 3
-"""How many checks in a row must find too few in-sync replicas before that is reported: it happens for a
-moment when brokers stop or leaders change."""
+"""Too few in-sync replicas, or an unreachable broker, are reported only when more than this many checks in a
+row have found them. Both happen for a moment when brokers stop or leaders change."""
 DOUBT_CHECKS: Final = 3600
-"""For how many checks an election in doubt is reported. Nothing can show that it has cost no records."""
+"""For how many checks an election in doubt is reported. It ends by time, since nothing can ever show that the
+election has lost no records."""
 _WARNINGS: Final = (
     HealthProblemKind.ELECTION_IN_DOUBT,
     HealthProblemKind.DISK_LOW,
@@ -61,13 +65,15 @@ class HealthMonitor:
     """Collects this broker's current health problems. Used only on the event loop's thread."""
 
     def __init__(self) -> None:
-        # At most one entry for each kind and partition.
+        # What `report` was told, by kind and partition.
         self._reported: dict[tuple[HealthProblemKind, str], Symptom] = {}
+        # What the last `check_states` has found.
         self._found_by_check: list[Symptom] = []
-        # Partitions that are led here with too few in-sync replicas, and the number of checks in a row that
-        # found it.
+        # How many checks in a row have found too few in-sync replicas, by partition that is led here.
         self._too_few_checks: dict[Key, int] = {}
-        self._unreached_checks: dict[int, int] = {}  # likewise, by broker id
+        # How many checks in a row have found a broker unreachable, by broker id.
+        self._unreached_checks: dict[int, int] = {}
+        # The number of calls of `check_states`.
         self._checks = 0
         # The elections in doubt, at most one for each partition, with the last check that reports each.
         self._doubts: dict[Symptom, int] = {}
@@ -82,9 +88,9 @@ class HealthMonitor:
         self, kind: HealthProblemKind, partition: TopicPartition | None = None, *, reason: str = ""
     ) -> None:
         """Report a problem until it is cleared. Reporting it again replaces the reason."""
-        found = Symptom(kind, _partition_label(partition), reason)
-        if self._reported.get((kind, found.partition)) != found:
-            self._reported[kind, found.partition] = found
+        symptom = Symptom(kind, _partition_label(partition), reason)
+        if self._reported.get((kind, symptom.partition)) != symptom:
+            self._reported[kind, symptom.partition] = symptom
             self._update()
 
     def clear(self, kind: HealthProblemKind, partition: TopicPartition | None = None) -> None:
@@ -102,55 +108,65 @@ class HealthMonitor:
         """Check the disk and all partitions. There may be thousands, most of them without problems."""
         self._checks += 1
         self._doubts = {problem: until for problem, until in self._doubts.items() if self._checks <= until}
-        seen = [*_disk_problems(syncer, files), *self._doubts]
-        few: dict[Key, int] = {}
+        symptoms = [*_disk_problems(syncer, files), *self._doubts]
+        too_few_checks: dict[Key, int] = {}
         for partition in partitions:
             log = partition.log
             leader = partition.leader
-            if (
-                log is None
-                or log.corruption is not None
-                or log.failure is not None
-                or partition.damage.lost_records
-            ):
-                seen += _log_problems(partition)
+            is_log_intact = log is not None and log.corruption is None and log.failure is None
+            if not is_log_intact or partition.damage.lost_records:
+                symptoms += _log_problems(partition)
             if leader is not None and not leader.in_sync.has_enough:
-                few[partition.key] = checks = self._too_few_checks.get(partition.key, 0) + 1
+                checks = self._too_few_checks.get(partition.key, 0) + 1
+                too_few_checks[partition.key] = checks
                 if checks > FEW_CHECKS_MIN:
-                    seen.append(_too_few_in_sync_problem(partition, leader.in_sync.committed))
-        self._too_few_checks = few
-        if seen != self._found_by_check:
-            self._found_by_check = seen
+                    symptoms.append(_too_few_in_sync_problem(partition, leader.in_sync.committed))
+        self._too_few_checks = too_few_checks
+        if symptoms != self._found_by_check:
+            self._found_by_check = symptoms
             self._update()
 
     def check_space(self, reserve: Reserve, partitions: Iterable[Partition]) -> None:
         """Report a disk that is down to its reserve, or on its way there."""
         if (free_bytes := reserve.free_bytes) is None:
             return
-        used_bytes = sum(each.log.size_bytes for each in partitions if each.log is not None)
+        used_bytes = sum(partition.log.size_bytes for partition in partitions if partition.log is not None)
         is_low = reserve.is_near or free_bytes * LOW_SHARE < free_bytes + used_bytes
         reason = f"{free_bytes >> 20:,} MiB are free, and the reserve is {reserve.size_bytes >> 20:,} MiB"
-        self.announce(HealthProblemKind.DISK_RESERVE, reason if reserve.is_reached else "")
-        self.announce(HealthProblemKind.DISK_LOW, reason if is_low and not reserve.is_reached else "")
+        reserve_reason = ""
+        low_reason = ""
+        if reserve.is_reached:
+            reserve_reason = reason
+        elif is_low:
+            low_reason = reason
+        self.announce(HealthProblemKind.DISK_RESERVE, reserve_reason)
+        self.announce(HealthProblemKind.DISK_LOW, low_reason)
 
     def check_set_aside(self, copies: Sequence[Path]) -> None:
         """Report the files with records that replicas had to cut (rule 5)."""
-        if copies:
-            more = f" and {len(copies) - 1:,} more beside it" if len(copies) > 1 else ""
-            is_journal = copies[0].name == DAMAGED_JOURNAL
-            cause = "this broker's journal was damaged or missing; " if is_journal else ""
-            self.report(HealthProblemKind.RECORDS_SET_ASIDE, reason=f"{cause}see {copies[0]}{more}")
-        else:
+        if not copies:
             self.clear(HealthProblemKind.RECORDS_SET_ASIDE)
+            return
+        first, *others = copies
+        reason = f"see {first}"
+        if first.name == DAMAGED_JOURNAL:
+            reason = f"this broker's journal was damaged or missing; {reason}"
+        if others:
+            reason += f" and {len(others):,} more beside it"
+        self.report(HealthProblemKind.RECORDS_SET_ASIDE, reason=reason)
 
     def check_peers(self, unreached: Iterable[int]) -> None:
         """Report the running brokers that this one cannot connect to (rule 51), unless they have only just
         come back.
         """
-        self._unreached_checks = {each: self._unreached_checks.get(each, 0) + 1 for each in sorted(unreached)}
-        if names := [
-            f"broker {each}" for each, checks in self._unreached_checks.items() if checks > FEW_CHECKS_MIN
-        ]:
+        before = self._unreached_checks
+        self._unreached_checks = {broker_id: before.get(broker_id, 0) + 1 for broker_id in sorted(unreached)}
+        names = [
+            f"broker {broker_id}"
+            for broker_id, checks in self._unreached_checks.items()
+            if checks > FEW_CHECKS_MIN
+        ]
+        if names:
             self.report(HealthProblemKind.PEER_UNREACHABLE, reason=", ".join(names))
         else:
             self.clear(HealthProblemKind.PEER_UNREACHABLE)
@@ -159,9 +175,9 @@ class HealthMonitor:
         """Check whether this machine's clock disagrees with the others, or has jumped (rule 45)."""
         report = clock.report()
         if report.is_off:
-            by = timedelta(seconds=round(abs(report.correction_ms) / 1000))
+            skew = timedelta(seconds=round(abs(report.correction_ms) / 1000))
             where = "ahead of" if report.correction_ms < 0 else "behind"
-            self.report(HealthProblemKind.CLOCK, reason=f"it is {by} {where} the other brokers")
+            self.report(HealthProblemKind.CLOCK, reason=f"it is {skew} {where} the other brokers")
         elif not report.is_confirmed and is_serving:
             reason = "no majority of the brokers has confirmed it, so no records are deleted for their age"
             self.report(HealthProblemKind.CLOCK, reason=reason)
@@ -185,20 +201,25 @@ class HealthMonitor:
             yield "trouble", {"kind": kind.value}, int(kind in kinds)
 
     def _update(self) -> None:
+        """Bring `current` up to date, and log the kinds of problems that have begun or ended."""
         before = self._current
         self._current = summary((*self._reported.values(), *self._found_by_check))
-        was, now = ({problem.kind for problem in problems} for problems in (before, self._current))
+        kinds_before = {problem.kind for problem in before}
+        kinds_now = {problem.kind for problem in self._current}
         for problem in self._current:
-            if problem.kind not in was:
+            if problem.kind not in kinds_before:
                 level = logging.WARNING if problem.kind in _WARNINGS else logging.ERROR
                 event(_log, level, "trouble", kind=problem.kind.value, reason=problem.text)
         for problem in before:
-            if problem.kind not in now:
+            if problem.kind not in kinds_now:
                 event(_log, logging.INFO, "trouble_over", kind=problem.kind.value)
 
 
 def _partition_label(partition: TopicPartition | None) -> str:
-    return "" if partition is None else f"{partition.topic}-{partition.partition}"
+    """Return the name of a partition in a symptom, which is empty for a problem of the whole broker."""
+    if partition is None:
+        return ""
+    return f"{partition.topic}-{partition.partition}"
 
 
 def _disk_problems(syncer: Syncer, files: WatchedFiles) -> Iterator[Symptom]:
@@ -225,15 +246,14 @@ def _log_problems(partition: Partition) -> Iterator[Symptom]:
     elif partition.state is State.OFFLINE and isinstance(partition.error, StorageFailed):
         yield Symptom(HealthProblemKind.LOG_FAILED, name, partition.error.reason)
     if lost := partition.damage.lost_records[:NAMED_MAX]:
-        yield Symptom(
-            HealthProblemKind.RECORDS_LOST, name, ", ".join(_describe_lost_range(each) for each in lost)
-        )
+        yield Symptom(HealthProblemKind.RECORDS_LOST, name, ", ".join(map(_describe_lost_range, lost)))
 
 
 def _describe_lost_range(lost: LostRange) -> str:
     if lost.first_offset < lost.next_offset:
         return f"from offset {lost.first_offset} to {lost.next_offset}"
-    # An earlier version, which keeps no inventory, may also have crashed before it created the log.
+    # The range is empty if nothing is known of how far the log went. It may never have existed: an earlier
+    # version, which keeps no inventory, may have crashed before it created the log.
     return "everything in its missing log, which is nothing if the topic was created just before a crash"
 
 

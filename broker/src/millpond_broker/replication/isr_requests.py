@@ -1,9 +1,12 @@
-"""Requests of this broker to the controller: to change ISRs, and to give up leaderships and ISR memberships.
+"""Asks the controller to change ISRs, and to end this broker's leaderships and memberships in ISRs.
 
-Requests are collected while another one is in progress, so load makes requests larger, not more frequent.
-Each change names the partition epoch on which it is based and is refused in any other (rule 12); if it is
-still wanted then, it is requested again. Only the leadership or membership that existed at the time of the
-call is given up: a later one is kept.
+- Changes are collected while a request is in progress, so load makes requests larger, not more frequent.
+- Each change names the partition epoch on which it is based, and is refused in any other (rule 12). If the
+  change is still wanted then, it is requested again.
+- Only the leadership or membership that existed at the time of the call is given up. A later one is kept.
+
+Leaders ask for changes of the ISR, through `partition`. Resignations come from the parts that deal with bad
+disks and damaged logs, such as `replica_repair`.
 """
 
 from __future__ import annotations
@@ -50,11 +53,12 @@ CHANGES_MAX: Final = 2000
 """The number of partitions in one request, which must fit into one entry of the metadata log."""
 
 _REFUSED: Final = (FencedEpoch, InvalidRequest, InvalidUpdateVersion)
+"""The errors that show that a request was not applied. After any other, its outcome is unknown."""
 
 
 class _Resignation(NamedTuple):
-    """What a replica gives up: the leadership of that leader epoch, or, if it `leaves`, also the membership
-    in the ISR and the ELR that it had in that partition epoch.
+    """What a replica gives up: its leadership of `leader_epoch`. If it `leaves`, it also gives up the
+    membership in the ISR and the ELR that it had in `partition_epoch`.
     """
 
     leaves: bool
@@ -66,8 +70,10 @@ class _Resignation(NamedTuple):
         (rule 12). `floor` is the greatest one that the metadata have had for this replica.
         """
         if self.leaves:
-            return max(floor, dict(state.floors).get(me.broker_id, 0)) > self.partition_epoch
-        return (state.leader, state.leader_epoch) != (me.broker_id, self.leader_epoch)
+            floor_now = dict(state.floors).get(me.broker_id, 0)
+            return max(floor, floor_now) > self.partition_epoch
+        still_leads = state.leader == me.broker_id and state.leader_epoch == self.leader_epoch
+        return not still_leads
 
 
 class Requests:
@@ -79,7 +85,8 @@ class Requests:
         """
         self._metadata = metadata
         self._view = view
-        # The requested changes, one for each partition; at most the partitions of this broker.
+        # What is to be requested, at most once for each partition of this broker: new ISRs, resignations, and
+        # leaderships to get back, each with the partition epoch in which the partition is offline.
         self._wanted: dict[Partition, WantedIsr] = {}
         self._given_up: dict[Partition, _Resignation] = {}
         self._returning: dict[Partition, int] = {}
@@ -108,10 +115,11 @@ class Requests:
         self._wake.set()
 
     def _queue_resignation(self, partition: Partition, resignation: _Resignation) -> None:
-        before = self._given_up.get(partition)
-        if partition.state is not State.CLOSED and (
-            before is None or resignation.leaves or not before.leaves
-        ):
+        if partition.state is State.CLOSED:
+            return
+        queued = self._given_up.get(partition)
+        is_leaving_queued = queued is not None and queued.leaves
+        if resignation.leaves or not is_leaving_queued:  # a mere resignation does not replace leaving
             self._given_up[partition] = resignation
 
     def forget(self, partition: Partition) -> None:
@@ -123,9 +131,11 @@ class Requests:
     async def run(self) -> None:
         """Send requests until cancelled."""
         while True:
-            has_requests = bool(self._given_up or self._returning)
+            # These two kinds are repeated from here. A leader repeats its change of the ISR by itself.
+            must_repeat = bool(self._given_up or self._returning)
+            timeout = REQUEST_BACKOFF.fixed_s if must_repeat else None
             with suppress(TimeoutError):
-                async with asyncio.timeout(REQUEST_BACKOFF.fixed_s if has_requests else None):
+                async with asyncio.timeout(timeout):
                     await self._wake.wait()
             self._wake.clear()
             me = self._view.me()
@@ -137,16 +147,17 @@ class Requests:
             await self._request_leadership_back(me)
 
     async def _request_leadership_back(self, me: Member) -> None:
-        for partition, seen in list(self._returning.items()):
+        for partition, partition_epoch in list(self._returning.items()):
             state = state_in(self._metadata.image, partition.key)
-            log = partition.log
-            if state is None or state.partition_epoch != seen or log is None or log.corruption is not None:
+            is_same_epoch = state is not None and state.partition_epoch == partition_epoch
+            is_log_whole = partition.log is not None and partition.log.corruption is None
+            if not is_same_epoch or not is_log_whole:
                 del self._returning[partition]
-        # Only an unclean election ends the offline state. Nothing is lost here: this replica is the last
-        # eligible one.
+        # Only an unclean election ends the offline state. Nothing is lost by it here, since this replica is
+        # the last eligible one.
         elections = tuple(
-            Election(*partition.key, me.broker_id, seen, ElectionKind.UNCLEAN)
-            for partition, seen in list(self._returning.items())[:CHANGES_MAX]
+            Election(*partition.key, me.broker_id, partition_epoch, ElectionKind.UNCLEAN)
+            for partition, partition_epoch in list(self._returning.items())[:CHANGES_MAX]
         )
         if elections:
             try:
@@ -176,13 +187,15 @@ class Requests:
         try:
             refused = await self._metadata.propose(AlterPartitions(*me, changes), ALTER_SECONDS_MAX)
         except MillpondError as error:
-            outcome = AlterOutcome.REFUSED if isinstance(error, _REFUSED) else AlterOutcome.UNKNOWN
+            outcome = AlterOutcome.UNKNOWN
+            if isinstance(error, _REFUSED):
+                outcome = AlterOutcome.REFUSED
             event(_log, logging.INFO, "isr_not_altered", partitions=len(changes), error=str(error))
             for partition, isr in wanted:
                 partition.altered(isr, outcome)
             return
         assert isinstance(refused, tuple), "the result lists the refused items"
-        outcomes = dict(map(_position_and_outcome, refused))
+        outcomes = {item.position: _outcome_of(item) for item in refused}
         for position, (partition, isr) in enumerate(wanted):
             partition.altered(isr, outcomes.get(position, AlterOutcome.ACCEPTED))
 
@@ -194,8 +207,7 @@ class Requests:
             del self._given_up[partition]  # first, so that a new request in the meantime is kept
             state = state_in(image, partition.key)
             if state is not None and not resignation.is_applied(state, me, partition.floor):
-                seen = state.partition_epoch
-                items.append(GiveUp(partition.topic_id, partition.name.partition, seen, resignation.leaves))
+                items.append(GiveUp(*partition.key, state.partition_epoch, resignation.leaves))
                 asked.append((partition, resignation))
         if not items:
             return
@@ -211,11 +223,11 @@ class Requests:
             self._queue_resignation(*asked[position])
 
 
-def _position_and_outcome(item: RefusedItem) -> tuple[int, AlterOutcome]:
+def _outcome_of(item: RefusedItem) -> AlterOutcome:
     match item.refused.error:
         case IneligibleReplica():
-            return item.position, AlterOutcome.INELIGIBLE
+            return AlterOutcome.INELIGIBLE
         case InternalError():
-            return item.position, AlterOutcome.UNKNOWN
+            return AlterOutcome.UNKNOWN
         case _:
-            return item.position, AlterOutcome.REFUSED
+            return AlterOutcome.REFUSED

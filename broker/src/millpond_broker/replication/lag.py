@@ -1,4 +1,12 @@
-"""How far readers are behind in the partitions that this broker leads (rule G8)."""
+"""Measures how far readers are behind in the partitions that this broker leads (rule G8).
+
+A lag has two parts. The number of records is counted without a read, and leaves out transaction markers and
+aborted records. The timestamp of the first unread record takes a read of its batch. So callers first ask
+`preload_for_lag` or `is_cached_for_lag`, and the event loop does not wait for the disk (rule 70).
+
+The callers are `groups/lag.py`, `cluster/peer_requests.py`, `broker.py`, `serving/fetch.py`, and the modules
+of `queues/` that count backlogs.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +21,8 @@ from millpond.wire.batch import decode_times
 from millpond.wire.errors import CorruptBatch, MillpondError
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.replication.leader import Leader
-from millpond_broker.replication.partition import Partition
+from millpond_broker.core.transactions.log import LogTransactions
+from millpond_broker.replication.partition import Key, Partition
 from millpond_broker.replication.preloader import Wake
 from millpond_broker.replication.replica_manager import ReplicaManager
 
@@ -32,7 +41,9 @@ KNOWN_MAX: Final = 10_000
 def hidden_offset_counter(partition: Partition) -> Callable[[int, int], int]:
     """Return a function that counts the offsets in a range that readers do not see. See `LogTransactions`."""
     log = partition.log
-    return _count_nothing if log is None else log.producers.transactions.count_hidden
+    if log is None:
+        return _count_nothing
+    return log.producers.transactions.count_hidden
 
 
 def _count_nothing(_start: int, _end: int) -> int:
@@ -46,12 +57,42 @@ class _TimestampRun(NamedTuple):
     end: int
     timestamp: int
 
+    def covers(self, offset: int) -> bool:
+        return self.start <= offset < self.end
+
+
+class _CachedRun(NamedTuple):
+    """A run, with the leadership in which it was read. Under another leader, the records may differ."""
+
+    leader: Leader[Any] | None
+    run: _TimestampRun | None
+
+
+_NOTHING_CACHED: Final = _CachedRun(None, None)
+
+
+class Waiting(NamedTuple):
+    """The records that a reader has yet to read."""
+
+    age_ms: int
+    """The age of the first of them; 0 if there is none."""
+    records: int
+    first_offset: int
+    """There is no such record before this offset."""
+
+
+def _transactions_of(partition: Partition) -> LogTransactions:
+    """Return what the leader's log knows of transactions. Raises as `Partition.leading`."""
+    log, _ = partition.leading()
+    return log.producers.transactions
+
 
 def lag_at(partition: Partition, next_offset: int) -> Lag:
     """Return the lag of a reader that continues at this offset, or at the log start if that is later. Raises
     as `Partition.offsets` and `Partition.read`.
     """
-    return _lag_at(partition, next_offset, None)[0]
+    lag, _ = _lag_at(partition, next_offset, None)
+    return lag
 
 
 async def preload_for_lag(partition: Partition, next_offset: int) -> None:
@@ -69,18 +110,25 @@ def is_cached_for_lag(partition: Partition, next_offset: int, wake: Wake) -> boo
 
 
 def _offsets_read_for_lag(partition: Partition, next_offset: int) -> Iterator[int]:
-    """Yield each offset that `lag_at` may read. The batch there is read only after that, to find the next."""
+    """Yield each offset that `lag_at` may read. The caller preloads an offset before it asks for the next,
+    since finding the next one reads the batch there.
+    """
     offset = first_visible(partition, next_offset)
-    with suppress(MillpondError):  # `lag_at` meets it too
+    with suppress(MillpondError):  # `lag_at` meets the same error, and raises it
         for _ in range(PASSED_MAX):
             yield offset
-            if partition.is_recent(offset) or not (stored := partition.read(offset, 1)):
+            if partition.is_recent(offset):
+                return
+            stored = partition.read(offset, 1)
+            if not stored:
                 return
             header = stored[0].batch.header
-            is_aborted = partition.leading()[0].producers.transactions.is_aborted(header)
+            is_aborted = _transactions_of(partition).is_aborted(header)
             has_records = header.record_count > 0 and not is_aborted
+            # Compaction may have removed the batch's records from `offset` on, unless it is whole.
             is_whole = header.record_count == header.next_offset - header.base_offset
-            if has_records and (is_whole or offset <= header.base_offset):
+            has_records_from_offset = is_whole or offset <= header.base_offset
+            if has_records and has_records_from_offset:
                 return
             offset = header.next_offset
 
@@ -91,28 +139,33 @@ def first_visible(partition: Partition, offset: int) -> int:
         return offset
     offset = max(offset, log.log_start)
     end = partition.high_watermark
-    count = partial(log.producers.transactions.count_records, offset)
-    return offset if count(offset + 1) else offset + bisect_left(range(offset + 1, end + 1), 1, key=count)
+    records_before = partial(log.producers.transactions.count_records, offset)
+    if records_before(offset + 1):
+        return offset
+    # Find the least end of a range from `offset` on that has a record. That record is the range's last.
+    return offset + bisect_left(range(offset + 1, end + 1), 1, key=records_before)
 
 
 def _lag_at(
     partition: Partition, next_offset: int, known: _TimestampRun | None
 ) -> tuple[Lag, _TimestampRun | None]:
+    """Return the lag, and a run for a later call. If the `known` run covers the offset, nothing is read."""
     bounds, _ = partition.offsets(None)
     offset = max(next_offset, bounds.log_start)
-    records = partition.leading()[0].producers.transactions.count_records(offset, bounds.high_watermark)
+    records = _transactions_of(partition).count_records(offset, bounds.high_watermark)
     if not records:
         return Lag(0, None), known
-    if known is None or not known.start <= offset < known.end:
+    if known is None or not known.covers(offset):
         _, known = _first_record(partition, offset)
-    return Lag(records, None if known is None else known.timestamp), known
+    timestamp = None if known is None else known.timestamp
+    return Lag(records, timestamp), known
 
 
 def _first_record(partition: Partition, offset: int) -> tuple[int, _TimestampRun | None]:
     """Return the offset of the first record from `offset` on, and the run of records known to share its
     timestamp. If no record is found, return the offset that the search has reached, and None.
     """
-    transactions = partition.leading()[0].producers.transactions
+    transactions = _transactions_of(partition)
     decoded = 0
     offset = first_visible(partition, offset)
     for _ in range(PASSED_MAX):
@@ -121,7 +174,8 @@ def _first_record(partition: Partition, offset: int) -> tuple[int, _TimestampRun
             if not header.record_count or transactions.is_aborted(header):
                 offset = header.next_offset
                 continue
-            if (decoded := decoded + 1) > BATCHES_MAX:
+            decoded += 1
+            if decoded > BATCHES_MAX:
                 return offset, None
             try:
                 timestamps, offsets = decode_times(stored.batch)
@@ -129,8 +183,8 @@ def _first_record(partition: Partition, offset: int) -> tuple[int, _TimestampRun
                 return offset, _TimestampRun(offset, header.next_offset, header.base_timestamp)
             first = bisect_left(offsets, offset)
             if first < len(offsets):
-                is_same = min(timestamps) == max(timestamps)
-                end = header.next_offset if is_same else offset + 1
+                has_one_timestamp = min(timestamps) == max(timestamps)
+                end = header.next_offset if has_one_timestamp else offset + 1
                 return offsets[first], _TimestampRun(offset, end, timestamps[first])
             offset = header.next_offset
     return offset, None
@@ -142,20 +196,20 @@ class Counter:
     def __init__(self, partition: Partition, now_ms: int) -> None:
         self._partition = partition
         self._now_ms = now_ms
-        self._transactions = partition.leading()[0].producers.transactions
+        self._transactions = _transactions_of(partition)
         self._bounds = partition.bounds()
 
-    def waiting(self, next_offset: int) -> tuple[int, int, int]:
-        """Return the age in ms of the first record from this offset on, the number of records, and the offset
-        before which there is none.
-        """
+    def waiting(self, next_offset: int) -> Waiting:
+        """Describe the records from this offset on."""
         offset = max(next_offset, self._bounds.log_start)
         end = self._bounds.high_watermark
-        if not (records := self._transactions.count_records(offset, end)):
-            return 0, 0, max(offset, end)
-        first, known = _first_record(self._partition, offset)
-        lag = Lag(records, None if known is None else known.timestamp)
-        return round(lag.seconds(self._now_ms) * 1000), records, first
+        records = self._transactions.count_records(offset, end)
+        if not records:
+            return Waiting(0, 0, max(offset, end))
+        first_offset, run = _first_record(self._partition, offset)
+        timestamp = None if run is None else run.timestamp
+        age_ms = round(Lag(records, timestamp).seconds(self._now_ms) * 1000)
+        return Waiting(age_ms, records, first_offset)
 
     def held(self) -> int:
         """Return how many records consumers cannot read yet because an open transaction precedes them."""
@@ -175,29 +229,32 @@ class LagReader:
 
     def __init__(self, partitions: ReplicaManager) -> None:
         self._partitions = partitions
-        self._known: dict[tuple[bytes, int], tuple[Leader[Any], _TimestampRun | None]] = {}
-        """The cached timestamps, each with the leadership in which it was read: under another leader the
-        records may differ.
-        """
+        self._cached: dict[Key, _CachedRun] = {}
 
     async def lags_at(self, positions: Sequence[ReadPosition]) -> list[Lag | None]:
         """Return the lag at each position; None where this broker does not know it."""
-        found: list[Lag | None] = []
-        for topic_id, number, committed, leader_epoch in positions:
+        lags: list[Lag | None] = []
+        for position in positions:
             try:
-                partition = self._partitions.find(topic_id, number)
-                partition.note_lag_asked()
-                next_offset = partition.resumed_at(committed, leader_epoch)
-                before, known = self._known.get((topic_id, number), (None, None))
-                if before is not partition.leader or not (known and known.start <= next_offset < known.end):
-                    await preload_for_lag(partition, next_offset)
-                _, leader = partition.leading()
-                lag, known = _lag_at(partition, next_offset, known if before is leader else None)
-                if len(self._known) >= KNOWN_MAX:
-                    self._known.clear()
-                self._known[topic_id, number] = leader, known
-                found.append(lag)
+                lags.append(await self._lag_at(position))
             except MillpondError:  # this broker no longer leads the partition, or the log has a problem
-                found.append(None)
+                lags.append(None)
             await asyncio.sleep(0)  # this may have decoded a batch: let other tasks run
-        return found
+        return lags
+
+    async def _lag_at(self, position: ReadPosition) -> Lag:
+        topic_id, number, committed, leader_epoch = position
+        partition = self._partitions.find(topic_id, number)
+        partition.note_lag_asked()
+        next_offset = partition.resumed_at(committed, leader_epoch)
+        cached = self._cached.get(partition.key, _NOTHING_CACHED)
+        is_covered = cached.run is not None and cached.run.covers(next_offset)
+        if cached.leader is not partition.leader or not is_covered:
+            await preload_for_lag(partition, next_offset)
+        _, leader = partition.leading()  # after the wait, in which the leadership may have changed
+        known = cached.run if cached.leader is leader else None
+        lag, run = _lag_at(partition, next_offset, known)
+        if len(self._cached) >= KNOWN_MAX:
+            self._cached.clear()
+        self._cached[partition.key] = _CachedRun(leader, run)
+        return lag

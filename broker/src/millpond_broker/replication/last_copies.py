@@ -7,7 +7,10 @@ each passes through here first:
     before_drop    the partition was moved away, and its log is deleted
     rescue_for     a damaged log was copied anew, and its old segments are deleted
 
-Records are read from the files, so it does not matter whether the log is damaged or could be opened.
+The records go to files in `set-aside/`, which are reported until an administrator removes them. They are read
+from the log's files, so it does not matter whether the log is damaged or could be opened.
+
+`log_tasks` calls the first two methods, and `upkeep` the third.
 """
 
 from __future__ import annotations
@@ -45,9 +48,12 @@ FETCH_BACKOFF: Final = Backoff.fixed(0.5)
 
 
 def known_in(partition: Partition, log: Log | None) -> int:
-    """Return the latest epoch whose leader is known to have had all that is committed in this replica."""
-    last_epoch = None if log is None else log.last_epoch
-    return max(partition.known_in_epoch, -1 if last_epoch is None else last_epoch)
+    """Return the latest leader epoch whose leader is known to have had all of this replica's committed
+    records: one in which the replica has led or followed, or that of its last batch. -1 if there is none.
+    """
+    if log is None or log.last_epoch is None:
+        return partition.known_in_epoch
+    return max(partition.known_in_epoch, log.last_epoch)
 
 
 class LastCopies:
@@ -71,7 +77,9 @@ class LastCopies:
         """The files in `set-aside`, and the logs that stay because their records could not be copied."""
         self._kept_logs: set[Path] = set()
         self._has_rescued = False
-        """Whether `rescue_for` has ever written a file. It runs in another thread."""
+        """Whether a callback from `rescue_for` has ever written a file. That callback runs in another thread,
+        so it leaves `paths` to `refresh_paths`.
+        """
 
     def read_directory(self) -> None:
         """Find the files of earlier starts. It blocks. Raises OSError."""
@@ -80,17 +88,18 @@ class LastCopies:
     async def refresh_paths(self, *, has_journal_damage: bool) -> None:
         """Drop the `paths` that an administrator has removed, and add those that other threads have made."""
         known = self.paths
-        if not (known or has_journal_damage or self._has_rescued):
+        may_have_new_files = has_journal_damage or self._has_rescued
+        if not known and not may_have_new_files:
             return
         kept_logs = list(self._kept_logs)
 
         def existing() -> list[Path]:
             return [*copies_in(self._files, self._data_dir), *filter(self._files.exists, kept_logs)]
 
-        with suppress(OSError):  # the next round looks again
-            there = await self._disk.run(existing)
+        with suppress(OSError):  # the next round of upkeep tries again
+            on_disk = await self._disk.run(existing)
             added_meanwhile = set(self.paths).difference(known)
-            self.paths = tuple(sorted({*there, *added_meanwhile}))
+            self.paths = tuple(sorted({*on_disk, *added_meanwhile}))
 
     def note_opened(self, directory: Path) -> None:
         """Note that a log is in use again, if it had to stay after a move."""
@@ -108,8 +117,10 @@ class LastCopies:
     async def before_drop(
         self, partition: Partition, directory: Path, log: Log | None, recovering_epoch: int | None
     ) -> None:
-        """Copy what the remaining replicas may lack. After an ordinary move that is nothing, and nobody is
-        asked. Raises OSError and UnsupportedFormat; the directory must stay then.
+        """Copy the records that the remaining replicas may lack, before the log is deleted.
+
+        That takes an election in doubt, whose epoch is `recovering_epoch`. After an ordinary move, nothing is
+        copied and nobody is asked. Raises OSError and UnsupportedFormat; the directory must stay then.
         """
         if recovering_epoch is None:
             return
@@ -138,7 +149,9 @@ class LastCopies:
             raise
 
     def rescue_for(self, log: Log, recovering_epoch: int | None) -> Rescue | None:
-        """Return what must be called before an old segment of a log that was copied anew is deleted."""
+        """For a damaged log that was copied anew: return the callback that must get each old segment before
+        that is deleted. Return None if the partition has had no election in doubt.
+        """
         if recovering_epoch is None:
             return None
 
@@ -157,20 +170,23 @@ class LastCopies:
             fetched = await self._fetch(key, offset)
             if fetched is None:
                 break
-            # An epoch has one leader, which gives out no offset twice (rule 12).
-            epoch = parse_header(fetched.framed, FRAME_BYTES).leader_epoch if fetched.framed else -1
+            # The same offset from the same epoch is the same batch: an epoch has one leader, which gives out
+            # no offset twice (rule 12).
+            epoch = -1
+            if fetched.framed:
+                epoch = parse_header(fetched.framed, FRAME_BYTES).leader_epoch
             search.answered(offset, is_shared=epoch == log.epochs.at(offset))
         return search.shared_end
 
     async def _fetch(self, key: Key, offset: int) -> FetchedBatches | None:
+        """Ask the replicas in sync, in turn, for the batches at an offset. Return None if none answers."""
         for attempt in range(ATTEMPTS_MAX):
             sources = self._in_sync(key)
             if not sources:
                 break
+            source = sources[attempt % len(sources)]
             try:
-                return FetchedBatches.decode(
-                    await self._others.ask(sources[attempt % len(sources)], ReplicaFetch(*key, offset))
-                )
+                return FetchedBatches.decode(await self._others.ask(source, ReplicaFetch(*key, offset)))
             except MillpondError:
                 await asyncio.sleep(FETCH_BACKOFF.fixed_s)
         return None
@@ -178,7 +194,7 @@ class LastCopies:
     # --- copying, in another thread -------------------------------------------------------------------
 
     def _copy_segments(self, directory: Path, log: Log | None, offset: int) -> Path | None:
-        """Copy a log's records from `offset` on, except aborted ones."""
+        """Copy a log's records from `offset` on, except aborted ones. Return the file, if one was written."""
         near = None
         if log is None:  # the size tells this copy from an earlier one of the partition
             label = f"unopened-{sum(self._files.list(directory).values())}"
@@ -194,15 +210,16 @@ class LastCopies:
             batches = (batch for batch in batches if not is_aborted(batch.header))
         path = set_aside(self._files, self._data_dir, directory, label, batches, offset=offset)
         if path is not None:
-            _report(
-                path, directory, log, from_offset=offset, next_offset=None if log is None else log.log_end
-            )
+            next_offset = None if log is None else log.log_end
+            _report(path, directory, log, from_offset=offset, next_offset=next_offset)
         return path
 
     def _copy_old_segment(
         self, aside: Path, log: Log | None, shared_end: int, recovering_epoch: int
     ) -> Path | None:
-        """Copy the batches from before an election in doubt that the new log lacks below `shared_end`."""
+        """Copy the batches of an old segment that are from before the election in doubt, unless the new log
+        has them below `shared_end`. Return the file, if one was written.
+        """
 
         def may_be_last(header: BatchHeader) -> bool:
             if not predates_doubt(header.leader_epoch, recovering_epoch):
@@ -212,6 +229,7 @@ class LastCopies:
             return log.epochs.at(header.base_offset) != header.leader_epoch
 
         batches = (batch for batch in intact_batches(self._files, [aside]) if may_be_last(batch.header))
+        # The name of an old segment begins with its offsets, and ends with the log's count of truncations.
         first_offset, next_offset, *_, truncations = map(int, aside.stem.split("-"))
         label = f"{first_offset}-{next_offset}-damaged-{truncations}"
         path = set_aside(self._files, self._data_dir, aside.parent, label, batches)

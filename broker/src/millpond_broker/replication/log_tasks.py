@@ -1,6 +1,12 @@
-"""Operations on logs that run in other threads: opening, truncating, emptying and deleting them.
+"""Runs the operations on logs that block, in other threads: opening, truncating, emptying, closing, deleting.
 
-While an operation is running, `Partition.log` is None, so nothing else uses the log; it is not synced either.
+- A log has one operation at a time, and at most one more waits for it.
+- While an operation is running, `Partition.log` is None, so nothing else uses the log. Its compaction and its
+  sync have ended before.
+- The inventory, which lists the logs that should exist, is kept here too.
+
+`roles`, `replica_repair`, `segment_repairer` and `replica_manager` ask for operations. `replica_manager` is
+told when each has ended.
 """
 
 from __future__ import annotations
@@ -122,7 +128,9 @@ class LogWork:
         self.last_copies: Final = last_copies
 
     def ask(self, partition: Partition, work: Work) -> None:
-        """Schedule an operation. It replaces one for the same partition that has not begun yet."""
+        """Schedule an operation. It replaces one for the same partition that has not begun yet, unless that
+        is a `Delete`.
+        """
         if not isinstance(self._due.get(partition), Delete):
             self._due[partition] = work
             self._wake.set()
@@ -147,11 +155,17 @@ class LogWork:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            # Skip partitions with a running operation; the worker that runs it also takes the next one.
-            while (
-                partition := next((one for one in self._due if one not in self._under_way), None)
-            ) is not None:
+            while (partition := self._next_due()) is not None:
                 await self._run_and_report(partition, self._due.pop(partition))
+
+    def _next_due(self) -> Partition | None:
+        """Return the first partition whose operation can begin. One with a running operation is passed over,
+        since the worker that runs it also takes its next.
+        """
+        for partition in self._due:
+            if partition not in self._under_way:
+                return partition
+        return None
 
     @property
     def inventory(self) -> Inventory:
@@ -170,19 +184,19 @@ class LogWork:
         return await self._disk.run(read)
 
     async def record_log_ends(self, partitions: Iterable[Partition]) -> None:
-        """Record in the inventory where these logs end and which losses are still to be reported. The timing
-        does not matter.
+        """Record in the inventory where these logs end, and which losses are still to be reported. A later
+        start judges by these ends how much a missing log had. They may be out of date, so the timing of this
+        call does not matter.
         """
         inventory = self.inventory
         for partition in partitions:
             log = partition.log
-            if (
-                log is None
-                or log.failure is not None
-                or log.corruption is not None
-                or log.is_skipping
-                or partition.damage.missing is not None
-            ):
+            if log is None:
+                continue
+            # The end of such a log may be less than the one that the inventory has to remember.
+            is_broken = log.failure is not None or log.corruption is not None
+            lacks_records = log.is_skipping or partition.damage.missing is not None
+            if is_broken or lacks_records:
                 continue
             inventory.note(log.directory.name, inventory_entry_of(log))
             if inventory.lost(log.directory.name) != partition.damage.lost_records:
@@ -212,52 +226,63 @@ class LogWork:
     async def _for_each_partition(
         self, partitions: Iterable[Partition], call: Callable[[Partition], Coroutine[None, None, None]]
     ) -> None:
-        left = iter(partitions)
+        """Await `call` for each partition, with up to `at_once` calls at a time."""
+        remaining = iter(partitions)  # shared, so that each partition is taken by one task
 
-        async def some() -> None:
-            for partition in left:
+        async def work_through() -> None:
+            for partition in remaining:
                 await call(partition)
 
         async with asyncio.TaskGroup() as tasks:
             for _ in range(self._at_once):
-                tasks.create_task(some())
+                tasks.create_task(work_through())
 
     async def _run_and_report(self, partition: Partition, work: Work) -> None:
         assert partition not in self._under_way, "operations on one log do not overlap"
         self._under_way.add(partition)
         try:
             log = partition.log
-            may_be_gone = isinstance(work, Reopen) or (isinstance(work, Clear) and partition.damage.is_gone)
-            if may_be_gone and log is not None and await self._is_gone(partition, log):
-                work = Open(log.options)
-                partition.log = None
+            clears_removed_log = isinstance(work, Clear) and partition.damage.is_gone
+            may_be_gone = isinstance(work, Reopen) or clears_removed_log
+            if log is not None and may_be_gone:
+                is_abandoned = await self._abandon_if_gone(partition, log)
+                if is_abandoned:
+                    work = Open(log.options)
+                    partition.log = None
             await self._run_task(partition, work)
         except MillpondError as error:
             event(_log, logging.ERROR, "log_work_failed", log=str(partition.name), error=str(error))
             partition.fail(error)
         finally:
             self._under_way.discard(partition)
-        if (log := partition.log) is not None and log.failure is None and log.is_dirty:
-            # Requests for a sync were dropped meanwhile; without a new one, the rest might never become
-            # durable.
-            self._syncer.request(partition)
-        if log is not None:
-            log.postponed.on_added = partial(self.background_writer.request, partition)
-            if log.postponed.added or partition.following is not None:
-                self.background_writer.request(partition)
+        if partition.log is not None:
+            self._resume_writes(partition, partition.log)
         self._done(partition, work)
 
-    async def _is_gone(self, partition: Partition, log: Log) -> bool:
-        """Whether the files of a failed log were removed. The first time, this is only recorded, because the
-        replica may have to leave the ISR first. The next time, the log is closed so that it can be opened
-        from what is left.
+    def _resume_writes(self, partition: Partition, log: Log) -> None:
+        """Ask again for the syncs and postponed writes of a log. Requests were dropped while an operation had
+        the log, so its last bytes might otherwise never become durable.
+        """
+        if log.failure is None and log.is_dirty:
+            self._syncer.request(partition)
+        log.postponed.on_added = partial(self.background_writer.request, partition)
+        # A follower may be waiting to hear that the writes are done.
+        if log.postponed.added or partition.following is not None:
+            self.background_writer.request(partition)
+
+    async def _abandon_if_gone(self, partition: Partition, log: Log) -> bool:
+        """Deal with a failed log whose files may have been removed. Return whether the log was abandoned, and
+        has to be opened from what is left.
+
+        The call that finds the files gone only records that, because the replica may have to leave the ISR
+        first. The next call abandons the log.
         """
         await self._syncer.forget(partition)
         if not partition.damage.is_gone:
             partition.damage.is_gone = await self._disk.run(log.is_gone)
             if partition.damage.is_gone:
                 event(_log, logging.ERROR, "log_was_removed", log=str(log.directory), log_end=log.log_end)
-                partition.damage.reopened_at = float("-inf")
+                partition.damage.reopened_at = float("-inf")  # so that the next attempt need not wait
             return False
         known = KnownEnd(log.log_start, log.log_end, log.cuts)
         self.inventory.note(log.directory.name, known, is_exact=True)
@@ -279,8 +304,12 @@ class LogWork:
             partition.log = None
             await self._delete(partition, log, work)
             return
-        if log is None or (isinstance(work, Reopen) and (log.failure is None or partition.damage.is_gone)):
-            return  # the log could not be opened, or the operation was requested twice
+        if log is None:
+            return  # it could not be opened
+        if isinstance(work, Reopen):
+            was_requested_twice = log.failure is None
+            if was_requested_twice or partition.damage.is_gone:
+                return
         partition.log = None
         await self._release_from_journal(partition, log)
         if isinstance(work, SkipMissing):
@@ -291,9 +320,10 @@ class LogWork:
             return
         cuts_committed = isinstance(work, Truncate) and work.offset < log.high_watermark
         if cuts_committed and log.options.compaction is not None:
-            # After an unclean election. The records to truncate may have replaced older ones that this log
-            # has compacted away, and that the leader still has. The logs may also diverge before this offset,
-            # which only a further round would show, so all that is removed is set aside (rule 5).
+            # This happens after an election in doubt. The records to truncate may have replaced older ones
+            # that this log has compacted away, and that the leader still has. So the log is emptied and
+            # copied anew. The logs may also diverge before this offset, which only a further round would
+            # show, so all records are set aside (rule 5).
             work = Clear(log.log_start, sets_aside=True)
         try:
             if isinstance(work, Truncate | Clear) and work.sets_aside:
@@ -311,7 +341,9 @@ class LogWork:
             partition.log = log
 
     async def _release_from_journal(self, partition: Partition, log: Log) -> None:
-        """Let the files of a log change (rule 72). If this raises, the partition has its log back."""
+        """Have the journal write back its copies of a log, which must precede any change but an append (rule
+        72). If this raises, the partition has its log back.
+        """
         if not self._syncer.journal.holds(log.directory):
             return
         try:
@@ -327,44 +359,47 @@ class LogWork:
         await self.last_copies.refresh_paths(has_journal_damage=self._syncer.journal.has_found_damage)
 
     async def _open(self, partition: Partition, options: LogOptions) -> None:
-        where = self.directory_of(partition)
+        directory = self.directory_of(partition)
         name = partition.name
-        self.last_copies.note_opened(where)
-        # The result is kept here, so that a log is closed properly even if this task is cancelled.
+        self.last_copies.note_opened(directory)
+        # The thread leaves its result here, so that the partition gets the log even if this task is
+        # cancelled. `close_all` then closes the log properly.
         opened: list[tuple[Log, Missing | None]] = []
 
-        def release(log: Log | None) -> None:
+        def release_from_journal(log: Log | None) -> None:
             try:
-                self._syncer.journal.release_to_open(where)
+                self._syncer.journal.release_to_open(directory)
             except OSError as error:
                 if log is not None:
                     log.abandon()
-                raise StorageFailed(path=str(where), reason=str(error)) from error
+                raise StorageFailed(path=str(directory), reason=str(error)) from error
 
-        def open_it() -> None:
-            release(None)
-            found = open_log(self._files, self.inventory, where, name, options)
-            release(found[0])
-            opened.append(found)
-            opened[0][0].read_ahead()
+        def open_in_thread() -> None:
+            release_from_journal(None)
+            log, missing = open_log(self._files, self.inventory, directory, name, options)
+            release_from_journal(log)  # again, since recovery may have cut the log before the copies
+            opened.append((log, missing))
+            log.read_ahead()
 
         try:
-            await self._disk.run(open_it)
+            await self._disk.run(open_in_thread)
         finally:
             if opened:
-                partition.opened(opened[0][0])
-                partition.damage.missing = opened[0][1]
+                [(log, missing)] = opened
+                partition.opened(log)
+                partition.damage.missing = missing
                 partition.damage.is_gone = False
-                partition.damage.lost_records = self.inventory.lost(where.name)
-        report = opened[0][0].recovery
-        if (missing := partition.damage.missing) is not None:
-            event(_log, logging.WARNING, "log_incomplete", log=str(where), **missing.lost._asdict())
+                partition.damage.lost_records = self.inventory.lost(directory.name)
+        [(log, missing)] = opened
+        report = log.recovery
+        if missing is not None:
+            event(_log, logging.WARNING, "log_incomplete", log=str(directory), **missing.lost._asdict())
         if report.cut_bytes or report.corruption is not None:
             event(
                 _log,
                 logging.WARNING,
                 "log_recovered",
-                log=str(where),
+                log=str(directory),
                 verified_bytes=report.verified_bytes,
                 cut_bytes=report.cut_bytes,
                 cut_offset=report.cut_offset,
@@ -392,10 +427,11 @@ class LogWork:
                 )
         await self._open(partition, log.options)
         assert partition.log is not None, "it was opened"
-        partition.damage.has_lost |= partition.log.corruption is None and partition.log.log_end < log.log_end
+        if partition.log.corruption is None and partition.log.log_end < log.log_end:
+            partition.damage.has_lost = True  # the repaired log is intact, but shorter
 
     async def _skip_missing_records(self, partition: Partition, log: Log) -> None:
-        opened: list[Log] = []
+        opened: list[Log] = []  # as in `_open`
         try:
             await self._disk.run(
                 lambda: opened.append(go_on(self._files, self.inventory, log, partition.damage.missing))
@@ -415,11 +451,11 @@ class LogWork:
         return self._directory.log_directory(partition.name, partition.topic_id.hex())
 
     async def _delete(self, partition: Partition, log: Log | None, work: Delete) -> None:
-        where = self.directory_of(partition)
+        directory = self.directory_of(partition)
         try:
-            await self.last_copies.before_drop(partition, where, log, work.recovering_epoch)
+            await self.last_copies.before_drop(partition, directory, log, work.recovering_epoch)
         except (OSError, UnsupportedFormat) as error:  # the next start tries again
-            event(_log, logging.ERROR, "log_not_removed", log=str(where), error=str(error))
+            event(_log, logging.ERROR, "log_not_removed", log=str(directory), error=str(error))
             may_remove = False
         except BaseException:  # of any kind; re-raised
             partition.log = log  # `close_all` closes its files
@@ -429,11 +465,11 @@ class LogWork:
         if log is not None:
             await self._disk.run(log.abandon)  # it waits for a postponed write that is under way
         if may_remove:
-            await self._remove_log_directory(where)
+            await self._remove_log_directory(directory)
 
     async def close_all(self, partitions: Mapping[Partition, int | None]) -> None:
-        """Close the logs. Each becomes durable and is marked as complete under its broker epoch; None leaves
-        a log as it is. `run` must have ended.
+        """Close the logs. Each becomes durable, and is marked as closed cleanly in the broker epoch that
+        `partitions` has for it. With None instead of an epoch, it is left as it is. `run` must have ended.
         """
         await self._for_each_partition(
             partitions, lambda partition: self._close(partition, partitions[partition])
@@ -475,8 +511,11 @@ class LogWork:
             event(_log, logging.ERROR, "log_not_closed", log=str(log.directory), error=str(error))
 
     async def remove_orphans(self, is_orphan: Callable[[Key], bool]) -> None:
-        """Delete the logs whose deletion was interrupted. Each is judged when its turn comes, since topics
-        come and go meanwhile. This broker has registered by now, and so reported which logs are missing.
+        """Delete the logs whose deletion was interrupted. `is_orphan` is asked about each when its turn
+        comes, since topics come and go meanwhile.
+
+        This broker has registered by now, and so has reported its missing logs and a damaged journal. That is
+        recorded first, so that the next start does not report them again.
         """
         try:
             await self._disk.run(self.inventory.complete)
@@ -485,21 +524,24 @@ class LogWork:
         except OSError as error:  # the next start checks again
             event(_log, logging.WARNING, "inventory_not_written", error=str(error))
         for name in await self._disk.run(lambda: self._files.list(self._directory.partitions)):
-            found = partition_of(name)
-            if found is not None and is_orphan((bytes.fromhex(found[1]), found[0].partition)):
+            parsed = partition_of(name)
+            if parsed is None:
+                continue
+            (_, number), topic_id = parsed
+            if is_orphan((bytes.fromhex(topic_id), number)):
                 await self._remove_log_directory(self._directory.partitions / name)
 
-    async def _remove_log_directory(self, where: Path) -> None:
+    async def _remove_log_directory(self, directory: Path) -> None:
         def remove() -> None:
-            self._syncer.journal.release_to_delete(where)
-            self.inventory.forget(where.name)
-            remove_log(self._files, where)
+            self._syncer.journal.release_to_delete(directory)
+            self.inventory.forget(directory.name)
+            remove_log(self._files, directory)
 
         try:
-            if self._files.exists(where):
+            if self._files.exists(directory):
                 await self._disk.run(remove)
         except OSError as error:
             # The topic is deleted in any case, and the next start tries again.
-            event(_log, logging.ERROR, "log_not_removed", log=str(where), error=str(error))
+            event(_log, logging.ERROR, "log_not_removed", log=str(directory), error=str(error))
             return
-        event(_log, logging.INFO, "log_removed", log=str(where))
+        event(_log, logging.INFO, "log_removed", log=str(directory))

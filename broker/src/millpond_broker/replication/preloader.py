@@ -63,7 +63,7 @@ class ReadQueue(Protocol):
 
 
 class Preloader:
-    """Loads the cold parts of one partition's log. After a wait, anything may have changed, also the leader."""
+    """Loads the cold parts of one partition's log. After a wait, anything may have changed, even its role."""
 
     def __init__(self, log: Callable[[], Log | None], clock: Clock, reads: ReadQueue) -> None:
         """`log` returns the partition's log, or None while the log must not be touched."""
@@ -224,7 +224,7 @@ class Preloader:
         return log.page_cache.lacks(range(offset, log.log_end), size_bytes, self._now(), ahead_bytes)
 
     def _run_probe(self, probe: _Probe) -> Cold | None:
-        """Return what is cold. A log with any problem counts as cached, so that the read meets the problem."""
+        """Return what is cold. A log with a problem counts as cached, so that the read meets the problem."""
         log = self._log()
         if log is None:
             return None

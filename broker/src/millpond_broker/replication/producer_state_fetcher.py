@@ -2,7 +2,11 @@
 
 A replica whose log begins after a trim or after retention would otherwise take a retry for a new batch. The
 state has two parts, which are fetched one after the other: the producers' last batches, and the idempotency
-keys (rule 71).
+keys (rule 71). Each is fetched in blocks, the latest first. The leader keeps the replica out of the ISR
+meanwhile, until the replica reports its position again.
+
+A fetch begins when a leader's answer says that there is such state (`served`), or in the upkeep
+(`idempotency`). `replica_manager` passes on the requests of other replicas.
 """
 
 from __future__ import annotations
@@ -40,13 +44,17 @@ class _Outcome(Enum):
     """What came of asking the other replicas for one part of the state."""
 
     LACKS_LESS = auto()
+    """This replica has got a block, or no longer lacks what it asked for."""
     NOBODY_HAS_MORE = auto()
+    """All other replicas have answered, and lack the same."""
     UNANSWERED = auto()
     """A replica that may have more has not answered."""
 
 
 class ProducerStateFetcher:
-    """`run` is its task. `sources` returns the other replicas of a partition, in the order to ask them."""
+    """Fetches and serves producer state. `run` is its task. `sources` returns the other replicas of a
+    partition, in the order to ask them.
+    """
 
     def __init__(
         self,
@@ -59,16 +67,20 @@ class ProducerStateFetcher:
         self._disk = disk
         self._clock = clock
         self._sources = sources
-        # A truncation gives a log another table. Each table is due or under way at most once.
+        # The producer tables whose fetch is due or under way. A fetch is for one table, and not for a log,
+        # since a truncation gives the log a new table.
         self._tables: set[Producers] = set()
         self._due: list[tuple[Partition, Log, Producers]] = []
         self._wake = asyncio.Event()
+        # By the source's broker id.
         self._turns: dict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(AT_ONCE))
 
     def served(self, partition: Partition, log: Log, answer: Serving) -> None:
         """Take the leader's word on whether there are producers and keys where this replica lacks them."""
         keys = log.producers.keys
-        do_leaders_say = log.options.postpones_files  # below feature level 11, a leader may not
+        # From feature level 11 on, which `postpones_files` shows, every leader says so if there are any.
+        # Below it, the leader's silence proves nothing.
+        do_leaders_say = log.options.postpones_files
         if answer.has_keys:
             if keys.lacks_below and not keys.is_owed:
                 keys.is_owed = True
@@ -83,7 +95,9 @@ class ProducerStateFetcher:
     def request(self, partition: Partition) -> None:
         """Begin to fetch what a replica lacks, unless that is under way or the feature level is below 11."""
         log = partition.log
-        if log is not None and log.options.postpones_files and log.producers not in self._tables:
+        if log is None or not log.options.postpones_files:
+            return
+        if log.producers not in self._tables:
             self._tables.add(log.producers)
             self._due.append((partition, log, log.producers))
             self._wake.set()
@@ -101,10 +115,13 @@ class ProducerStateFetcher:
         """Fetch and store, until that is done or the replica stops using this table."""
         retries = 0
         lacking_when_saved = None
-        is_awaited = producers.lacks_below > 0  # the leader waits for the batches without a time limit
+        # The leader waits for the producers' batches without a time limit. So it is told as soon as they are
+        # here, if the keys or the snapshot take longer.
+        is_awaited = producers.lacks_below > 0
         while _is_in_use(partition, producers):
             got_batches = producers.lacks_below > 0 and await self._fetch_batches(partition, producers)
-            if is_awaited and not producers.lacks_below and producers.keys.lacks_below:
+            lacks_only_keys = not producers.lacks_below and producers.keys.lacks_below > 0
+            if is_awaited and lacks_only_keys:
                 is_awaited = False
                 _tell_leader(partition)
             got_keys = producers.keys.lacks_below > 0 and await self._fetch_keys(partition, log, producers)
@@ -113,6 +130,8 @@ class ProducerStateFetcher:
                 continue
             if not _is_in_use(partition, producers):
                 break
+
+            # Nothing is left to fetch, or a source has not answered. Store what has come so far.
             lacking = (producers.lacks_below, producers.keys.lacks_below)
             if lacking != lacking_when_saved:
                 lacking_when_saved = lacking
@@ -123,8 +142,11 @@ class ProducerStateFetcher:
                 _tell_leader(partition)
                 break
             pause_s = FETCH_BACKOFF.pause_s(retries)
-            # A snapshot waits for a commit, and with too few replicas in sync that waits for this one.
-            if is_awaited and not producers.lacks_below and pause_s == FETCH_BACKOFF.longest_s:
+            # The snapshot waits for a commit. With too few replicas in sync, that commit waits for this
+            # replica. So after a while, the leader is told without the snapshot.
+            has_waited_long = pause_s == FETCH_BACKOFF.longest_s
+            may_block_commit = is_awaited and not producers.lacks_below
+            if may_block_commit and has_waited_long:
                 is_awaited = False
                 _tell_leader(partition)
             await asyncio.sleep(pause_s)
@@ -177,13 +199,25 @@ class ProducerStateFetcher:
 
     async def serve_fetch(self, partition: Partition | None, asked: ReplicaFetch) -> Coordinated:
         """Answer a `ReplicaFetch` that wants keys or producers."""
-        if partition is not None and partition.log is not None and asked.offset <= partition.high_watermark:
-            following = partition.following
-            if partition.leader is not None or (following and following.state is FollowerState.FOLLOWING):
-                producers = partition.log.producers.frozen()
-                part = producers if asked.wants_producers else producers.keys
-                return Coordinated(await self._disk.run(lambda: part.export_below(asked.offset)))
-        return Coordinated(b"", Refused.of(BrokerNotReady(reason="its replica has not caught up")))
+        log = None if partition is None else _log_to_serve(partition, asked.offset)
+        if log is None:
+            return Coordinated(b"", Refused.of(BrokerNotReady(reason="its replica has not caught up")))
+        producers = log.producers.frozen()  # a copy, which another thread can read
+        part = producers if asked.wants_producers else producers.keys
+        return Coordinated(await self._disk.run(lambda: part.export_below(asked.offset)))
+
+
+def _log_to_serve(partition: Partition, offset: int) -> Log | None:
+    """Return the log if its producer state below this offset may be served. For that, the offset must be
+    committed, and the replica must lead, or have a log that matches the leader's (rule 16).
+    """
+    if offset > partition.high_watermark:
+        return None
+    following = partition.following
+    matches_leader = following is not None and following.state is FollowerState.FOLLOWING
+    if partition.leader is not None or matches_leader:
+        return partition.log
+    return None
 
 
 def _tell_leader(partition: Partition) -> None:
@@ -192,6 +226,9 @@ def _tell_leader(partition: Partition) -> None:
 
 
 def _is_in_use(partition: Partition, producers: Producers) -> bool:
+    """Whether the replica leads or follows with an intact log, which still has this table of producers."""
     log = partition.log
-    is_intact = log is not None and log.producers is producers and not (log.failure or log.corruption)
+    if log is None or log.producers is not producers:
+        return False
+    is_intact = log.failure is None and log.corruption is None
     return is_intact and partition.state in (State.LEADING, State.FOLLOWING)

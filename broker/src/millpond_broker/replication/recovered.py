@@ -1,4 +1,10 @@
-"""What this broker tells the controller about its logs after a stop (rules 15 and 50)."""
+"""Describes this broker's logs for the controller, which needs that to choose a leader after a stop.
+
+`Recovered` goes into the registration, and lists the logs that have lost records (rule 15). `log_report` goes
+into heartbeats while the controller compares the logs of a partition (rules 50 and 51).
+
+The callers are `replica_manager` and `roles`.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +17,7 @@ from millpond_broker.core.cluster.comparison import EPOCHS_MAX, LogReport
 from millpond_broker.core.metadata.commands import TruncationReport
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.replication.partition import Key, Partition
+from millpond_broker.storage.log import Log
 
 
 def partitions_relying_on(image: MetadataImage, broker_id: int) -> Iterator[tuple[Key, TopicImage]]:
@@ -22,20 +29,35 @@ def partitions_relying_on(image: MetadataImage, broker_id: int) -> Iterator[tupl
 
 
 def log_report(partition: Partition, partition_epoch: int) -> LogReport | None:
-    """Return what a replica has, for a comparison; None if its log is not fit to lead."""
+    """Return what a replica has, for a comparison; None if it could not lead with its log."""
     log = partition.log
-    if log is None or log.failure or log.corruption or partition.damage.has_lost:
+    if log is None or partition.damage.has_lost:
         return None
-    if (leader := partition.leader) is not None:
-        end = max(leader.high_watermark, leader.epoch_start)
-        epoch = log.epochs.at(end - 1) if end > log.log_start else None
-        last = () if epoch is None else ((epoch, end),)
-        return LogReport(*partition.key, partition_epoch, log.log_start, end, last, leader.high_watermark)
-    begun = [] if log.last_epoch is None else [at for at in log.epochs.entries() if at[0] <= log.last_epoch]
-    ends = {before[0]: after[1] for before, after in pairwise(begun[-EPOCHS_MAX:])}
-    if log.last_epoch is not None:
-        ends[log.last_epoch] = log.log_end
-    return LogReport(*partition.key, partition_epoch, log.log_start, log.log_end, tuple(ends.items()))
+    if log.failure is not None or log.corruption is not None:
+        return None
+    leader = partition.leader
+    if leader is None:
+        return LogReport(*partition.key, partition_epoch, log.log_start, log.log_end, _epoch_ends(log))
+    # A leader reports only what may be committed, by itself or by an earlier leader.
+    end = max(leader.high_watermark, leader.epoch_start)
+    epoch_ends: tuple[tuple[int, int], ...] = ()
+    if end > log.log_start:
+        last_epoch = log.epochs.at(end - 1)
+        if last_epoch is not None:
+            epoch_ends = ((last_epoch, end),)
+    return LogReport(*partition.key, partition_epoch, log.log_start, end, epoch_ends, leader.high_watermark)
+
+
+def _epoch_ends(log: Log) -> tuple[tuple[int, int], ...]:
+    """Return the last EPOCHS_MAX leader epochs of a log's batches with their end offsets, oldest first."""
+    last_epoch = log.last_epoch
+    if last_epoch is None:
+        return ()
+    # The record of epochs may be ahead of the batches (rule 4).
+    starts = [(epoch, start) for epoch, start in log.epochs.entries() if epoch <= last_epoch]
+    ends = {epoch: next_start for (epoch, _), (_, next_start) in pairwise(starts[-EPOCHS_MAX:])}
+    ends[last_epoch] = log.log_end
+    return tuple(ends.items())
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,15 +65,15 @@ class Recovered:
     """How the logs were closed at the previous stop, and which ones have lost records."""
 
     previous_epoch: int
-    """The broker epoch under which all logs were closed; 0 if some were not closed, or not under the same
-    one."""
+    """The broker epoch in which all logs were closed cleanly; 0 if some were not, or not in the same one."""
     cuts: tuple[TruncationReport, ...]
     """The logs that lost records, with their new ends."""
 
     @classmethod
     def of(cls, partitions: Iterable[Partition], *, has_lost_journal: bool = False) -> Self:
-        """Collect the results of partitions whose logs have just been opened. Nothing tells which logs a lost
-        journal had records of, so all count as cut then (rule 72).
+        """Collect the results of partitions whose logs have just been opened.
+
+        If the journal has lost records, all logs count as cut, since nothing tells whose they were (rule 72).
         """
         epochs = set()
         cuts = []
@@ -62,6 +84,8 @@ class Recovered:
                 continue
             report = log.recovery
             epochs.add(report.clean_epoch or 0)
-            if report.may_have_lost or partition.damage.missing is not None or has_lost_journal:
+            has_lost_records = report.may_have_lost or partition.damage.missing is not None
+            if has_lost_records or has_lost_journal:
                 cuts.append(TruncationReport(*partition.key, log.last_epoch, log.log_end))
-        return cls(epochs.pop() if len(epochs) == 1 else 0, tuple(cuts))
+        previous_epoch = epochs.pop() if len(epochs) == 1 else 0
+        return cls(previous_epoch, tuple(cuts))

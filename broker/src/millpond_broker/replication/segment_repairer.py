@@ -4,6 +4,9 @@ A damaged replica neither leads nor follows while it is repaired. If that fails 
 leader, the replica copies the leader's log instead, and keeps its own segments until the copy has passed them
 (rule 15). Without a leader, the attempts go on until a replica with the missing batches is back, or an
 administrator gives them up (rule 52).
+
+`roles` hands over damaged logs, and `serving/admin_damage.py` an administrator's request. The new segment is
+written by `storage/segment_repair.py`, and put in place by `log_tasks`.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from millpond.wire.errors import InvalidRequest, MillpondError, StorageFailed, UnsupportedFormat
@@ -46,12 +50,15 @@ class _RepairAttempts:
 
     log: Log
     due_at: float
+    """The monotonic time of the next attempt."""
     attempts: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class _Consent:
-    """An administrator's request to give up what none of the `others` has. `done` gets those offsets."""
+    """An administrator's request to give up the batches that none of the `others` has. `others` are the ids
+    of all other replicas, and `done` gets the offsets that were given up.
+    """
 
     others: Sequence[int]
     done: asyncio.Future[OffsetSet]
@@ -87,27 +94,28 @@ class SegmentRepairer:
         self._assign_role_again = assign_role_again
         self._cases: dict[Partition, _RepairAttempts] = {}  # at most the partitions of this broker
         self._consents: dict[Partition, _Consent] = {}  # likewise
-        self._repairs = 0
+        self._repairs = 0  # counts the attempts, so that the files of each have their own names
         self._wake = asyncio.Event()
 
     def takes(self, partition: Partition, log: Log, *, can_copy: bool) -> bool:
         """Start to repair a damaged log if that has not begun, and return whether the replica should wait for
-        the repair. `can_copy`: another replica leads, whose log could be copied instead.
+        the repair. `can_copy` says that another replica leads, whose log could be copied instead.
         """
         case = self._cases.get(partition)
         if case is None or case.log is not log:
-            # Damage at the same offset that was repaired last cannot be cured by another repair.
             assert log.corruption is not None, "only a damaged log is repaired"
-            is_in_vain = (
-                partition.damage.repaired_at == log.corruption.offset and log.recovery.corruption is not None
-            )
+            # If the log was opened with damage where it was repaired last, another repair will hardly help.
+            was_repaired_here = partition.damage.repaired_at == log.corruption.offset
+            is_in_vain = was_repaired_here and log.recovery.corruption is not None
             case = _RepairAttempts(log, self._clock.monotonic())
             if is_in_vain:
                 case.attempts = ATTEMPTS_BEFORE_COPY
                 case.due_at += REPAIR_BACKOFF.longest_s
             self._cases[partition] = case
             self._wake.set()
-        return not can_copy or (case.attempts < ATTEMPTS_BEFORE_COPY and bool(self._sources(partition.key)))
+        if not can_copy:
+            return True
+        return case.attempts < ATTEMPTS_BEFORE_COPY and bool(self._sources(partition.key))
 
     def may_give_up(self, partition: Partition) -> bool:
         """Whether a call of `give_up` waits for this partition."""
@@ -119,9 +127,10 @@ class SegmentRepairer:
         """
         if partition in self._consents:
             raise InvalidRequest(reason="another request is giving up the damaged records")
-        consent = self._consents[partition] = _Consent(others, asyncio.get_running_loop().create_future())
+        consent = _Consent(others, asyncio.get_running_loop().create_future())
+        self._consents[partition] = consent
         try:
-            self._assign_role_again(partition.key)
+            self._assign_role_again(partition.key)  # with the consent, even an only replica is repaired
             self._wake.set()
             return await consent.done
         finally:
@@ -132,8 +141,9 @@ class SegmentRepairer:
         """Repair logs until cancelled."""
         try:
             while True:
+                timeout = REPAIR_BACKOFF.first_s if self._cases else None
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(REPAIR_BACKOFF.first_s if self._cases else None):
+                    async with asyncio.timeout(timeout):
                         await self._wake.wait()
                 self._wake.clear()
                 for partition, case in list(self._cases.items()):
@@ -146,29 +156,35 @@ class SegmentRepairer:
             return
         log = case.log
         consent = self._consents.get(partition)
-        if partition.log is not log or log.corruption is None or partition.state is State.CLOSED:
+        is_still_damaged = partition.log is log and log.corruption is not None
+        if not is_still_damaged or partition.state is State.CLOSED:
             del self._cases[partition]
             _answer(consent, OffsetSet())
-        elif self._can_repair_now(partition, log) and (consent or case.due_at <= self._clock.monotonic()):
-            try:
-                _answer(consent, await self._repair(partition, log, consent))
-            except (Unrepairable, UnsupportedFormat, OSError) as error:
-                event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
-                _answer(consent, InvalidRequest(reason=f"nothing was given up: {error}"))
-            case.due_at = self._clock.monotonic() + REPAIR_BACKOFF.pause_s(case.attempts)
-            case.attempts += 1
-            self._assign_role_again(partition.key)
+            return
+        if not self._can_repair_now(partition, log):
+            return
+        if consent is None and self._clock.monotonic() < case.due_at:  # an administrator need not wait
+            return
+        try:
+            given_up = await self._repair(partition, log, consent)
+        except (Unrepairable, UnsupportedFormat, OSError) as error:
+            event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
+            _answer(consent, InvalidRequest(reason=f"nothing was given up: {error}"))
+        else:
+            _answer(consent, given_up)
+        case.due_at = self._clock.monotonic() + REPAIR_BACKOFF.pause_s(case.attempts)
+        case.attempts += 1
+        self._assign_role_again(partition.key)
 
     def _can_repair_now(self, partition: Partition, log: Log) -> bool:
         """Whether the log is still the damaged one, and nothing else is about to change it."""
-        return (
-            partition.log is log
-            and log.corruption is not None
-            and log.failure is None
-            and not (log.is_replacing or log.is_sealing)
-            and partition.state in (State.OPENING, State.OFFLINE)
-            and not self._work.is_due(partition)
-        )
+        if partition.log is not log or log.corruption is None:
+            return False
+        are_files_changing = log.is_replacing or log.is_sealing
+        if log.failure is not None or are_files_changing:
+            return False
+        has_no_role = partition.state in (State.OPENING, State.OFFLINE)
+        return has_no_role and not self._work.is_due(partition)
 
     async def _repair(self, partition: Partition, log: Log, consent: _Consent | None) -> OffsetSet:
         """Make one attempt. Return the offsets that it gives up."""
@@ -178,7 +194,7 @@ class SegmentRepairer:
         if not self._can_repair_now(partition, log):
             return OffsetSet()
         self._repairs += 1
-        damage = log.corruption
+        corruption = log.corruption
         generation = log.generation
         repair = SegmentRepair(self._files, log, f"{self._name}-mended-{self._repairs}")
         try:
@@ -191,41 +207,53 @@ class SegmentRepairer:
         except (Unrepairable, UnsupportedFormat, OSError):
             await self._disk.run(repair.discard)
             raise
-        if damage is None or log.generation != generation or not self._can_repair_now(partition, log):
+        has_log_changed = log.generation != generation or not self._can_repair_now(partition, log)
+        if corruption is None or has_log_changed:
             await self._disk.run(repair.discard)
             return OffsetSet()
-        partition.damage.repaired_at = damage.offset
+        partition.damage.repaired_at = corruption.offset
         self._work.ask(partition, ReplaceSegment(repair))
         return repair.given_up
 
     async def _fetch(
         self, partition: Partition, repair: SegmentRepair, offset: int, consent: _Consent | None
     ) -> None:
+        """Fill the hole at this offset with batches from the first source that has fitting ones.
+
+        With a `consent`, the hole is given up instead if all other replicas have answered, and none has such
+        batches. Raises Unrepairable otherwise.
+        """
         reasons = []
-        later = []
-        for source in self._sources(partition.key) if consent is None else consent.others:
+        # With a consent: the next intact batches of each source, which show how far the hole goes.
+        later: list[FetchedBatches] = []
+        sources = self._sources(partition.key) if consent is None else consent.others
+        for source in sources:
             try:
-                fetched = FetchedBatches.decode(
-                    await self._others.ask(source, ReplicaFetch(*partition.key, offset))
-                )
+                fetched = await self._ask(source, ReplicaFetch(*partition.key, offset))
                 if consent is not None:
-                    asked = ReplicaFetch(*partition.key, offset, skips_damage=True)
-                    later.append(
-                        fetched
-                        if fetched.framed
-                        else FetchedBatches.decode(await self._others.ask(source, asked))
-                    )
+                    next_intact = fetched
+                    if not fetched.framed:
+                        after_damage = ReplicaFetch(*partition.key, offset, skips_damage=True)
+                        next_intact = await self._ask(source, after_damage)
+                    later.append(next_intact)
             except MillpondError as error:
                 reasons.append(str(error))
                 continue
-            if await self._disk.run(lambda bound=fetched: repair.fill(bound)):  # type: ignore[misc]  # bound now
+            if await self._disk.run(partial(repair.fill, fetched)):
                 return
-            reasons.append(
-                f"broker {source} has {'nothing that fits' if fetched.framed else 'no intact copy'}"
-            )
-        if consent is None or consent.done.done() or len(later) < len(consent.others):
-            raise Unrepairable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
-        await self._disk.run(lambda: repair.give_up(later))
+            if fetched.framed:
+                reasons.append(f"broker {source} has nothing that fits")
+            else:
+                reasons.append(f"broker {source} has no intact copy")
+        if consent is not None and not consent.done.done():  # the administrator still waits
+            have_all_answered = len(later) >= len(consent.others)
+            if have_all_answered:
+                await self._disk.run(lambda: repair.give_up(later))
+                return
+        raise Unrepairable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
+
+    async def _ask(self, source: int, asked: ReplicaFetch) -> FetchedBatches:
+        return FetchedBatches.decode(await self._others.ask(source, asked))
 
     async def serve_fetch(self, partition: Partition | None, asked: ReplicaFetch) -> Coordinated:
         """Answer a `ReplicaFetch`, whatever the role of this replica and the state of its log."""
@@ -246,6 +274,7 @@ class SegmentRepairer:
 
 
 def _answer(consent: _Consent | None, outcome: OffsetSet | MillpondError) -> None:
+    """Tell the administrator the outcome, if one waits."""
     if consent is None or consent.done.done():
         return
     if isinstance(outcome, MillpondError):

@@ -1,5 +1,9 @@
-"""What a broker does for all its partitions now and then: retention, checkpoints, and another try for logs
-that have failed.
+"""The periodic maintenance of a broker's partitions: retention, checkpoints, and retries of failed logs.
+
+A round visits every partition once, and lets other tasks run in between. A step that fails is logged or left
+to the log's repair, and the next round tries again.
+
+`broker.py` starts a round every `limits.upkeep_ms`, through `replica_manager`.
 """
 
 from __future__ import annotations
@@ -28,7 +32,8 @@ CHECKPOINTS_SECONDS_MAX: Final = 0.01
 timing does not matter."""
 
 READS_SECONDS_MAX: Final = 1.0
-"""How long a round waits for the indexes that retention needs. Logs that lack them wait for the next."""
+"""How long a round waits in all for the indexes that retention needs. The retention of a log whose indexes
+are not in memory by then is left to a later round."""
 
 TURN_SECONDS: Final = 0.001
 """How long a round runs before other tasks get a turn. A turn costs more than an idle partition's upkeep."""
@@ -69,42 +74,58 @@ class Upkeep:
         turn_until = 0.0
         reads_until = self._clock.monotonic() + READS_SECONDS_MAX
         for partition in list(self._held.values()):
-            is_cached = partition.state is State.LEADING and await partition.preloader.wait_for_retention(
-                self._clock.retention_ms(), reads_until - self._clock.monotonic()
-            )
-            if partition.log is not None and partition.state in (State.LEADING, State.FOLLOWING):
-                if behind is not None:
-                    self._correct_file_times(partition, partition.log, behind)
-                self._seal_if_ahead(partition, partition.log)
-                partition.log.note_high_watermark(partition.high_watermark)
-                if self._clock.monotonic() < checkpoints_until:
-                    self._checkpoint(partition, partition.log)
-                if partition.log.has_asides and not partition.log.postponed.is_due:
-                    is_in_sync = self._view.is_in_sync(partition)
-                    rescue = self._work.last_copies.rescue_for(
-                        partition.log, self._view.recovering_epoch_of(partition)
-                    )
-                    partition.log.postponed.add(
-                        partial(self._drop_asides, partition.log, rescue, is_in_sync=is_in_sync)
-                    )
-                self._release_idle_space(partition, partition.log)
-            if partition.log is not None and partition.log.postponed.is_due:
-                self._work.background_writer.request(partition)
+            can_retain = False
             if partition.state is State.LEADING:
-                if partition.log is not None and partition.log.corruption is not None:
+                now_ms = self._clock.retention_ms()
+                seconds_left = reads_until - self._clock.monotonic()
+                can_retain = await partition.preloader.wait_for_retention(now_ms, seconds_left)
+            # The role and the log may have changed during that wait.
+            log = partition.log
+            if log is not None:
+                if partition.state in (State.LEADING, State.FOLLOWING):
+                    self._maintain_files(partition, log, behind, checkpoints_until)
+                if log.postponed.is_due:  # this also repeats writes that have failed
+                    self._work.background_writer.request(partition)
+            if partition.state is State.LEADING:
+                if log is not None and log.corruption is not None:
                     self._resign_if_damaged(partition)
-                if is_cached:
+                if can_retain:
                     self._apply_retention(partition, is_needed)
-            elif not self._work.is_due(partition) and partition.state is not State.CLOSED:
-                if partition.log is not None and partition.log.failure is not None:
-                    self._log_failed(partition)
-                elif partition.state is State.OFFLINE:
-                    self._assign_role_again(partition.key)
+            else:
+                self._retry_if_failed(partition)
             if self._clock.monotonic() >= turn_until:
                 await asyncio.sleep(0)
                 turn_until = self._clock.monotonic() + TURN_SECONDS
         await self._work.forget_removed_copies()
         await self._work.record_log_ends(self._held.values())
+
+    def _maintain_files(
+        self, partition: Partition, log: Log, behind: range | None, checkpoints_until: float
+    ) -> None:
+        """Do what the log of a leader or a follower needs. `behind` has the times that the machine's clock
+        has shown while it was behind, if any. No checkpoint is begun after the time `checkpoints_until`.
+        """
+        if behind is not None:
+            self._correct_file_times(partition, log, behind)
+        self._seal_if_ahead(partition, log)
+        log.note_high_watermark(partition.high_watermark)
+        if self._clock.monotonic() < checkpoints_until:
+            self._checkpoint(partition, log)
+        if log.has_asides and not log.postponed.is_due:
+            # The log is being copied anew after damage. Old segments go as the copy passes them (rule 48).
+            is_in_sync = self._view.is_in_sync(partition)
+            rescue = self._work.last_copies.rescue_for(log, self._view.recovering_epoch_of(partition))
+            log.postponed.add(partial(self._drop_asides, log, rescue, is_in_sync=is_in_sync))
+        self._release_idle_space(partition, log)
+
+    def _retry_if_failed(self, partition: Partition) -> None:
+        """Try again to bring back a replica whose log has failed or could not be opened."""
+        if self._work.is_due(partition) or partition.state is State.CLOSED:
+            return
+        if partition.log is not None and partition.log.failure is not None:
+            self._log_failed(partition)
+        elif partition.state is State.OFFLINE:
+            self._assign_role_again(partition.key)
 
     def _correct_file_times(self, partition: Partition, log: Log, behind: range) -> None:
         """Correct the times of segment files that were written while the machine's clock was behind, since
@@ -116,6 +137,7 @@ class Upkeep:
             event(_log, logging.WARNING, "not_redated", log=str(partition.name), error=str(error))
 
     def _seal_if_ahead(self, partition: Partition, log: Log) -> None:
+        """Seal a segment that a wrong clock has dated far ahead, so retention can remove it (rule 35)."""
         if partition.options.takes_times_far_ahead:
             return
         try:
