@@ -14,6 +14,7 @@ from millpond.wire.errors import MillpondError
 from millpond.wire.jobs import celery_group_of, is_queue_of_app
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.backlog import Backlogs
+from millpond_broker.replication import deletion
 from millpond_broker.replication.partition import Partition, State
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
@@ -47,7 +48,7 @@ class EarlyTrims:
             if end is None:
                 continue
             try:
-                partition.trim_settled(end)
+                deletion.trim_settled(partition, end, self._clock)
             except MillpondError as error:  # the next round tries again
                 event(_log, logging.WARNING, "not_retained", log=str(partition.name), error=str(error))
 
