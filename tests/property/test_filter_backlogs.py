@@ -6,7 +6,7 @@ import pytest
 
 from millpond.errors import BrokerNotReady, OperationTimeout
 from millpond.wire.filters import Filter, parse_filter
-from millpond_broker.queues import dispatcher
+from millpond_broker.queues import dispatchers
 from millpond_broker.queues.filter_reader import WORK_MAX, FilterTurns
 from tests.sim.cluster.script import play, within
 
@@ -109,9 +109,9 @@ def test_counting_does_not_wait_for_each_long_backlog_in_turn(monkeypatch):
         began = world.loop.time()
         _, is_complete = await world.hosts[1].broker.queues().census.count(world.image, lambda *_: True)
         assert is_complete
-        assert world.loop.time() - began < 8 * dispatcher.VERDICTS_SECONDS
+        assert world.loop.time() - began < 8 * dispatchers.VERDICTS_SECONDS
 
-    monkeypatch.setattr(dispatcher, "AWAITED_RECORDS_MAX", 10_000)
+    monkeypatch.setattr(dispatchers, "AWAITED_RECORDS_MAX", 10_000)
     play(story, brokers=1, voters=1)
 
 

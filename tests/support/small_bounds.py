@@ -13,7 +13,7 @@ from millpond_broker.core.queues import available_records, key_rates, pending_ch
 from millpond_broker.core.queues.deferred import page, store
 from millpond_broker.core.queues.placement import deferring, in_order, in_turns, successors
 from millpond_broker.core.storage import idempotency_keys
-from millpond_broker.queues import batches, key_reader, transfers, unpacked, worker_stream
+from millpond_broker.queues import batches, key_reader, transfers, unpacked, worker_leases
 from millpond_broker.replication import group_sync
 from millpond_broker.storage import journal
 
@@ -45,7 +45,7 @@ OF_CLUSTERS = (
     (batches, "RUN_BYTES_MAX", 3000),
     (unpacked, "BLOCK_BYTES", 2000),
     (unpacked, "BYTES_MAX", 12_000),
-    (worker_stream, "KEPT_BYTES_MAX", 5000),
+    (worker_leases, "KEPT_BYTES_MAX", 5000),
     (prefetcher, "READY_BYTES_MAX", 8000),
     (prefetcher, "CREDIT_BYTES", 12_000),
     (restoring, "PART_LINES", 4),  # the first part must have all lines that are no pages

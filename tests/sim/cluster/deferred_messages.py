@@ -67,7 +67,8 @@ def _differences(world: World) -> Iterator[Anomaly]:
             table = dispatcher.table
             if table is None or any(table.changes.unstored_steps()):
                 continue
-            if (theirs := stored.get((key, dispatcher._load, dispatcher._step))) is not None:
+            writer = dispatcher._step_writer
+            if (theirs := stored.get((key, writer._load, writer._step))) is not None:
                 world.count("states compared")
                 if (ours := _essence(table.progress)) != _essence(theirs):
                     told = f"at {world.loop.time():.3f}, {key} has {ours}, and stored is {_essence(theirs)}"

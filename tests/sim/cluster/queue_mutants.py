@@ -18,6 +18,7 @@ from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import LetterProducer
 from millpond_broker.queues import dead_letters
 from millpond_broker.queues.dispatcher import Dispatcher
+from millpond_broker.queues.step_writer import StepWriter
 from tests.sim.cluster.mutants import Mutant
 from tests.sim.cluster.queue import (
     answers_are_lost,
@@ -104,7 +105,7 @@ _mutant: Final = partial(Mutant, found_by=0, clients="sdk", has_queue=True)
 MUTANTS: Final = (
     _mutant(
         "an outcome is answered that nobody has stored (rule Q1)",
-        Dispatcher,
+        StepWriter,
         "_store_step",
         _stores_nothing,
         ("settled-again", "two-workers"),

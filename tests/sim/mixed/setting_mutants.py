@@ -10,7 +10,8 @@ from millpond.receipts import Receipts
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.queues.backlog import Backlogs
-from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
+from millpond_broker.queues.dispatcher import Dispatcher
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.service import WorkQueues
 from tests.sim.mixed import receivers
 from tests.sim.mixed.planting import Mutant, around

@@ -42,7 +42,7 @@ from millpond_broker.core.queues.settings import (
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
-from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.filter_reader import count_accepted
 from millpond_broker.replication.lag import hidden_offset_counter, lag_at, preload_for_lag
 from millpond_broker.replication.partition import Partition

@@ -29,7 +29,8 @@ from millpond_broker.core.queues.messages import Answer, Request, decode_head, d
 from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.restoring import RestoreSteps
 from millpond_broker.core.replication.leader import Acks
-from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.dispatcher import Handover
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.transfers import MORE, split_part
 from millpond_broker.replication.partition import Bounds, Partition, WaitingCaller
 from millpond_broker.replication.replica_manager import ReplicaManager
@@ -252,7 +253,8 @@ class Restoring:
         loaded = await self._ask(LoadProgress(key, *partition.history()))
         assert isinstance(loaded, Loaded), "it was a request to load"
         # As if the records had been leased and settled in this leadership.
-        self._dispatchers.unleased_from.setdefault(leader, {})[key[0]] = log.log_end, True
+        group, _, _ = key
+        self._dispatchers.hand_over(leader, group, Handover(unleased_from=log.log_end, is_quiet=True))
         return loaded
 
 

@@ -1,10 +1,12 @@
-"""The records that go with leases.
+"""Reads the records that go with leases.
 
 A worker that goes through a log in order gets stored batches, and keeps them for its next leases
 (`SentBatches`). All other leases come with only their own records (`LeasePayload`).
 
 Only batches whose transactions have ended are sent. Aborted batches are empty, and clients settle offsets
 that have no message on their own (rule 21).
+
+`worker_leases` uses both forms, and `service` uses payloads for receive calls.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from millpond.wire.errors import BrokerNotReady, CorruptBatch, UnsupportedFormat
 from millpond.wire.excerpts import Unpacked, decoded_bytes
 from millpond.wire.header import parse_header
 from millpond.wire.ranges import Range
-from millpond_broker.core.queues.lease_table import LeaseTable
+from millpond_broker.core.queues.available_records import AvailableRecords
 from millpond_broker.queues.unpacked import UnpackedBatches
 from millpond_broker.replication.gaps import with_gaps_marked
 from millpond_broker.replication.partition import Partition
@@ -34,19 +36,23 @@ LEASES_MAX: Final = 1000
 PAYLOAD_BYTES: Final = 1 << 20
 """A payload is full with this many decoded bytes. Its last lease may exceed them."""
 READ_BYTES_MAX: Final = 16 << 20
-"""It is also full once this much was read for it, since the broker does nothing else meanwhile."""
+"""A payload is also full once this much was read for it, since the broker does nothing else meanwhile."""
 SMALL_BYTES: Final = 4 << 10
 """A batch with up to this many decoded bytes is sent whole, which costs less than cutting it."""
 RUN_BYTES_MAX: Final = 256 << 10
-"""Reads of consecutive small batches grow, up to this many decoded bytes."""
+"""A *run* is the small batches of one read. It has at most this many decoded bytes."""
 RUN_READ_BYTES: Final = 64 << 10
-"""The same in stored bytes. New messages are read in this size from the start."""
+"""A read that goes on where a run has ended is larger than that run, up to this many stored bytes. New
+messages are read in this size from the start.
+"""
 
 
-def next_read(table: LeaseTable, now: float) -> tuple[int, int]:
-    """Return the offset and the size of the first read for a payload."""
-    first = table.records.first_due(now)
-    return (table.next_offset, RUN_READ_BYTES) if first is None else (first, 1)
+def next_read(available: AvailableRecords, now: float) -> tuple[int, int]:
+    """Return the offset and the size of the first read for a payload. A size of 1 reads one batch."""
+    first = available.first_due(now)
+    if first is None:
+        return available.next_offset, RUN_READ_BYTES
+    return first, 1
 
 
 class SentBatches:
@@ -59,42 +65,47 @@ class SentBatches:
         self.kept = Range(0, 0)
         """The offsets of the batches that the worker has."""
         self.whole_from = 0
-        """Earlier batches were sent once already, or are too large to keep. Their messages go in payloads."""
+        """Only batches from this offset on are sent whole. Earlier ones were sent once already, or are too
+        large to keep, and their messages go in payloads (rule Q13).
+        """
         self.sent_ms = 0
         """The timestamp of the first of the batches that the worker has."""
 
-    def read(self, table: LeaseTable, read_bytes: int, bytes_max: int) -> tuple[list[Batch], int]:
-        """Return batches with the next new messages, and their decoded bytes, which are up to `bytes_max`."""
-        batches = _visible(self._partition, self._read_next(table, read_bytes))
-        total = 0
-        for at, batch in enumerate(batches):
-            size = decoded_bytes(batch)
-            if total + size > bytes_max:
-                if not at:
+    def read(self, available: AvailableRecords, read_bytes: int, bytes_max: int) -> tuple[list[Batch], int]:
+        """Return batches with the next new messages, and their decoded size, which is at most `bytes_max`."""
+        batches = _visible(self._partition, self._read_next(available, read_bytes))
+        total_bytes = 0
+        for count, batch in enumerate(batches):
+            size_bytes = decoded_bytes(batch)
+            if total_bytes + size_bytes > bytes_max:
+                if not count:  # this batch alone is too large
                     self.whole_from = batch.header.next_offset
-                return batches[:at], total
-            total += size
-        return batches, total
+                return batches[:count], total_bytes
+            total_bytes += size_bytes
+        return batches, total_bytes
 
-    def _read_next(self, table: LeaseTable, bytes_max: int) -> list[StoredBatch]:
-        """Return the batches up to the next loss. A loss before them is settled in one piece, since it may
-        span millions of offsets.
+    def _read_next(self, available: AvailableRecords, bytes_max: int) -> list[StoredBatch]:
+        """Return the batches with the next new messages, up to the first one that marks lost records.
+
+        If lost records come first, they are settled in one piece, since they may span millions of offsets.
         """
         partition = self._partition
         while True:  # each round passes a loss
-            first = table.next_offset
-            stored = partition.read(first, bytes_max, partition.stable_end)
-            stored = with_gaps_marked(partition, first, stored)
-            if not (lost := list(takewhile(lambda each: is_lost(each.batch.header), stored))):
-                return list(takewhile(lambda each: not is_lost(each.batch.header), stored))
+            first = available.next_offset
+            batches = partition.read(first, bytes_max, partition.stable_end)
+            batches = with_gaps_marked(partition, first, batches)
+            lost = list(takewhile(lambda stored: is_lost(stored.batch.header), batches))
+            if not lost:
+                return list(takewhile(lambda stored: not is_lost(stored.batch.header), batches))
             end = lost[-1].batch.header.next_offset
-            table.records.skip_to(end)
+            available.skip_to(end)
             self._on_lost(Range(first, end))
 
     def send(self, first: int, batches: Sequence[Batch]) -> bytes:
         """Note that the worker gets these batches, which were read from offset `first`, and join them."""
         self.kept = Range(first, batches[-1].header.next_offset)
-        self.whole_from, self.sent_ms = self.kept.end, batches[0].header.max_timestamp
+        self.whole_from = self.kept.end
+        self.sent_ms = batches[0].header.max_timestamp
         return b"".join([batch.data for batch in batches])
 
     def forget(self) -> None:
@@ -107,11 +118,13 @@ class _Piece:
     """A batch that was read for a payload, with the offsets that are wanted of it."""
 
     start: int
-    """The first offset for which it stands. Compaction may have left a gap before the batch."""
+    """The first offset that the batch stands for. Compaction may have left a gap before its records."""
     batch: Batch | Unpacked
+    """A `Batch` is sent whole. Of an `Unpacked` one, only the wanted records are sent."""
     run_end: int = 0
-    """The end of the whole batches that were read with it."""
+    """For a `Batch`, the end of the run that it was read in."""
     wanted: list[tuple[int, int]] = field(default_factory=list)
+    """The ranges that were added since the last `pack`."""
 
 
 class LeasePayload:
@@ -132,12 +145,13 @@ class LeasePayload:
         self._bytes_max = min(bytes_max, PAYLOAD_BYTES)
         self._ends: list[int] = []
         self._pieces: dict[int, _Piece] = {}
-        """By the ends of their batches, which `_ends` has in order."""
+        """The batches that were read, by their end offsets. `_ends` has those in order."""
         self._wanted: list[int] = []
         """The ends of the pieces that `pack` needs."""
         self._runs: dict[int, int] = {}
-        """How much to read at each offset where a read has ended."""
-        self._leases = self._read_bytes = 0
+        """How many stored bytes to read at each offset where a run has ended."""
+        self._leases = 0
+        self._read_bytes = 0
         self.size_bytes = 0
         """The decoded bytes of all that was added."""
 
@@ -147,38 +161,42 @@ class LeasePayload:
         is_large = self.size_bytes >= self._bytes_max or self._read_bytes >= READ_BYTES_MAX
         return is_large or self._leases >= LEASES_MAX
 
-    def reach(self, table: LeaseTable, offset: int, wake: Wake | None) -> int | None:
-        """Read from `offset`, and return the offset below which a lease that begins there fits.
+    def reach(self, available: AvailableRecords, offset: int, wake: Wake | None) -> int | None:
+        """Read from `offset`, and return how far a lease that begins there may go without another read.
 
         None: there is nothing to lease there now. If that is because of the disk, `wake` is called later;
         without `wake`, this waits for the disk.
         """
-        if (piece := self._find(offset)) is None:
-            if offset == table.next_offset:
+        piece = self._find(offset)
+        if piece is None:
+            if offset == available.next_offset:
                 self._runs[offset] = RUN_READ_BYTES
             if wake is not None and not self._partition.is_cached(offset, self._runs.get(offset, 1), wake):
                 return None
-            if (piece := self._read(offset)) is None:
+            piece = self._read(offset)
+            if piece is None:
                 return None
         if isinstance(piece.batch, Unpacked):
             return piece.batch.header.next_offset
-        if offset == table.next_offset and is_lost(piece.batch.header):
-            table.records.skip_to(piece.run_end)  # in one piece, since a loss may span millions of offsets
+        if offset == available.next_offset and is_lost(piece.batch.header):
+            available.skip_to(piece.run_end)  # all at once, since a loss may span millions of offsets
             return None
         return piece.run_end
 
     def add(self, records: Range) -> int:
-        """Add the records of a lease, and return about when they were sent, in ms since 1970."""
+        """Add the records of a lease, and return about when they were produced, in ms since 1970."""
         self._leases += 1
-        (start, end), sent_ms = records, 0
+        start, end = records
+        sent_ms = 0
         while start < end:
-            if (piece := self._find(start) or self._read(start)) is None:
+            piece = self._find(start) or self._read(start)
+            if piece is None:
                 raise BrokerNotReady(reason=f"the message at offset {start} cannot be read yet")
             batch = piece.batch
-            stop = min(end, piece.batch.header.next_offset)
+            stop = min(end, batch.header.next_offset)
             if isinstance(batch, Unpacked):
                 self.size_bytes += batch.decoded_bytes(start, stop)
-            elif not piece.wanted:
+            elif not piece.wanted:  # a whole batch counts once
                 self.size_bytes += decoded_bytes(batch)
             if not piece.wanted:
                 self._wanted.append(batch.header.next_offset)
@@ -193,15 +211,23 @@ class LeasePayload:
         for end in sorted(self._wanted):
             batch = self._pieces[end].batch
             wanted = self._pieces[end].wanted
-            packed.append((batch.excerpt(sorted(wanted)) if isinstance(batch, Unpacked) else batch).data)
+            if isinstance(batch, Unpacked):
+                packed.append(batch.excerpt(sorted(wanted)).data)
+            else:
+                packed.append(batch.data)
             wanted.clear()
         self._wanted.clear()
         return b"".join(packed)
 
     def _find(self, offset: int) -> _Piece | None:
+        """Return the piece with this offset, if it was read for this payload or is among the
+        unpacked batches.
+        """
         at = bisect_right(self._ends, offset)
-        if at < len(self._ends) and (piece := self._pieces[self._ends[at]]).start <= offset:
-            return piece
+        if at < len(self._ends):
+            piece = self._pieces[self._ends[at]]
+            if piece.start <= offset:
+                return piece
         batch = self._unpacked.find(self._partition.leader, offset, self._now)
         return None if batch is None else self._keep(offset, batch)
 
@@ -217,28 +243,33 @@ class LeasePayload:
         """Read the batch with this offset, and small ones after it if reading has been consecutive."""
         partition = self._partition
         stored = partition.read(offset, self._runs.get(offset, 1), partition.stable_end)
-        if not (batches := _visible(partition, with_gaps_marked(partition, offset, stored))):
+        batches = _visible(partition, with_gaps_marked(partition, offset, stored))
+        if not batches:
             return None
         first = batches[0]
-        run = [first]
-        size = decoded_bytes(first)
-        self._read_bytes += size
-        may_change = partition.leading()[0].options.compaction is not None  # a kept part would not fit then
-        if size > SMALL_BYTES and first.header.record_count > 1 and not may_change:
+        first_bytes = decoded_bytes(first)
+        self._read_bytes += first_bytes
+        log, _ = partition.leading()
+        may_change = log.options.compaction is not None  # an unpacked copy could then become outdated
+        is_worth_cutting = first_bytes > SMALL_BYTES and first.header.record_count > 1
+        if is_worth_cutting and not may_change:
             with suppress(CorruptBatch, UnsupportedFormat):  # then it goes whole, and the client judges it
-                return self._keep(
-                    offset, self._unpacked.add(partition.leader, Unpacked(first), offset, self._now)
-                )
+                unpacked = self._unpacked.add(partition.leader, Unpacked(first), offset, self._now)
+                return self._keep(offset, unpacked)
         if is_lost(first.header):
             self._on_lost(Range(offset, first.header.next_offset))
             return self._keep(offset, first, first.header.next_offset)
+        run = [first]
+        run_bytes = first_bytes
         for batch in batches[1:]:
-            size += (own := decoded_bytes(batch))
-            if own > SMALL_BYTES or size > RUN_BYTES_MAX or is_lost(batch.header):
+            size_bytes = decoded_bytes(batch)
+            run_bytes += size_bytes
+            is_too_large = size_bytes > SMALL_BYTES or run_bytes > RUN_BYTES_MAX
+            if is_too_large or is_lost(batch.header):
                 break
             run.append(batch)
         end = run[-1].header.next_offset
-        if decoded_bytes(first) <= SMALL_BYTES:
+        if first_bytes <= SMALL_BYTES:
             self._runs[end] = min(RUN_READ_BYTES, 3 * sum([len(batch.data) for batch in run]))
         for batch in run[1:]:
             self._keep(batch.header.base_offset, batch, end)
@@ -247,7 +278,10 @@ class LeasePayload:
 
 def _visible(partition: Partition, stored: Sequence[StoredBatch]) -> list[Batch]:
     """The batches as clients get them, with empty ones in place of those that were aborted."""
-    return [
-        each.batch if data is each.batch.data else Batch(parse_header(data), data)
-        for each, data in zip(stored, partition.without_aborted(stored), strict=True)
-    ]
+    batches = []
+    for original, data in zip(stored, partition.without_aborted(stored), strict=True):
+        if data is original.batch.data:
+            batches.append(original.batch)
+        else:
+            batches.append(Batch(parse_header(data), data))
+    return batches

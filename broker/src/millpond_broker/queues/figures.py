@@ -22,7 +22,7 @@ from millpond_broker.core.queues.administration import Description, describe
 from millpond_broker.core.queues.demand import share_of
 from millpond_broker.core.queues.settings import is_dead_letter_topic, queue_topic
 from millpond_broker.queues.counters import WAITS_MS
-from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.metrics import Name, record_time_ms
 from millpond_broker.replication.lag import hidden_offset_counter, preload_for_lag
 from millpond_broker.replication.partition import Partition

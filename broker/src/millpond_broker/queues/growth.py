@@ -24,7 +24,7 @@ from millpond_broker.core.queues.administration import describe
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply
 from millpond_broker.peers.others import OtherBrokers
-from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.replica_manager import ReplicaManager
 

@@ -22,7 +22,7 @@ from millpond_broker.core.queues.pending_changes import Cause
 from millpond_broker.core.queues.settings import queue_topic
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.queues.backlog import Backlogs
-from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.replication.lag import hidden_offset_counter, is_cached_for_lag, lag_at
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager

@@ -56,8 +56,8 @@ class ReceiptCall:
 
         `interval_ms` says how soon the dispatcher is to store them (see `FlushTimer.hurry`).
         """
-        self._dispatcher.flush_timer.hurry(interval_ms)
-        self._dispatcher.look()
+        self._dispatcher.hurry(interval_ms)
+        self._dispatcher.wake()
         while len(self._answers) < count:
             await self.wait_for_notification()
         return self._answers

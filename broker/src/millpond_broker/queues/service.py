@@ -59,7 +59,8 @@ from millpond_broker.queues.backup import Restoring, Saving
 from millpond_broker.queues.batches import LeasePayload, next_read
 from millpond_broker.queues.coordinator import Queues
 from millpond_broker.queues.dead_letters import DeadLetters
-from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
+from millpond_broker.queues.dispatcher import Dispatcher
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.figures import QueueCensus
 from millpond_broker.queues.growth import FOR_LEADER, Growth
 from millpond_broker.queues.metrics import QueueGauges
@@ -69,7 +70,8 @@ from millpond_broker.queues.registry import QueueRegistry
 from millpond_broker.queues.single_messages import Cancelled, Found, SingleMessages
 from millpond_broker.queues.transactions import TransactionalMessages
 from millpond_broker.queues.webhooks import Webhooks
-from millpond_broker.queues.worker_stream import Leased, WorkSession
+from millpond_broker.queues.worker_leases import Leased
+from millpond_broker.queues.worker_stream import WorkSession
 from millpond_broker.replication.lag import hidden_offset_counter
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
@@ -335,13 +337,13 @@ class WorkQueues:
         """
         self._check_feature_level()
         dispatcher = self._dispatchers.of(*queue)
-        dispatcher.counters.was_visited = True
+        partition = dispatcher.partition
         async with ReceiptCall(dispatcher, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s
             table = await call.wait_for_table()
             table.records.look_ahead(self._clock.monotonic())
-            dispatcher.look()
-            end = dispatcher.partition.stable_end
+            dispatcher.wake()
+            end = partition.stable_end
             prepared_by = max(until, self._clock.monotonic()) + PREPARE_SECONDS
             preloaded: int | None = None
             while True:
@@ -357,8 +359,8 @@ class WorkQueues:
                 if room:
                     if not wanted.messages_max:
                         return [], True
-                    offset, read_bytes = next_read(table, now)
-                    if offset != preloaded and await dispatcher.partition.preloader.wait(offset, read_bytes):
+                    offset, read_bytes = next_read(table.records, now)
+                    if offset != preloaded and await partition.preloader.wait(offset, read_bytes):
                         # Other tasks have run, so another message may be next by now.
                         preloaded = offset
                         continue
@@ -399,9 +401,9 @@ class WorkQueues:
         answers = 0
         try:
             while room > 0 and not payload.is_full and table.records.available(now):
-                offset, _ = next_read(table, now)
-                wake = dispatcher.look if leased else None
-                end = payload.reach(table, offset, wake)
+                offset, _ = next_read(table.records, now)
+                wake = dispatcher.wake if leased else None
+                end = payload.reach(table.records, offset, wake)
                 if end is None:
                     break
                 count = room

@@ -27,7 +27,7 @@ from millpond_broker.core.queues.cancelling import cancel, cancel_unheld, is_hel
 from millpond_broker.core.queues.key_search import KeySearch, Log, Message
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed
-from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.flush_timer import AWAITED_MS
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.replication.partition import Partition
@@ -141,8 +141,8 @@ class SingleMessages:
             table.advance(bounds.log_start, bounds.high_watermark)
             is_cancelled = cancel(table, offset, self._clock.now_ms())
             dispatcher.interrupt()
-            dispatcher.flush_timer.hurry(AWAITED_MS)
-            dispatcher.look()
+            dispatcher.hurry(AWAITED_MS)
+            dispatcher.wake()
             until = self._clock.monotonic() + wait_s
             while (state := self._state_of(table, offset)) in (State.LEASED, State.READY):
                 if self._clock.monotonic() >= until or dispatcher.table is not table:

@@ -18,7 +18,8 @@ from millpond_broker.core.queues import joining
 from millpond_broker.core.queues.leases import Settled
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry
-from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
+from millpond_broker.queues.dispatcher import Dispatcher
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.flush_timer import AT_ONCE_MS
 from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.system import Clock
@@ -79,10 +80,11 @@ class TransactionalMessages:
         """Return an inquiry for each transaction that holds messages, in each queue and partition."""
         inquiries: list[Inquiry] = []
         for dispatcher in self._dispatchers:
-            if dispatcher.table is not None and dispatcher.table.receipts.joined:
+            table = dispatcher.table
+            if table is not None and table.receipts.joined:
                 group, topic_id, partition = dispatcher.key
                 inquiries += [
                     Inquiry(transaction, 0, topic_id, partition, group)
-                    for transaction in joining.joined(dispatcher.table)
+                    for transaction in joining.joined(table)
                 ]
         return inquiries

@@ -1,6 +1,10 @@
-"""One stream of a worker: the messages that it leases, and their outcomes.
+"""One stream of a worker: its subscriptions to partitions, the outcomes that it sends, and its responses.
 
-The worker grants credit in messages and in bytes. Partitions that have messages are served round-robin.
+The worker grants credit in messages and in bytes. A partition's dispatcher says when the partition has
+messages, and such partitions are served round-robin. Messages are leased (`worker_leases`) only when the
+stream asks for its next response, so none waits in the broker for a slow worker.
+
+`rpc/queues.py` passes the requests to a `WorkSession`, and sends what `take` returns.
 """
 
 from __future__ import annotations
@@ -11,29 +15,18 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import Batch
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, NotLeader
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.access.quotas import Hold
-from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms, Verdict
+from millpond_broker.core.queues.leases import Answer, Settled, Settlement, Terms, Verdict
 from millpond_broker.observe.logs import event
-from millpond_broker.queues.batches import LeasePayload, SentBatches
-from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
+from millpond_broker.queues.dispatcher import Dispatcher
+from millpond_broker.queues.dispatchers import Dispatchers
+from millpond_broker.queues.worker_leases import CHUNK_BYTES, Credit, Leased, Leaser, is_fair
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
 
-CREDIT_MAX: Final = 10_000
-"""The most credit, in messages. Credit beyond it is ignored."""
-CHUNK_BYTES: Final = 1 << 20
-"""How much is read from a partition at once."""
-CREDIT_BYTES_MAX: Final = 16 << 20
-"""The most credit in decoded bytes."""
-KEPT_BYTES_MAX: Final = 4 << 20
-"""The most decoded bytes of one partition's batches that a worker keeps for its next leases."""
-SMALL_CREDIT: Final = 100
-"""With less credit than this, one batch is read at a time."""
 UNREAD_MAX: Final = 20_000
 """The limit for responses that the client has not read, plus outcomes that wait for a state to be loaded. At
 the limit, reading of requests pauses.
@@ -66,20 +59,7 @@ class Start(NamedTuple):
     redriven_only: bool = False
     """From a dead-letter topic, take only the messages that were redriven."""
     leader_epoch: int | None = None
-    """The one that the worker knew; None from older workers."""
-
-
-class Leased(NamedTuple):
-    """A lease to send to a worker, with the record batches that it needs for it."""
-
-    handle: int
-    lease: Lease
-    batches: bytes
-    ttl_ms: int = 0
-    """The time after which messages of the queue have expired; 0: never."""
-    is_fair: bool = False
-    is_spent: bool = False
-    """Whether the worker may drop its batches of the partition after this lease."""
+    """The leader epoch that the worker knew; None from older workers."""
 
 
 class WorkMessage(NamedTuple):
@@ -88,7 +68,9 @@ class WorkMessage(NamedTuple):
     leased: Sequence[Leased] = ()
     settled: Sequence[Settled] = ()
     ended: Sequence[tuple[int, MillpondError]] = ()
+    """The handles of subscriptions that have ended, with the reasons."""
     pong: int = 0
+    """The number of the last ping; 0: none has come since the last response."""
     redriven: Sequence[int] = ()
     """Handles of partitions whose topic has dead letters that were redriven."""
     missed: Sequence[tuple[int, int]] = ()
@@ -112,31 +94,35 @@ class PartitionWork:
         session: WorkSession,
         handle: int,
         dispatcher: Dispatcher,
+        leaser: Leaser,
         start: Start,
         *,
         may_dead_letter: bool,
     ) -> None:
         self.session = session
-        self.may_dead_letter = may_dead_letter
-        """Whether the worker could dead-letter messages when it subscribed. This applies if the worker is
-        lost.
-        """
         self.handle = handle
         self.dispatcher = dispatcher
+        self.partition = dispatcher.partition
+        self.leaser = leaser
         self.worker = session.options.worker
         self.rate = session.options.terms.rate
         self._start = start
+        self._may_dead_letter = may_dead_letter
+        """Whether the worker could dead-letter messages when it subscribed. This applies if the worker is
+        lost.
+        """
         self.is_connected = False
+        """Whether the lease table knows the worker, which has to wait until the table is loaded."""
         self.is_ready = False
+        """Whether the partition is among those that the session serves next."""
         self.knows_redriven = False
         """Whether the worker has been notified that dead letters were redriven."""
-        self._told = OffsetSet()
+        self._told_cancelled = OffsetSet()
         """The cancelled messages that the worker has been notified of."""
-        self.sent: Final = SentBatches(dispatcher.partition, dispatcher.note_lost)
 
     @property
     def credit(self) -> int:
-        return self.session.credit
+        return self.session.credit.messages
 
     def ready(self) -> int:
         if not self.is_connected:
@@ -146,21 +132,25 @@ class PartitionWork:
     def on_preloaded(self) -> None:
         """Go on after a wait for the disk. If this worker has no credit left, another may."""
         self.session.ready(self)
-        self.dispatcher.look()
+        self.dispatcher.wake()
 
     def _connect(self) -> None:
+        """Add the worker to the lease table, which lets it reclaim what it holds."""
         table = self.dispatcher.table
-        options = self.session.options
         assert table is not None, "it has loaded its state"
-        now, (held, begin, redriven_only, _) = self.session.clock.monotonic(), self._start
-        log = self.dispatcher.partition.log
-        if begin is not None and log is not None:
-            begin = min(begin, log.log_end)
-        elif log is not None and table.is_new and table.has_letters:
-            self._report_missed_messages(log.log_start - table.progress.head)
-        terms = options.terms._replace(may_dead_letter=self.may_dead_letter)
-        table.connect(self.worker, held, now, terms, begin=begin, redriven_only=redriven_only)
-        self.is_connected, self._start = True, Start()
+        now = self.session.clock.monotonic()
+        start = self._start
+        begin = start.begin
+        log = self.partition.log
+        if log is not None:
+            if begin is not None:
+                begin = min(begin, log.log_end)
+            elif table.is_new and table.has_letters:
+                self._report_missed_messages(log.log_start - table.progress.head)
+        terms = self.session.options.terms._replace(may_dead_letter=self._may_dead_letter)
+        table.connect(self.worker, start.held, now, terms, begin=begin, redriven_only=start.redriven_only)
+        self.is_connected = True
+        self._start = Start()  # frees the list of what the worker held
         self.session.connected(self)
 
     def _report_missed_messages(self, messages: int) -> None:
@@ -169,7 +159,7 @@ class PartitionWork:
         """
         if messages > 0:
             group = self.session.options.group
-            name = str(self.dispatcher.partition.name)
+            name = str(self.partition.name)
             event(_log, logging.WARNING, "messages_missed", group=group, log=name, messages=messages)
             self.session.missed(self, messages)
 
@@ -178,10 +168,14 @@ class PartitionWork:
         self.session.settled(answer)
 
     def cancelled(self, ticket: int, offset: int) -> None:
-        if offset not in self._told and (table := self.dispatcher.table) is not None:
-            self._told = OffsetSet(part for told in self._told for part in table.changes.cancelled_in(told))
-            self._told.add(offset, offset + 1)
-            self.session.cancelled(self, ticket, offset)
+        table = self.dispatcher.table
+        if table is None or offset in self._told_cancelled:
+            return
+        # Forget the messages that have been settled since, so that the set stays small.
+        unsettled = (part for told in self._told_cancelled for part in table.changes.cancelled_in(told))
+        self._told_cancelled = OffsetSet(unsettled)
+        self._told_cancelled.add(offset, offset + 1)
+        self.session.cancelled(self, ticket, offset)
 
     def end(self, error: MillpondError) -> None:
         self.session.end(self, error)
@@ -203,28 +197,28 @@ class WorkSession:
         self.may_dead_letter: MayDeadLetter = lambda _topic_id, _is_needed: True
         self._dispatchers = dispatchers
         self._options: WorkerOptions | None = None
+        self._is_redriven = is_redriven
         self._works: dict[int, PartitionWork] = {}
+        """The subscriptions, by the handles that the worker has given them."""
         self._ready: deque[PartitionWork] = deque()
+        """The subscriptions whose partitions may have messages, in the order in which they are served."""
         self._early: dict[int, list[Settlement]] = {}
         """Outcomes for partitions whose state is not loaded yet, by handle."""
-        self.credit = 0
-        """How many more messages the worker can take."""
-        self._granted_bytes = 0
-        """The bytes of the latest grant. 0: the worker counts none."""
-        self._used_bytes = 0
-        """The decoded bytes that were sent since."""
+        self.credit: Final = Credit()
+        # These six are gathered for the next response; see `WorkMessage`.
         self._settled: list[Settled] = []
         self._ended: list[tuple[int, MillpondError]] = []
         self._pong = 0
-        self._is_redriven = is_redriven
         self._redriven: list[int] = []
         self._missed: list[tuple[int, int]] = []
         self._cancelled: list[tuple[int, int, int]] = []
         self._error: MillpondError | None = None
-        self._input_ended = self._is_done = False
+        self._input_ended = False
+        self._is_done = False
         self.wake: Callable[[], None] = lambda: None
         """Called whenever `take` may have something new. Whoever serves the stream sets it."""
         self.hold: Final = Hold(lambda: self.wake())  # noqa: PLW0108 - `wake` is set later
+        """While it is on, nothing is leased, because the caller has used up its quota for reading."""
         self._has_room = asyncio.Event()
 
     @property
@@ -245,7 +239,7 @@ class WorkSession:
         self._options = options
 
     def start(self, handle: int, topic_id: bytes, number: int, start: Start = Start()) -> None:  # noqa: B008 - it is immutable
-        """Subscribe to a partition."""
+        """Subscribe to a partition. If that fails, the next response has the subscription as ended."""
         if handle in self._works:
             raise InvalidRequest(reason=f"handle {handle} is in use")
         try:
@@ -253,45 +247,54 @@ class WorkSession:
                 self.admit(topic_id)
             may_dead_letter = self.may_dead_letter(topic_id, False)
             dispatcher = self._dispatchers.of(self.options.group, topic_id, number)
-            if (
-                start.leader_epoch is not None
-                and start.leader_epoch + 1 < dispatcher.leader.term.leader_epoch
-            ):
-                # It may have been delayed while the worker took messages from another leader (rule Q3).
+            if start.leader_epoch is not None and start.leader_epoch + 1 < dispatcher.leader_epoch:
+                # This request may have been delayed while the worker took messages from another leader. It
+                # would then report too little of what the worker holds (rule Q3).
                 raise NotLeader(topic=dispatcher.partition.name.topic, partition=number)
         except MillpondError as error:
             self._ended.append((handle, error))
             self.wake()
             return
-        work = self._works[handle] = PartitionWork(
-            self, handle, dispatcher, start, may_dead_letter=may_dead_letter
+        leaser = Leaser(
+            handle,
+            self.options.worker,
+            dispatcher,
+            self.credit,
+            unpacked=self._dispatchers.unpacked,
+            clock=self.clock,
+            # An older worker fails on a lease without a record, if it has the batches of other leases.
+            may_share_batches=self.options.terms.follows_order,
         )
+        work = PartitionWork(self, handle, dispatcher, leaser, start, may_dead_letter=may_dead_letter)
+        self._works[handle] = work
         dispatcher.join(work)
 
     def revoke(self) -> None:
         """Revoke all credit. The worker gets only what it grants from now on."""
-        self.credit = 0
+        self.credit.messages = 0
 
     def grant(self, credit: int, credit_bytes: int = 0) -> None:
         """Add credit for this many messages. All credit ends after `credit_bytes`, unless that is 0."""
-        self._granted_bytes = min(credit_bytes, CREDIT_BYTES_MAX)
-        self._used_bytes = 0
-        self.credit = min(self.credit + credit, CREDIT_MAX)
+        self.credit.grant(credit, credit_bytes)
         now = self.clock.monotonic()
         for work in self._works.values():
             table = work.dispatcher.table
-            if work.is_connected and table is not None and table.records.available(now):
+            if table is None or not work.is_connected:
+                continue
+            if table.records.available(now):
                 self.ready(work)
         if self._ready:
             self.wake()
 
     def settle(self, handle: int, settlements: Iterable[Settlement]) -> None:
-        """Apply outcomes in one partition. The `caller` of each is its number."""
+        """Apply outcomes in one partition. The `caller` of each is the worker's number for it."""
         work = self._works.get(handle)
         if work is None:
             return  # the worker is notified, or has been, that the partition is led elsewhere
-        topic_id = work.dispatcher.partition.topic_id
-        settlements = [with_dead_letter_right(each, topic_id, self.may_dead_letter) for each in settlements]
+        topic_id = work.partition.topic_id
+        settlements = [
+            with_dead_letter_right(outcome, topic_id, self.may_dead_letter) for outcome in settlements
+        ]
         if not work.is_connected:
             self._early.setdefault(handle, []).extend(settlements)
             return
@@ -303,18 +306,22 @@ class WorkSession:
         now_ms = self.clock.now_ms()
         if table is None:
             return  # the dispatcher is ending: the worker is notified, and sends the outcomes again
-        for each in settlements:
-            named = Settlement((work, each.caller), *each[1:])
-            table.settle(work.worker, work.dispatcher.parking(table, named) if each.limit else named, now_ms)
+        for numbered in settlements:
+            # The caller becomes (subscription, number), by which the answer finds its way back. The tuple is
+            # built directly because `_replace` is slow.
+            settlement = Settlement((work, numbered.caller), *numbered[1:])
+            if settlement.limit is not None:
+                settlement = work.dispatcher.parking(table, settlement)
+            table.settle(work.worker, settlement, now_ms)
 
     def hurry(self, interval_ms: int) -> None:
-        """Flush sooner, because the worker may be waiting for its outcomes to be stored; see
+        """Store pending outcomes sooner, because the worker may be waiting for them; see
         `FlushTimer.hurry`.
         """
         for work in self._works.values():
             table = work.dispatcher.table
             if table is not None and table.changes.has_pending:
-                work.dispatcher.flush_timer.hurry(interval_ms)
+                work.dispatcher.hurry(interval_ms)
 
     def announce_redrives(self) -> None:
         """Tell the worker, once for each partition, that dead letters of its topic were redriven."""
@@ -322,9 +329,7 @@ class WorkSession:
             self._announce_redrive(work)
 
     def _announce_redrive(self, work: PartitionWork) -> None:
-        if not work.knows_redriven and self._is_redriven(
-            self.options.group, work.dispatcher.partition.topic_id
-        ):
+        if not work.knows_redriven and self._is_redriven(self.options.group, work.partition.topic_id):
             work.knows_redriven = True
             self._redriven.append(work.handle)
             self.wake()
@@ -340,15 +345,17 @@ class WorkSession:
             if not work.is_connected or table is None:
                 continue
             if not work.dispatcher.may_lease:
-                work.dispatcher.look()  # so that the dispatcher disconnects its workers
+                work.dispatcher.wake()  # so that the dispatcher disconnects its workers
             elif not table.renew(work.worker, now):
                 self._leave(work, BrokerNotReady(reason="the worker was silent for too long"))
         self.wake()
 
     def has_room(self) -> bool:
         """Whether the next request may be read."""
-        early = sum(map(len, self._early.values())) if self._early else 0
-        return len(self._settled) + len(self._ended) + early < UNREAD_MAX
+        unread = len(self._settled) + len(self._ended)
+        if self._early:
+            unread += sum(map(len, self._early.values()))
+        return unread < UNREAD_MAX
 
     async def room(self) -> None:
         """Wait until the next request may be read."""
@@ -364,7 +371,7 @@ class WorkSession:
 
     def end_of_input(self) -> None:
         """Note that the worker has half-closed the stream, or that its connection is gone."""
-        self.credit = 0
+        self.credit.messages = 0
         self._input_ended = True
         self.wake()
 
@@ -394,16 +401,17 @@ class WorkSession:
         self._missed.append((work.handle, messages))
 
     def ready(self, work: PartitionWork) -> int:
-        """Schedule a partition that may have messages. Return the credit that other partitions leave for
-        it.
+        """Schedule a partition that may have messages.
+
+        Return the credit that is left for it if each other scheduled partition takes one message.
         """
-        if self.credit <= 0:
+        if self.credit.messages <= 0:
             return 0
         if not work.is_ready:
             work.is_ready = True
             self._ready.append(work)
             self.wake()
-        return max(0, self.credit + 1 - len(self._ready))
+        return max(0, self.credit.messages + 1 - len(self._ready))
 
     def settled(self, answer: Settled) -> None:
         """Queue the confirmation that outcomes are stored."""
@@ -436,13 +444,18 @@ class WorkSession:
         """
         if self._error is not None:
             raise self._error
-        leased = self._lease_from_ready_partitions() if self._ready else []
-        if not (leased or self._settled or self._ended or self._pong or self._redriven or self._cancelled):
+        leased: list[Leased] = []
+        if self._ready:
+            leased = self._lease_from_ready_partitions()
+        has_answers = self._settled or self._pong
+        has_notices = self._ended or self._redriven or self._cancelled
+        if not (leased or has_answers or has_notices):
             return None if self._input_ended else NOTHING
         message = WorkMessage(leased, self._settled, self._ended, self._pong, self._redriven, self._missed)
-        if self.credit > 0 and self._room_bytes <= 0:
-            message = message._replace(returned=self.credit)
-            self.credit = 0
+        credit = self.credit
+        if credit.messages > 0 and credit.room_bytes <= 0:  # the worker has to grant anew (rule Q13)
+            message = message._replace(returned=credit.messages)
+            credit.messages = 0
         if self._cancelled:
             message = message._replace(cancelled=self._cancelled)
             self._cancelled = []
@@ -455,141 +468,55 @@ class WorkSession:
         self._missed = []
         return message
 
-    @property
-    def _room_bytes(self) -> int:
-        return self._granted_bytes - self._used_bytes if self._granted_bytes else CREDIT_BYTES_MAX
-
     def _lease_from_ready_partitions(self) -> list[Leased]:
-        found: list[Leased] = []
-        room_bytes = 0 if self.hold.is_on() else CHUNK_BYTES
+        """Serve each scheduled partition at most once, while there is credit and the response has room."""
+        leased: list[Leased] = []
+        if self.hold.is_on():
+            return leased
+        response_bytes = 0
         for _ in range(len(self._ready)):
-            if self.credit <= 0 or room_bytes <= 0 or self._room_bytes <= 0:
+            has_credit = self.credit.messages > 0 and self.credit.room_bytes > 0
+            if not has_credit or response_bytes >= CHUNK_BYTES:
                 break
             work = self._ready.popleft()
             work.is_ready = False
-            if self._works.get(work.handle) is work:
-                taken = self._lease_from_partition(work)
-                found += taken
-                for each in taken:
-                    room_bytes -= len(each.batches)
-        return found
+            if self._works.get(work.handle) is work:  # otherwise the subscription has ended meanwhile
+                for of_partition in self._lease_from_partition(work):
+                    leased.append(of_partition)
+                    response_bytes += len(of_partition.batches)
+        return leased
 
     def _lease_from_partition(self, work: PartitionWork) -> list[Leased]:
-        """Lease messages of one partition, at most as many as one read returns."""
-        table = work.dispatcher.table
-        if table is None or not work.dispatcher.may_lease:
-            work.dispatcher.look()
+        """Lease messages of one partition, and schedule it again if it has more."""
+        dispatcher = work.dispatcher
+        table = dispatcher.table
+        if table is None or not dispatcher.may_lease:
+            dispatcher.wake()  # so that it disconnects its workers
             return []
         now = self.clock.monotonic()
-        credit = self.credit
-        room = work.dispatcher.room(work, work.rate, now, self.options.weight)
+        credit_before = self.credit.messages
+        room = dispatcher.room(work, work.rate, now, self.options.weight)
         if room <= 0:
             return []
         if not table.records.available(now):
             table.records.look_ahead(now)
             return []
-        if _is_fair(table):  # the keys of other partitions must not wait for a whole credit
-            room = min(room, max(1, credit // (len(self._ready) + 1)))
+        if is_fair(table):  # the keys of other partitions must not wait for a whole credit
+            room = min(room, max(1, credit_before // (len(self._ready) + 1)))
         try:
-            # Whole batches would bring the worker all that a filter rejects.
-            found = (
-                None
-                if table.records.has_due(now) or table.filter_verdicts
-                else self._lease_with_batches(work, table, room, now)
+            leased = work.leaser.lease(
+                table, room, now, partitions=len(self._works), on_preloaded=work.on_preloaded
             )
-            if found is None:
-                found = self._lease_with_payload(work, table, room, now)
         except MillpondError as error:
-            self.credit = credit  # none of these messages is sent
+            self.credit.messages = credit_before  # none of this partition's leases is sent
             self._leave(work, error)
             return []
-        if found:
-            work.dispatcher.changed()
+        if leased:
+            dispatcher.changed()
             if table.records.available(now):
                 self.ready(work)
-                work.dispatcher.look()  # other workers may take the rest
-        return found
-
-    def _lease_with_batches(
-        self, work: PartitionWork, table: LeaseTable, room: int, now: float
-    ) -> list[Leased] | None:
-        """Lease new messages in stored batches, which the worker keeps. None: they need a payload."""
-        sent = work.sent
-        first = table.next_offset
-        batches = list[Batch]()
-        size = 0
-        end = sent.kept.end
-        if not sent.kept.start <= first < end:
-            if first < sent.whole_from:
-                return None
-            bytes_max = min(KEPT_BYTES_MAX, (self._granted_bytes or CREDIT_BYTES_MAX) // len(self._works))
-            read_bytes = max(1, min(CHUNK_BYTES, bytes_max // 3)) if room >= SMALL_CREDIT else 1
-            if not work.dispatcher.partition.is_cached(first, read_bytes, work.on_preloaded):
-                return []
-            batches, size = sent.read(table, read_bytes, bytes_max)
-            if not batches or table.records.has_due(now):  # passing a loss may have left only redeliveries
-                return None
-            first = table.next_offset
-            end = batches[-1].header.next_offset
-        found: list[Leased] = []
-        for lease in table.take(work.worker, room, now, end):
-            data = b""
-            if batches and not found:
-                data = sent.send(first, batches)
-                self._used_bytes += size
-            assert sent.kept.start <= lease.records.start, "no redelivery is due"
-            found.append(self._charge(work, table, lease, data, sent.sent_ms))
-        return found
-
-    def _lease_with_payload(
-        self, work: PartitionWork, table: LeaseTable, room: int, now: float
-    ) -> list[Leased]:
-        """Lease messages from anywhere in the log. The first lease brings the records of all."""
-        partition = work.dispatcher.partition
-        unpacked = self._dispatchers.unpacked
-        payload = LeasePayload(partition, unpacked, work.dispatcher.note_lost, now, self._room_bytes)
-        found: list[Leased] = []
-        # An older worker fails on a lease without a record, if it has the batches of other leases.
-        may_share = self.options.terms.follows_order
-        while room > 0 and not payload.is_full:
-            if (due := table.records.first_due(now)) is None and not table.records.available(now):
-                break
-            if (
-                end := payload.reach(table, table.next_offset if due is None else due, work.on_preloaded)
-            ) is None:
-                break
-            if due is None:
-                leases = table.take(work.worker, room, now, end)
-            else:  # redriven dead letters go one by one
-                due_lease = table.take_due(work.worker, 1 if table.is_closed else room, now, end)
-                leases = [] if due_lease is None else [due_lease]
-            if not leases:
-                break
-            for lease in leases:
-                room -= lease.records.end - lease.records.start
-                sent_ms = payload.add(lease.records)
-                found.append(self._charge(work, table, lease, b"" if may_share else payload.pack(), sent_ms))
-        table.records.look_ahead(now)
-        if found:
-            found[0] = found[0]._replace(batches=payload.pack()) if may_share else found[0]
-            found[-1] = found[-1]._replace(is_spent=True)
-            self._used_bytes += payload.size_bytes
-            work.sent.forget()
-        return found
-
-    def _charge(
-        self, work: PartitionWork, table: LeaseTable, lease: Lease, data: bytes, sent_ms: int
-    ) -> Leased:
-        messages = lease.records.end - lease.records.start
-        self.credit -= messages
-        work.dispatcher.charge_rate_limit(messages)
-        work.dispatcher.counters.count_delivery(lease, self.clock.now_ms() - sent_ms)
-        ttl_ms = table.settings.ttl_ms if table.has_letters else None  # dead letters do not expire
-        return Leased(work.handle, lease, data, ttl_ms or 0, _is_fair(table))
-
-
-def _is_fair(table: LeaseTable) -> bool:
-    return bool(table.records.key_source) and not table.is_in_order
+                dispatcher.wake()  # other workers may take the rest
+        return leased
 
 
 def with_dead_letter_right(

@@ -28,9 +28,9 @@ from millpond_broker.core.queues.progress import Limit
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
 from millpond_broker.queues.service import Queue, Wanted
+from millpond_broker.queues.worker_leases import Leased
 from millpond_broker.queues.worker_stream import (
     NOTHING,
-    Leased,
     Start,
     WorkerOptions,
     WorkMessage,

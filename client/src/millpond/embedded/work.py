@@ -1,6 +1,6 @@
 """The work queues of an embedded queue: leases messages to workers, and stores their outcomes.
 
-The broker's own state machines make the decisions: `core.queues.delivery` leases messages, and
+The broker's own state machines make the decisions: `core.queues.lease_table` leases messages, and
 `core.queues.machine` decides what is stored. One thread for each group carries the decisions out. Workers, in
 any thread, only pop from a list of ready messages and append to a list of outcomes, so that an interrupt
 cannot leave an operation half done.

@@ -24,7 +24,7 @@ from millpond_broker.core.storage.leader_epochs import History
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.queues import dispatcher as module
 from millpond_broker.queues import worker_stream as work
-from millpond_broker.queues.dispatcher import Dispatchers
+from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS, UNHURRIED_MS
 from millpond_broker.queues.worker_stream import NOTHING, Start, WorkerOptions, WorkSession
 from millpond_broker.replication.damage import ReplicaDamage
@@ -148,7 +148,7 @@ async def test_settled_messages_do_not_come_again_after_a_time_without_workers(b
         verdict = Verdict.ACK if offset else Verdict.NACK
         records = type(lease.records)(offset, offset + 1)
         first.table.settle("w", Settlement((subscription, offset), lease.ticket, records, verdict, 3600.0), 0)
-    first.look()
+    first.wake()
     await until(lambda: len(subscription.answers) == 10)
     first.leave(subscription, is_done=True)
     await until(lambda: first.table is None and not broker.dispatchers._running)
@@ -175,7 +175,7 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
     async with asyncio.timeout(WAIT_SECONDS):
         (leased,) = (await taken(session, NOTHING)).leased
         asked = set()
-        broker.dispatchers.of("g", TOPIC, 0).flush_timer.hurry = asked.add
+        broker.dispatchers.of("g", TOPIC, 0)._step_writer._flush_timer.hurry = asked.add
         outcome = pb.Settlement(number=7, handle=1, ticket=leased.lease.ticket, end=1, verdict=verdict)
         rpc._handle_work_request(session, pb.WorkRequest(settlements=[outcome], awaited=awaited), "", "")
         assert asked == hurries
@@ -188,8 +188,8 @@ async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, monk
     queue.connect()
     table = queue.table
     dispatcher, asked = broker.dispatchers.of("g", TOPIC, 0), []
-    dispatcher.flush_timer.hurry = asked.append
-    dispatcher._store_soon(table)
+    dispatcher._step_writer._flush_timer.hurry = asked.append
+    dispatcher._step_writer.store_soon(table)
     assert asked == []
     if what == "is_in_order":
         table.is_in_order = True
@@ -199,7 +199,7 @@ async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, monk
         table.settings = replace(DEFAULTS, depth=1)
     else:
         setattr(table.changes.pending, what, 1)
-    dispatcher._store_soon(table)
+    dispatcher._step_writer.store_soon(table)
     assert asked == [UNHURRIED_MS if what == "depth" else NEEDED_MS]
 
 
@@ -213,7 +213,7 @@ async def test_a_new_leader_waits_until_it_knows_what_is_committed(broker, monke
     await asyncio.sleep(0)
     assert not subscription.is_connected
     table.partition.bounds = bounds
-    table.look()
+    table.wake()
     await until(lambda: subscription.is_connected)
 
 
@@ -224,7 +224,7 @@ async def test_a_broker_that_lost_its_lease_delivers_nothing(broker):
     table.join(subscription)
     await until(lambda: subscription.is_connected)
     broker.has_lease = False
-    table.look()
+    table.wake()
     await until(lambda: subscription.error is not None)
     assert isinstance(subscription.error, BrokerNotReady)
     with pytest.raises(BrokerNotReady):
@@ -239,7 +239,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     await until(lambda: first.is_connected and table.table.records.available(0.0))
     (lease,) = table.table.take("w", 3, time.monotonic())
     broker.has_lease = False
-    table.look()
+    table.wake()
     await until(lambda: first.error is not None)
     broker.has_lease = True
     assert broker.dispatchers.of("g", TOPIC, 0) is table
@@ -251,7 +251,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     assert table.table.take("another", 9, now)[0].records == (3, 10)
     table.table.connect("w", [(lease.ticket, lease.records)], now)
     table.table.settle("w", Settlement((first, 0), lease.ticket, lease.records, Verdict.ACK), 0)
-    table.look()
+    table.wake()
     await until(lambda: first.answers)
     assert not first.answers[0].lost
 
@@ -288,7 +288,7 @@ async def _idle_worker(broker, name="w"):
 def _commit_ten(broker):
     dispatcher = broker.dispatchers.of("g", TOPIC, 0)
     dispatcher.partition.stable_end = 10
-    dispatcher.wake()
+    dispatcher._watcher.wake()
 
 
 async def test_new_messages_are_leased_without_a_turn_of_the_loop_or_a_stored_step(broker):
@@ -332,7 +332,7 @@ async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker)
     async with asyncio.timeout(WAIT_SECONDS):
         message = await taken(session, NOTHING)
     assert [handle for handle, _ in message.ended] == [1]
-    assert session.credit == 5
+    assert session.credit.messages == 5
     session.close()
 
 
