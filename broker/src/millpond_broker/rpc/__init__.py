@@ -1,4 +1,9 @@
-"""gRPC services: each module converts protobuf messages of one service to core types and back."""
+"""The broker's gRPC interface. The module of each service converts protobuf messages to core types and back.
+
+`server.py` lists the services. A call passes `interceptor.py`, which identifies the caller, and each of its
+messages passes `calls.py` and `gate.py`, which parse it and check the caller's rights. `streams.py` serves
+the bidirectional calls. `peers/` is the port for other brokers.
+"""
 
 import os
 

@@ -1,4 +1,9 @@
-"""The gRPC handlers of AdminService: topics, replicas, voters and queues."""
+"""The gRPC handlers of AdminService: topics, replicas, voters and queues.
+
+Each converts its request, and passes it to `serving/admin_topics.py`, `admin_replicas.py`, `admin_voters.py`
+or `queues/registry.py`. The caller's rights were checked before, by `rpc/gate.py`; here, listings leave out
+what it may not see. `rpc/server.py` registers the service.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """What all calls have in common: parsing, typed errors, and a deadline.
 
-Messages are parsed here and not by gRPC, so that invalid bytes also get a typed error.
+Messages are parsed here and not by gRPC, so that invalid bytes also get a typed error. Every service builds
+its handlers with `unary` or `bidi`.
 """
 
 from __future__ import annotations
@@ -39,8 +40,10 @@ Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
 def parse(message: type[M], data: bytes | memoryview, bytes_max: int = REQUEST_BYTES_MAX) -> M:
-    """Parse a message of the call that is being served. Raises InvalidRequest, and Forbidden if the caller
-    may not send it: every message comes through here.
+    """Parse a message of the call that is being served, and pass it through the call's gate.
+
+    Every request comes through here, so this is where rights are checked. Raises InvalidRequest, and
+    Forbidden if the caller may not send the message.
     """
     if len(data) > bytes_max:
         raise InvalidRequest(
@@ -107,11 +110,12 @@ def bidi(run: Callable[[Context], Awaitable[None]]) -> grpc.RpcMethodHandler[Any
 
 
 class Exchange:
-    """A stream whose requests are answered one after the other. `fail` ends it between two of them."""
+    """A stream whose requests are answered one after the other. `fail` ends it between two requests."""
 
     def __init__(self) -> None:
         self._error: MillpondError | None = None
         self._reading: asyncio.Timeout | None = None
+        """The time-out around a read in progress. It has no deadline until `fail` makes it expire."""
 
     def fail(self, error: MillpondError) -> None:
         """End the stream with this error, once the request in progress is answered."""
@@ -133,6 +137,7 @@ class Exchange:
                 await context.write(response.SerializeToString())
 
     async def _read(self, context: Context) -> bytes | None:
+        """Return the next request, or None after a half-close. Raises the error of `fail`."""
         if self._error is None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as reading:

@@ -1,4 +1,4 @@
-"""Converts errors and metadata to protobuf messages."""
+"""Converts errors and metadata to protobuf messages, for all services in `rpc/`."""
 
 from __future__ import annotations
 
@@ -126,8 +126,8 @@ def _partition_message(number: int, state: PartitionImage) -> metadata_pb2.Parti
 
 
 def config_texts(config: TopicConfig, level: int) -> dict[str, str]:
-    """Return the settings as text. Clients pass them on to other brokers when they create a companion, so
-    those above the cluster's feature level are left out.
+    """Return a topic's settings as text. Those above the cluster's feature level are left out, because
+    clients pass the settings on to other brokers when they create a companion topic.
     """
     texts = texts_of(config, level)
     if config.cleanup_policy == "both":

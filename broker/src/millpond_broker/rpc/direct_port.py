@@ -1,6 +1,7 @@
 """The port to which clients move their busy streams (rule N5).
 
-It serves nothing by itself. A connection must present a ticket that an open gRPC call has offered.
+It serves nothing by itself. A connection must present a ticket that an open gRPC call has offered, and each
+ticket admits one connection. `rpc/server.py` opens the port, and `rpc/streams.py` asks for the offers.
 """
 
 from __future__ import annotations
@@ -25,10 +26,14 @@ class DirectPort:
         self._streams_max = streams_max
         self._port = 0
         self._wish: str | None = None
-        """The wish that is granted; None while this port does not listen."""
+        """What a client must send as its *wish* to get an offer: the gRPC port that it has dialled, and
+        whether with TLS. Any other has come through a proxy. None while this port does not listen.
+        """
         self._tickets = TicketPort(self._prepare, self._admit)
         self._offers: dict[bytes, tuple[Offer, Callable[[FrameSocket], None] | None]] = {}
-        """By ticket, until the stream ends: the offer, and what takes the connection if none has come yet."""
+        """By ticket, until the stream ends: the offer, and the callback that takes the connection. The
+        callback is None once the connection has come.
+        """
 
     def listen(self, address: str, grpc_port: int) -> None:
         """Listen on host:port, for clients that reach gRPC at `grpc_port`. Raises InvalidConfig."""
@@ -41,7 +46,9 @@ class DirectPort:
         await self._tickets.close()
 
     def offer(self, wished: object, take: Callable[[FrameSocket], None]) -> Offer | None:
-        """Return an offer for a call with this wish, or None. The caller must `withdraw` it at its end."""
+        """Return an offer for a call with this wish, or None. `take` is called with the connection when it
+        comes. The caller must `withdraw` the offer when the call ends.
+        """
         if wished is None or wished != self._wish or len(self._offers) >= self._streams_max:
             return None
         offer = Offer(self._port, secrets.token_bytes(TICKET_BYTES), secrets.token_bytes(TICKET_BYTES))
@@ -51,7 +58,7 @@ class DirectPort:
     def withdraw(self, offer: Offer) -> None:
         """Forget the offer to a stream that has ended."""
         _, take = self._offers.pop(offer.ticket)
-        if take is None:
+        if take is None:  # the stream had a direct connection
             self._metrics.direct_streams -= 1
 
     async def _prepare(self, connection: socket.socket) -> FrameSocket:

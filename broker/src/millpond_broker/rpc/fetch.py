@@ -1,4 +1,9 @@
-"""The gRPC FetchService, which streams record batches to consumers."""
+"""The gRPC FetchService, which streams record batches to consumers.
+
+This module converts the messages, without copying large batches, and applies the caller's read quota.
+`serving/fetch.py` reads the batches, and `rpc/streams.py` runs the stream. `rpc/server.py` registers the
+service.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The gRPC ProduceService, which appends batches, and ProducerService, which assigns producer ids."""
+"""The gRPC ProduceService, which appends batches, and ProducerService, which assigns producer ids.
+
+This module converts the messages and applies the caller's write quota. `serving/produce.py` appends the
+batches, and `rpc/streams.py` runs the stream. `rpc/server.py` registers the services.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ class ProduceService:
             its_gate = gate()
 
             def take(request: produce_pb2.ProduceRequest) -> float | None:
+                """Offer the batches of a request. Return how long to wait before the next one is read."""
                 acks = _ACKS.get(request.acks)
                 if acks is None:
                     raise InvalidRequest(reason=f"acks {request.acks} is not one of all, leader and none")
@@ -91,6 +96,7 @@ class ProduceService:
 
 
 def _responses(session: ProduceSession, its_gate: Gate | None) -> Messages:
+    """Yield the session's results as messages. One that reports a write waits for the caller's quota."""
     while (results := session.take()) is not None:
         if not results:
             yield None
@@ -107,8 +113,8 @@ def _responses(session: ProduceSession, its_gate: Gate | None) -> Messages:
 
 
 def _throttle_response(its: Meter) -> Generator[bytes | float, None, int]:
-    """Delay a response to a caller that has written too fast. Return the delay in ms, beyond what the notices
-    have reported meanwhile.
+    """Delay a response to a caller that has written too fast, and yield empty responses meanwhile as notices.
+    Return the milliseconds of the delay that no notice has reported.
     """
     left = DELAY_SECONDS_MAX
     while (seconds := min(left, its.wait_seconds(WRITE_RATE))) > NOTICE_SECONDS:

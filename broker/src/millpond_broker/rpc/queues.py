@@ -1,4 +1,9 @@
-"""The gRPC QueueService: worker streams, calls with receipts, and the administration of work queues."""
+"""The gRPC QueueService: worker streams, calls with receipts, and the administration of work queues.
+
+This module validates and converts the messages, and applies the caller's quotas. A worker's stream is served
+by `queues/worker_stream.py`, and all other calls by `queues/service.py`. `rpc/server.py` registers the
+service.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +77,7 @@ _OfQueue = (
     | pb.ExtendRequest
     | pb.AcknowledgeInTransactionRequest
 )
+"""The requests that name a queue's partition by `group`, `topic_id` and `partition`."""
 
 _ORDERS: Final = {pb.ORDER_NONE: "none", pb.ORDER_KEY: "key", pb.ORDER_STRICT: "strict"}
 _ORDER_NUMBERS: Final = {name: number for number, name in _ORDERS.items()}
@@ -89,10 +95,11 @@ _STATE_NUMBERS: Final = {state: number for number, state in _STATES.items()} | {
 RECEIVED_MAX: Final = 10_000
 """The most messages in one response."""
 WAIT_SECONDS_MAX: Final = 30.0
-"""The longest wait for the first message. It is below the time limit of all calls."""
+"""The longest wait of `Receive` for its first message. It is below the time limit of all unary calls."""
 GATED_WAIT_SECONDS_MAX: Final = 2.0
 """The same limit for callers whose rights may be revoked meanwhile. Clients call again."""
 LEASE_SECONDS_MAX: Final = 7 * 24 * 3600.0
+"""The longest lease for which a caller with receipts can ask."""
 
 PROCESS_CHARACTERS_MAX: Final = 100
 """The length to which the name of a worker's process is shortened, since overviews list all of them."""
@@ -201,6 +208,7 @@ class QueueService:
         return response
 
     async def _cancel(self, request: pb.CancelWorkRequest) -> pb.CancelWorkResponse:
+        """Cancel the message at `offset`, or those at `offsets` that no worker can be holding."""
         if request.offsets:
             settled = await self._broker.queues().cancel_unheld(
                 _queue_of(request), request.offsets, request.keys
@@ -341,6 +349,7 @@ def _handle_work_request(session: WorkSession, request: pb.WorkRequest, client_i
         session.start(start.handle, start.topic_id, start.partition, work_start)
     for handle, settlements in groupby(request.settlements, attrgetter("handle")):
         session.settle(handle, [*map(_decode_settlement, settlements)])
+    # Outcomes are stored sooner if the worker waits for that, or does not say whether it does.
     if request.awaited:
         session.hurry(AWAITED_MS)
     elif request.settlements and not request.HasField("awaited"):

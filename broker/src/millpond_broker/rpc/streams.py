@@ -1,4 +1,12 @@
-"""Serves a bidirectional stream of a client, on gRPC or on the direct connection to which it has moved."""
+"""Serves a bidirectional stream of a client, on gRPC or on the direct connection to which it has moved.
+
+- A request is read only while the session has room for it, so a fast client is blocked and not buffered.
+- A busy stream is offered a direct connection, and moves there without reordering its messages (rule N5). The
+  gRPC call stays open, and its end ends the connection.
+- A client that knows signs of life gets them while its request is arriving or has to wait (rule N4).
+
+`rpc/produce.py`, `fetch.py`, `queues.py`, `keys.py` and `groups.py` each run a `Stream` around their session.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +47,7 @@ from millpond_broker.rpc.turnstile import Turnstile
 OFFER_AFTER_MESSAGES: Final = 16
 """A stream with fewer messages, in both directions together, is not worth another connection."""
 COUNTED_BYTES: Final = 256 << 10
-"""A large message counts once more for each so many bytes, since gRPC copies them several times."""
+"""A message counts as one more for each this many bytes, since gRPC copies them several times."""
 SIGN_SECONDS: Final = 0.5
 """How often a client hears that its request is still arriving, or has to wait for room."""
 CLOSE_SECONDS_MAX: Final = 1.0
@@ -47,7 +55,7 @@ CLOSE_SECONDS_MAX: Final = 1.0
 
 
 class StreamSession(Protocol):
-    """The state of one stream."""
+    """The state of one stream, such as a `ProduceSession`: what `Stream` needs of it."""
 
     wake: Callable[[], None]
     """Called whenever there may be a response, or the stream may have ended. `Stream` sets it."""
@@ -69,11 +77,13 @@ class StreamSession(Protocol):
 
 
 class Stream(Generic[M]):
-    """Passes each request to `take`, and writes the `responses`. Invalid requests end the stream.
+    """One stream: passes each request to `take`, and writes the `responses`. An invalid request ends it.
 
-    `take` may return how many seconds to wait before the next request. Without `direct`, the stream stays on
-    gRPC. With `greets`, the client learns at once that it may send pieces and probes. Streams that one event
-    wakes together share a `turnstile`.
+    - `request` is the type of the requests, and `bytes_max` their size limit.
+    - `take` may return how many seconds to wait before the next request is read.
+    - Without `direct`, the stream stays on gRPC.
+    - With `greets`, the client learns at once that it may send pieces and probes.
+    - Streams that one event may wake by the thousand share a `turnstile`, which spreads their writes.
     """
 
     def __init__(
@@ -98,16 +108,24 @@ class Stream(Generic[M]):
         self._bytes_max = bytes_max
         self._writer = MessageWriter(responses)
         self.flush: Final = partial(copy_context().run, self._writer.flush)
-        """Writes the responses within the call if possible, with the context variables of this stream."""
+        """Writes the responses before it returns if possible, with the context variables of this stream."""
         self.abort: Final = self._writer.stop
-        """Ends the stream with an error, even if its direct connection is full. gRPC finishes its write."""
+        """Ends the stream with an error, even if its direct connection is full. A write on gRPC is finished
+        first.
+        """
         self._messages = 0
+        """The messages on gRPC since the stream began, or since an offer was last tried."""
         self._offer: Offer | None = None
         self._socket: FrameSocket | None = None
+        """The direct connection, once the client has presented its ticket."""
         self._has_moved = False
+        """Whether the client's requests come on the socket. The responses move later: `_writer.has_moved`."""
         self._pause_seconds: float | None = None
+        """The wait that `take` has asked for, until it is over."""
         self._paused = asyncio.Event()
+        """Set when reading has stopped, until `_read` goes on."""
         self._closed = asyncio.Event()
+        """Set when the direct connection has closed."""
         session.wake = self._writer.wake
         self._loop = asyncio.get_running_loop()
         self._knows_signs = SIGNS_KEY in dict(context.invocation_metadata() or ())
@@ -129,7 +147,8 @@ class Stream(Generic[M]):
             finally:
                 self._session.close()
             if self._socket is not None and self._writer.has_moved:
-                # Closing with unread requests would reset the connection, and could destroy responses.
+                # Discard requests until the client closes. Closing with unread ones would reset the
+                # connection, which could destroy responses that the client has not read yet.
                 self._socket.on_frame = lambda _frame: None
                 self._socket.resume()
                 with suppress(TimeoutError):
@@ -146,6 +165,9 @@ class Stream(Generic[M]):
             raise failure
 
     async def _exchange(self) -> MillpondError | None:
+        """Read and write until the responses end. Return their error, if any, instead of raising it: the
+        task group would wrap it in an ExceptionGroup.
+        """
         failure: MillpondError | None = None
         with watched(self._session):
             async with asyncio.TaskGroup() as tasks:
@@ -165,7 +187,9 @@ class Stream(Generic[M]):
         await self._pieces.write(message, self._context.write)
 
     async def _read(self) -> None:
-        """Read requests from gRPC. After the move, only resume the socket whenever there is room again."""
+        """Read requests from gRPC. After the move they arrive by callback, and this task only resumes the
+        socket whenever there is room again.
+        """
         try:
             while True:
                 if self._greets and (self._pause_seconds or not self._session.has_room()):
@@ -216,7 +240,9 @@ class Stream(Generic[M]):
             self._writer.tell(RECEIVING)
 
     def _pause(self) -> None:
-        """Note that no request is read. No probe is seen meanwhile, so they are answered unasked."""
+        """Note that reading has stopped. The client's probes are not seen meanwhile, so it is sent ALIVE
+        without being asked.
+        """
         self._paused.set()
         if self._knows_signs and self._pulse is None:
             self._pulse = self._loop.call_later(SIGN_SECONDS, self._tell_alive)
@@ -230,8 +256,8 @@ class Stream(Generic[M]):
     # --- the direct connection --------------------------------------------------------------------------
 
     def room_for_files(self) -> int | None:
-        """About how many bytes the next response can take from files without a copy. None: it must have no
-        such parts, since it goes through gRPC or TLS.
+        """Return about how many bytes the next response can take straight from files. None means that it must
+        have no such parts, since it goes through gRPC or TLS.
         """
         if self._socket is None or not self._writer.has_moved or self._socket.is_encrypted:
             return None
@@ -254,6 +280,7 @@ class Stream(Generic[M]):
         socket.on_part = self._tell_receiving
 
     def _move(self, socket: FrameSocket) -> None:
+        """The client has written MOVED: its further requests are on the socket, and the responses follow."""
         self._has_moved = True
         self._writer.move(socket)
         self._pause()
@@ -280,5 +307,6 @@ class Stream(Generic[M]):
 
     def _lost(self) -> None:
         self._closed.set()
+        # Before the move, the stream simply stays on gRPC.
         if self._has_moved:
             self._writer.stop(BrokerNotReady(reason="the direct connection broke", outcome=Outcome.UNKNOWN))

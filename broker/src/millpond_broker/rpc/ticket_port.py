@@ -1,4 +1,8 @@
-"""A listening port whose connections begin with a ticket, for direct connections of clients and brokers."""
+"""A listening port whose connections begin with a ticket, for direct connections of clients and brokers.
+
+Connections without a valid ticket cost little: their number and their time are bounded. `rpc/direct_port.py`
+and `rpc/peers/direct_port.py` each have such a port.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ ACCEPT_BACKOFF: Final = Backoff.fixed(1.0)
 class TicketPort:
     """Accepts TCP connections, and hands over those that present a valid ticket.
 
-    `prepare` returns the frames of a new connection, of which the first is the ticket. `admit` returns
+    `prepare` wraps a new connection in a `FrameSocket`, whose first frame is the ticket. `admit` returns
     whether it knows the ticket and has taken the connection, which is closed otherwise.
     """
 
@@ -42,13 +46,15 @@ class TicketPort:
         self._greetings = asyncio.Semaphore(GREETINGS_MAX)
 
     def listen(self, address: str, setting: str) -> int:
-        """Listen on host:port, and return the port; 0 picks a free one. Raises InvalidConfig."""
+        """Listen on host:port, and return the port; 0 picks a free one. Raises InvalidConfig, which names the
+        `setting`.
+        """
 
         def add(target: str) -> int:
             try:
                 self._sockets.append(listener(target))
             except OSError as error:
-                raise RuntimeError(error.strerror) from None
+                raise RuntimeError(error.strerror) from None  # `bind` expects the errors that gRPC raises
             port: int = self._sockets[-1].getsockname()[1]
             return port
 
@@ -75,7 +81,7 @@ class TicketPort:
     async def _accept(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            await self._greetings.acquire()
+            await self._greetings.acquire()  # released by `_check_ticket`
             try:
                 connection, _ = await loop.sock_accept(listening)
             except OSError:

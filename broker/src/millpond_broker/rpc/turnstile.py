@@ -2,6 +2,9 @@
 
 A write costs gRPC some tenths of a millisecond. If all streams wrote within one turn, heartbeats would wait
 behind them, and the broker would lose its lease (rule 39), which makes all of them write again.
+
+The metadata watches (`rpc/metadata.py`) share one turnstile, and the workers' streams (`rpc/queues.py`)
+another.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from collections import deque
 from typing import Final
 
 AT_ONCE: Final = 16
+"""How many tasks pass in one turn of the loop."""
 
 
 class Turnstile:
@@ -18,6 +22,7 @@ class Turnstile:
 
     def __init__(self) -> None:
         self._passed = 0
+        """How many have passed in this turn. While it is above 0, a call of `_next_turn` is scheduled."""
         self._waiting: deque[asyncio.Future[None]] = deque()  # at most one for each stream
 
     async def wait(self) -> None:
