@@ -67,7 +67,7 @@ class AdminService:
         }
 
     async def _create(self, request: admin_pb2.CreateTopicRequest) -> admin_pb2.TopicResponse:
-        its = meter()
+        quota = meter()
         topic, version = await self._broker.topics().create(
             request.name,
             partitions=request.partitions,
@@ -75,7 +75,7 @@ class AdminService:
             min_insync=request.min_insync if request.HasField("min_insync") else None,
             config=dict(request.config),
             companion_of=request.companion_of,
-            admit=None if its is None else its.check_topics,
+            admit=None if quota is None else quota.check_topics,
         )
         return self._topic_response(topic, version)
 
@@ -90,13 +90,13 @@ class AdminService:
         _, descriptions = docstrings(TopicConfig)
         settings = [
             admin_pb2.TopicSetting(
-                key=each.name,
-                default_value=defaults[each.name],
-                description=descriptions[each.name],
-                choices=each.metadata.get("choices", ()),
+                key=setting.name,
+                default_value=defaults[setting.name],
+                description=descriptions[setting.name],
+                choices=setting.metadata.get("choices", ()),
             )
-            for each in fields(TopicConfig)
-            if each.name in defaults
+            for setting in fields(TopicConfig)
+            if setting.name in defaults
         ]
         return admin_pb2.ListTopicSettingsResponse(settings=settings)
 
@@ -104,7 +104,7 @@ class AdminService:
         return admin_pb2.DeleteTopicResponse(version=await self._broker.topics().delete(request.name))
 
     async def _alter(self, request: admin_pb2.AlterTopicRequest) -> admin_pb2.TopicResponse:
-        its = meter()
+        quota = meter()
         if request.HasField("partitions"):
             await self._broker.queues().growth.check(request.name, request.partitions)
         topic, version = await self._broker.topics().alter(
@@ -112,7 +112,7 @@ class AdminService:
             partitions=request.partitions if request.HasField("partitions") else None,
             set_config=dict(request.set),
             unset=tuple(request.unset),
-            admit=None if its is None else its.check_topics,
+            admit=None if quota is None else quota.check_topics,
             min_insync=request.min_insync if request.HasField("min_insync") else None,
             replicas=request.replicas if request.HasField("replicas") else None,
         )
@@ -169,15 +169,14 @@ class AdminService:
 
     async def _balance(self, request: admin_pb2.BalanceRequest) -> admin_pb2.BalanceResponse:
         given = {field.name: value for field, value in request.ListFields()}
-        image = await self._broker.topics().replicas.balance(
-            SetBalancing(given.get("on"), given.get("replace_after_ms"), given.get("throttle"))
-        )
-        found = image.balancing
+        change = SetBalancing(given.get("on"), given.get("replace_after_ms"), given.get("throttle"))
+        image = await self._broker.topics().replicas.balance(change)
+        balancing = image.balancing
         return admin_pb2.BalanceResponse(
-            on=found.is_on,
-            replace_after_ms=found.replace_after_ms,
-            throttle=found.rate,
-            status=found.status,
+            on=balancing.is_on,
+            replace_after_ms=balancing.replace_after_ms,
+            throttle=balancing.rate,
+            status=balancing.status,
             version=image.version,
         )
 

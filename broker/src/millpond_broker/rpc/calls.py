@@ -19,7 +19,7 @@ from millpond.wire.errors import InternalError, InvalidRequest, MillpondError, O
 from millpond_broker.access.identity import open_call
 from millpond_broker.observe.logs import event
 from millpond_broker.rpc.convert import error_detail
-from millpond_broker.rpc.gate import gate, watched
+from millpond_broker.rpc.gate import gate, shown, watched
 
 _log: Final = logging.getLogger(__name__)
 
@@ -53,8 +53,9 @@ def parse(message: type[M], data: bytes | memoryview, bytes_max: int = REQUEST_B
         parsed = message.FromString(data)  # type: ignore[arg-type]  # it takes any buffer
     except DecodeError as error:
         raise InvalidRequest(reason=f"not a valid {message.DESCRIPTOR.name}: {error}") from None
-    if (its := gate()) is not None:
-        its.admit(parsed)
+    call_gate = gate()
+    if call_gate is not None:
+        call_gate.admit(parsed)
     return parsed
 
 
@@ -78,9 +79,7 @@ def unary(
         try:
             async with asyncio.timeout(seconds):
                 response = await answer(parse(request, data, bytes_max))
-                if (its := gate()) is not None:
-                    its.shown(response)
-                return response.SerializeToString()
+                return shown(response).SerializeToString()
         except MillpondError as error:
             await refuse(context, error)
         except TimeoutError:
@@ -129,7 +128,8 @@ class Exchange:
         self, context: Context, request: type[M], answer: Callable[[M], Awaitable[Message]]
     ) -> None:
         """Serve the stream until the client half-closes it. Raises the error that ends it."""
-        if (call := open_call.get()) is not None:
+        call = open_call.get()
+        if call is not None:
             call.fail = self.fail
         with watched(self):
             while (data := await self._read(context)) is not None:
@@ -162,6 +162,4 @@ class Exchange:
             raise OperationTimeout(what=request.DESCRIPTOR.name, timeout=CALL_SECONDS_MAX) from None
         except Exception as error:  # the top level of a request: logged, and reported to the client
             raise unexpected(request, error) from None
-        if (its := gate()) is not None:
-            its.shown(response)
-        return response
+        return shown(response)

@@ -42,21 +42,22 @@ def error_detail(error: MillpondError) -> errors_pb2.ErrorDetail:
     are omitted.
     """
     prefix = prefix_of_caller()
-    facts = {
-        name: truncate_text(
-            _strip_tenant_prefix(str(value.value) if isinstance(value, enum.Enum) else str(value), prefix)
-        )
-        for name, value in error.facts().items()
-        if value is not None
-    }
-    code = errors_pb2.ErrorCode.Name(error.number) and error.number
+    facts = {}
+    for name, value in error.facts().items():
+        if value is None:
+            continue
+        text = str(value.value) if isinstance(value, enum.Enum) else str(value)
+        facts[name] = truncate_text(_strip_tenant_prefix(text, prefix))
+    errors_pb2.ErrorCode.Name(error.number)  # raises ValueError if errors.proto lacks this error
     message = truncate_text(_strip_tenant_prefix(str(error), prefix))
-    return errors_pb2.ErrorDetail(code=code, message=message, facts=facts)  # type: ignore[arg-type]  # a number of the enum
+    return errors_pb2.ErrorDetail(code=error.number, message=message, facts=facts)  # type: ignore[arg-type]  # a number of the enum
 
 
 def _strip_tenant_prefix(text: str, prefix: str) -> str:
     """Remove the tenant's prefix from the names in a text."""
-    return re.sub(rf"(?<![\w.-]){re.escape(prefix)}", "", text) if prefix else text
+    if not prefix:
+        return text
+    return re.sub(rf"(?<![\w.-]){re.escape(prefix)}", "", text)  # only at the start of a name
 
 
 def truncate_text(text: str) -> str:
@@ -100,14 +101,14 @@ def _broker_message(broker: BrokerImage, *, is_voter: bool) -> metadata_pb2.Brok
 
 def topic_message(topic: TopicImage, level: int) -> metadata_pb2.Topic:
     """Convert one topic with its partitions and all effective settings."""
+    notes = {key: text for key, text in topic.config_set if key.startswith(NOTE)}
     return metadata_pb2.Topic(
         name=shown_name(topic),
         topic_id=topic.topic_id,
         partitions=[_partition_message(number, state) for number, state in enumerate(topic.partitions)],
         replicas=topic.replicas,
         min_insync=topic.min_insync,
-        config=config_texts(topic.config, level)
-        | dict(note for note in topic.config_set if note[0].startswith(NOTE)),
+        config=config_texts(topic.config, level) | notes,
     )
 
 

@@ -49,7 +49,9 @@ class DirectPort:
         """Return an offer for a call with this wish, or None. `take` is called with the connection when it
         comes. The caller must `withdraw` the offer when the call ends.
         """
-        if wished is None or wished != self._wish or len(self._offers) >= self._streams_max:
+        if wished is None or wished != self._wish:
+            return None
+        if len(self._offers) >= self._streams_max:
             return None
         offer = Offer(self._port, secrets.token_bytes(TICKET_BYTES), secrets.token_bytes(TICKET_BYTES))
         self._offers[offer.ticket] = offer, take

@@ -88,8 +88,13 @@ def _responses(session: FetchSession) -> Messages:
             yield None
             continue
         has_read(taken.fetched, _SIZE)
-        message = _encode_parts(taken) if any(map(_is_large, taken.fetched)) else _encode(*taken)
-        del taken  # a stalled stream keeps one copy, and an idle one none
+        message: bytes | list[Part]
+        if any(map(_is_large, taken.fetched)):
+            message = _encode_parts(taken)
+        else:
+            message = _encode(taken.fetched, taken.pong)
+        # Without the two `del`, a stalled stream would keep its batches twice, and an idle one its last.
+        del taken
         yield message
         del message
 
@@ -99,21 +104,28 @@ def _is_large(fetched: Fetched) -> bool:
 
 
 def _encode(fetched: Iterable[Fetched], pong: int = 0) -> bytes:
-    encoded = [_encode_fetched(each, each.batches) for each in fetched]
+    encoded = [_encode_fetched(response, response.batches) for response in fetched]
     return fetch_pb2.FetchResponse(fetched=encoded, pong=pong).SerializeToString()
 
 
 def _encode_parts(message: FetchMessage) -> list[Part]:
-    """Encode a message around its large batches, which stay where they are."""
-    parts: list[Part] = [_encode((), message.pong)] if message.pong else []
+    """Encode a message as parts, between which its large batches stay where they are: in memory or in a file.
+    This works because protobuf parses concatenated messages as one.
+    """
+    parts: list[Part] = []
+    if message.pong:
+        parts.append(_encode((), message.pong))
     for is_large, group in groupby(message.fetched, _is_large):
         if not is_large:
             parts.append(_encode(group))
             continue
         for fetched in group:
-            others = _encode_fetched(fetched, b"").SerializeToString()
-            head = before_bytes(_FETCHED, others, _BATCHES, fetched.size_bytes)
-            parts += (head, fetched.batches if fetched.in_file is None else fetched.in_file)
+            other_fields = _encode_fetched(fetched, b"").SerializeToString()
+            parts.append(before_bytes(_FETCHED, other_fields, _BATCHES, fetched.size_bytes))
+            if fetched.in_file is None:
+                parts.append(fetched.batches)
+            else:
+                parts.append(fetched.in_file)
     return parts
 
 

@@ -55,7 +55,7 @@ class ProduceService:
         async with self._broker.produce_stream() as session:
             session.admit = topics_admitted()
             session.checks = self._broker.record_checks()
-            its_gate = gate()
+            call_gate = gate()
 
             def take(request: produce_pb2.ProduceRequest) -> float | None:
                 """Offer the batches of a request. Return how long to wait before the next one is read."""
@@ -66,27 +66,29 @@ class ProduceService:
                     count = f"{len(request.batches)} batches in a message"
                     raise InvalidRequest(reason=f"{count} exceed the limit of {MESSAGE_BATCHES_MAX}")
                 is_answered = acks is not Acks.NONE
-                its = None if its_gate is None else its_gate.caller.meter
-                if its is not None:
-                    if is_answered and its.wait_seconds(WRITE_RATE) > DELAY_SECONDS_MAX:
+                meter = None if call_gate is None else call_gate.caller.meter
+                if meter is not None:
+                    if is_answered and meter.wait_seconds(WRITE_RATE) > DELAY_SECONDS_MAX:
                         for item in request.batches:
-                            session.hold_back(item.id, item.topic_id, its.why_held_back(WRITE_RATE))
+                            session.hold_back(item.id, item.topic_id, meter.why_held_back(WRITE_RATE))
                         return None
-                    its.take(WRITE_RATE, sum(len(item.batch) for item in request.batches))
+                    meter.take(WRITE_RATE, sum(len(item.batch) for item in request.batches))
                 for position, item in enumerate(request.batches):
                     first_epoch = item.first_epoch if item.HasField("first_epoch") else None
                     follows = item.follows if item.HasField("follows") else None
                     batch = Batch(item.id, item.topic_id, item.partition, item.batch, first_epoch, follows)
                     session.offer(batch, acks, position)
+                if is_answered or meter is None:
+                    return None
                 # Without answers to delay, a caller is slowed down by not reading from it.
-                return None if is_answered or its is None else its.wait_seconds(WRITE_RATE)
+                return meter.wait_seconds(WRITE_RATE)
 
             stream = Stream(
                 context,
                 session,
                 produce_pb2.ProduceRequest,
                 take,
-                _responses(session, its_gate),
+                _responses(session, call_gate),
                 direct=self._direct,
                 bytes_max=MESSAGE_BYTES_MAX,
                 greets=True,
@@ -95,16 +97,16 @@ class ProduceService:
             await stream.serve()
 
 
-def _responses(session: ProduceSession, its_gate: Gate | None) -> Messages:
+def _responses(session: ProduceSession, call_gate: Gate | None) -> Messages:
     """Yield the session's results as messages. One that reports a write waits for the caller's quota."""
     while (results := session.take()) is not None:
         if not results:
             yield None
             continue
         throttled_ms = 0
-        its = None if its_gate is None else its_gate.caller.meter
-        if its is not None and any(result.error is None for result in results):
-            throttled_ms = yield from _throttle_response(its)
+        meter = None if call_gate is None else call_gate.caller.meter
+        if meter is not None and any(result.error is None for result in results):
+            throttled_ms = yield from _throttle_response(meter)
         response = produce_pb2.ProduceResponse()
         response.throttled_ms = throttled_ms
         for result in results:
@@ -112,15 +114,18 @@ def _responses(session: ProduceSession, its_gate: Gate | None) -> Messages:
         yield response.SerializeToString()
 
 
-def _throttle_response(its: Meter) -> Generator[bytes | float, None, int]:
+def _throttle_response(meter: Meter) -> Generator[bytes | float, None, int]:
     """Delay a response to a caller that has written too fast, and yield empty responses meanwhile as notices.
     Return the milliseconds of the delay that no notice has reported.
     """
-    left = DELAY_SECONDS_MAX
-    while (seconds := min(left, its.wait_seconds(WRITE_RATE))) > NOTICE_SECONDS:
+    seconds_left = DELAY_SECONDS_MAX
+    while True:
+        seconds = min(seconds_left, meter.wait_seconds(WRITE_RATE))
+        if seconds <= NOTICE_SECONDS:
+            break
         yield produce_pb2.ProduceResponse(throttled_ms=round(1000 * NOTICE_SECONDS)).SerializeToString()
         yield from pause(NOTICE_SECONDS)
-        left -= NOTICE_SECONDS
+        seconds_left -= NOTICE_SECONDS
     yield from pause(seconds)
     return round(1000 * seconds)
 

@@ -135,39 +135,41 @@ class QueueService:
             session.admit = topics_admitted()
             session.may_dead_letter = may_dead_letter
             session.hold.wait_seconds = reading_paced()
-            client = current().client_id, current().address
-            await Stream(
+            client_id = current().client_id
+            address = current().address
+            stream = Stream(
                 context,
                 session,
                 pb.WorkRequest,
-                lambda request: _handle_work_request(session, request, *client),
+                lambda request: _handle_work_request(session, request, client_id, address),
                 _responses(session),
                 direct=self._direct,
                 turnstile=self._turnstile,
-            ).serve()
+            )
+            await stream.serve()
 
     # --- administrators -------------------------------------------------------------------------------
 
     async def _describe(self, request: pb.DescribeWorkRequest) -> pb.DescribeWorkResponse:
         end = request.end if request.HasField("end") else None
-        found = await self._broker.queues().describe(_queue_of(request), end)
+        described = await self._broker.queues().describe(_queue_of(request), end)
         topic = self._broker.metadata().topics.get(request.topic_id)
         shows_reasons = topic is not None and sees(Content.FAILURE_TEXTS, topic.name, request.group)
         return pb.DescribeWorkResponse(
-            ready=found.ready,
-            leased=found.leased,
-            waiting=found.waiting,
-            dead=found.dead,
-            expired=found.expired,
-            oldest_offset=found.oldest_offset,
-            workers=[_encode_worker(worker, leased, terms) for worker, leased, terms in found.workers],
-            reasons=found.reasons if shows_reasons else None,
-            settled=found.finished,
-            full=found.is_full,
-            begun=found.has_begun,
-            dead_here=found.dead_here,
-            trimmed=found.is_trimmed,
-            unjudged=found.unjudged,
+            ready=described.ready,
+            leased=described.leased,
+            waiting=described.waiting,
+            dead=described.dead,
+            expired=described.expired,
+            oldest_offset=described.oldest_offset,
+            workers=[_encode_worker(worker, leased, terms) for worker, leased, terms in described.workers],
+            reasons=described.reasons if shows_reasons else None,
+            settled=described.finished,
+            full=described.is_full,
+            begun=described.has_begun,
+            dead_here=described.dead_here,
+            trimmed=described.is_trimmed,
+            unjudged=described.unjudged,
         )
 
     async def _list(self, request: pb.ListWorkRequest) -> pb.ListWorkResponse:
@@ -178,8 +180,8 @@ class QueueService:
         queues = self._broker.queues()
         queue = _queue_of(request)
         leader_epoch = queues.leader_epoch(queue)
-        found = await queues.list_records(queue, state, start, request.limit, reason=request.reason)
-        return pb.ListWorkResponse(messages=[_encode_listed(each, leader_epoch) for each in found])
+        listed = await queues.list_records(queue, state, start, request.limit, reason=request.reason)
+        return pb.ListWorkResponse(messages=[_encode_listed(message, leader_epoch) for message in listed])
 
     async def _find(self, request: pb.FindWorkRequest) -> pb.FindWorkResponse:
         if seconds := read_wait_seconds():
@@ -215,31 +217,33 @@ class QueueService:
             )
             return pb.CancelWorkResponse(settled=settled)
         wait_s = min(request.wait_ms / 1000, GATED_WAIT_SECONDS_MAX)
-        found = await self._broker.queues().cancel(
+        outcome = await self._broker.queues().cancel(
             _queue_of(request), request.offset, wait_s, _epoch_of(request)
         )
         return pb.CancelWorkResponse(
-            state=_STATE_NUMBERS[found.state], cancelled=found.is_cancelled, never_ran=found.never_ran
+            state=_STATE_NUMBERS[outcome.state], cancelled=outcome.is_cancelled, never_ran=outcome.never_ran
         )
 
     async def _change(self, request: pb.ChangeWorkRequest) -> pb.ChangeWorkResponse:
-        settle, reopen = map(_decode_ranges, (request.settle, request.reopen))
-        found = await self._broker.queues().change(
+        settle = _decode_ranges(request.settle)
+        reopen = _decode_ranges(request.reopen)
+        changed = await self._broker.queues().change(
             _queue_of(request),
             settle,
             reopen,
             spares_redriven=request.spares_redriven,
             leader_epoch=_epoch_of(request),
         )
-        return pb.ChangeWorkResponse(settled=found.settled, reopened=found.reopened)
+        return pb.ChangeWorkResponse(settled=changed.settled, reopened=changed.reopened)
 
     # --- receipts -------------------------------------------------------------------------------------
 
     async def _receive(self, request: pb.ReceiveRequest) -> pb.ReceiveResponse:
+        wait_seconds_max = WAIT_SECONDS_MAX if gate() is None else GATED_WAIT_SECONDS_MAX
         wanted = Wanted(
             min(request.messages_max, RECEIVED_MAX),
             min(request.lease_ms / 1000, LEASE_SECONDS_MAX),
-            min(request.wait_ms / 1000, WAIT_SECONDS_MAX if gate() is None else GATED_WAIT_SECONDS_MAX),
+            min(request.wait_ms / 1000, wait_seconds_max),
             request.redriven_only,
             may_dead_letter(request.topic_id, False),
         )
@@ -251,10 +255,10 @@ class QueueService:
 
     async def _settle(self, request: pb.SettleRequest) -> pb.SettleResponse:
         settlements = [
-            with_dead_letter_right(_decode_settlement(each), request.topic_id, may_dead_letter)
-            for each in request.settlements
+            with_dead_letter_right(_decode_settlement(settlement), request.topic_id, may_dead_letter)
+            for settlement in request.settlements
         ]
-        if any(each.limit for each in settlements):
+        if any(settlement.limit for settlement in settlements):
             raise InvalidRequest(reason="only workers can ask for slots")
         if request.begin:
             await self._broker.queues().begin(_queue_of(request), request.begin)
@@ -262,20 +266,18 @@ class QueueService:
         return pb.SettleResponse(settled=map(_encode_settled, settled))
 
     async def _extend(self, request: pb.ExtendRequest) -> pb.ExtendResponse:
-        held = [(each.ticket, Range(each.start, each.end)) for each in request.held]
+        held = _decode_held(request.held)
         lease_s = min(request.lease_ms / 1000, LEASE_SECONDS_MAX)
         lost = await self._broker.queues().extend(_queue_of(request), held, lease_s)
-        return pb.ExtendResponse(lost=[pb.OffsetRange(start=start, end=end) for start, end in lost])
+        return pb.ExtendResponse(lost=_encode_ranges(lost))
 
     async def _acknowledge_in_transaction(
         self, request: pb.AcknowledgeInTransactionRequest
     ) -> pb.AcknowledgeInTransactionResponse:
-        held = [(each.ticket, Range(each.start, each.end)) for each in request.held]
+        held = _decode_held(request.held)
         transaction = Transaction(request.producer_id, request.producer_epoch)
         lost = await self._broker.queues().join(_queue_of(request), transaction, held)
-        return pb.AcknowledgeInTransactionResponse(
-            lost=[pb.OffsetRange(start=start, end=end) for start, end in lost]
-        )
+        return pb.AcknowledgeInTransactionResponse(lost=_encode_ranges(lost))
 
 
 def _queue_of(request: _OfQueue) -> Queue:
@@ -300,7 +302,9 @@ def _encode_listed(listed: Listed, leader_epoch: int) -> pb.ListedWork:
 
 
 def _encode_worker(worker: str, leased: int, terms: Terms) -> pb.ConnectedWorker:
-    delays = None if terms.retries_s is None else [round(1000 * delay) for delay in terms.retries_s]
+    retries = None
+    if terms.retries_s is not None:
+        retries = pb.RetryDelays(delays_ms=[round(1000 * delay) for delay in terms.retries_s])
     return pb.ConnectedWorker(
         worker_id=worker,
         leased=leased,
@@ -308,7 +312,7 @@ def _encode_worker(worker: str, leased: int, terms: Terms) -> pb.ConnectedWorker
         client_id=terms.client_id,
         address=terms.address,
         order=_ORDER_NUMBERS[terms.order],
-        retries=None if delays is None else pb.RetryDelays(delays_ms=delays),
+        retries=retries,
         rate=terms.rate,
         fair=terms.fair,
         process=terms.process,
@@ -316,33 +320,55 @@ def _encode_worker(worker: str, leased: int, terms: Terms) -> pb.ConnectedWorker
 
 
 def _decode_ranges(ranges: Iterable[pb.OffsetRange]) -> list[Range]:
-    return [Range(each.start, each.end) for each in ranges if each.start < each.end]
+    return [Range(offsets.start, offsets.end) for offsets in ranges if offsets.start < offsets.end]
+
+
+def _encode_ranges(ranges: Iterable[Range]) -> list[pb.OffsetRange]:
+    return [pb.OffsetRange(start=start, end=end) for start, end in ranges]
+
+
+def _decode_held(held: Iterable[pb.HeldMessages]) -> list[tuple[int, Range]]:
+    """Return the messages that a caller says it holds: the ticket and the offsets of each lease."""
+    return [(lease.ticket, Range(lease.start, lease.end)) for lease in held]
+
+
+def _decode_worker(worker: pb.Worker, client_id: str, address: str) -> WorkerOptions:
+    """Return the options with which a worker begins its stream. Raises InvalidRequest."""
+    retries_s = None
+    if worker.HasField("retries"):
+        retries_s = [delay_ms / 1000 for delay_ms in worker.retries.delays_ms]
+    order = _ORDERS.get(worker.order)
+    if order is None:
+        raise InvalidRequest(reason=f"order {worker.order} is not supported")
+    if not 0 <= worker.rate < math.inf:
+        raise InvalidRequest(reason=f"a rate of {worker.rate} messages a second is not valid")
+    if not 0 <= worker.weight < math.inf:
+        raise InvalidRequest(reason=f"a weight of {worker.weight} is not valid")
+    if worker.fair:
+        is_valid = order == "none" and is_fair_option(worker.fair)
+        if not is_valid:
+            raise InvalidRequest(reason="fair must be key or header:NAME, and cannot go with an order")
+    terms = Terms(
+        concurrency=max(1, worker.concurrency),
+        retries_s=retries_s,
+        client_id=client_id,
+        address=address,
+        order=order,
+        rate=worker.rate,
+        follows_order=worker.follows_order,
+        is_keyless_free=worker.keyless_free,
+        fair=worker.fair,
+        process=worker.process[:PROCESS_CHARACTERS_MAX],
+    )
+    return WorkerOptions(worker.group, worker.worker_id, terms, worker.weight)
 
 
 def _handle_work_request(session: WorkSession, request: pb.WorkRequest, client_id: str, address: str) -> None:
+    """Pass the parts of a worker's request to its session. One request may have any of them."""
     if request.HasField("worker"):
-        worker = request.worker
-        delays = [delay_ms / 1000 for delay_ms in worker.retries.delays_ms]
-        retries_s = delays if worker.HasField("retries") else None
-        order = _ORDERS.get(worker.order)
-        if order is None:
-            raise InvalidRequest(reason=f"order {worker.order} is not supported")
-        if not 0 <= worker.rate < math.inf:
-            raise InvalidRequest(reason=f"a rate of {worker.rate} messages a second is not valid")
-        if not 0 <= worker.weight < math.inf:
-            raise InvalidRequest(reason=f"a weight of {worker.weight} is not valid")
-        if worker.fair and (order != "none" or not is_fair_option(worker.fair)):
-            raise InvalidRequest(reason="fair must be key or header:NAME, and cannot go with an order")
-        terms = Terms(max(1, worker.concurrency), retries_s, client_id, address, order, worker.rate)
-        terms = terms._replace(
-            follows_order=worker.follows_order,
-            is_keyless_free=worker.keyless_free,
-            fair=worker.fair,
-            process=worker.process[:PROCESS_CHARACTERS_MAX],
-        )
-        session.begin(WorkerOptions(worker.group, worker.worker_id, terms, worker.weight))
+        session.begin(_decode_worker(request.worker, client_id, address))
     for start in request.start:
-        held = [(each.ticket, Range(each.start, each.end)) for each in start.held]
+        held = _decode_held(start.held)
         begin = start.begin if start.HasField("begin") else None
         epoch = start.leader_epoch if start.HasField("leader_epoch") else None
         work_start = Start(held, begin, start.redriven_only, epoch)
@@ -368,9 +394,13 @@ def _decode_settlement(message: pb.Settlement) -> Settlement:
     verdict = _VERDICTS.get(message.verdict)
     if verdict is None:
         raise InvalidRequest(reason=f"verdict {message.verdict} is not supported")
-    if (rate := message.limit.rate) and not RATE_MIN <= rate <= RATE_MAX:
+    rate = message.limit.rate
+    if rate and not RATE_MIN <= rate <= RATE_MAX:
         raise InvalidRequest(reason=f"the rate of a key must be from {RATE_MIN} to {RATE_MAX}, not {rate}")
-    is_parked = verdict is Verdict.RELEASE and message.limit.slots > 0
+    limit = None
+    if verdict is Verdict.RELEASE and message.limit.slots > 0:
+        # The messages are parked until their key has a free slot (rule Q16).
+        limit = Limit(message.limit.key, message.limit.slots, rate)
     return Settlement(
         message.number,
         message.ticket,
@@ -379,7 +409,7 @@ def _decode_settlement(message: pb.Settlement) -> Settlement:
         message.delay_ms / 1000 if message.HasField("delay_ms") else None,
         message.reason,
         is_unstarted=message.unstarted,
-        limit=Limit(message.limit.key, message.limit.slots, rate) if is_parked else None,
+        limit=limit,
     )
 
 
@@ -432,10 +462,10 @@ def _encode_leased(leased: Leased) -> pb.LeasedMessages:
 def _encode_settled(settled: Settled) -> pb.Settled:
     assert isinstance(settled.caller, int), "the number of the settlement"
     if not (settled.lost or settled.unknown or settled.dead):
-        return pb.Settled(number=settled.caller)
+        return pb.Settled(number=settled.caller)  # the usual case
     return pb.Settled(
         number=settled.caller,
-        lost=[pb.OffsetRange(start=start, end=end) for start, end in settled.lost],
-        unknown=[pb.OffsetRange(start=start, end=end) for start, end in settled.unknown],
-        dead=[pb.OffsetRange(start=start, end=end) for start, end in settled.dead],
+        lost=_encode_ranges(settled.lost),
+        unknown=_encode_ranges(settled.unknown),
+        dead=_encode_ranges(settled.dead),
     )

@@ -113,7 +113,7 @@ class Stream(Generic[M]):
         """Ends the stream with an error, even if its direct connection is full. A write on gRPC is finished
         first.
         """
-        self._messages = 0
+        self._message_count = 0
         """The messages on gRPC since the stream began, or since an offer was last tried."""
         self._offer: Offer | None = None
         self._socket: FrameSocket | None = None
@@ -124,23 +124,24 @@ class Stream(Generic[M]):
         """The wait that `take` has asked for, until it is over."""
         self._paused = asyncio.Event()
         """Set when reading has stopped, until `_read` goes on."""
-        self._closed = asyncio.Event()
+        self._socket_closed = asyncio.Event()
         """Set when the direct connection has closed."""
         session.wake = self._writer.wake
         self._loop = asyncio.get_running_loop()
         self._knows_signs = SIGNS_KEY in dict(context.invocation_metadata() or ())
         self._pieces = Pieces(bytes_max)
         self._pieces.is_wanted = self._knows_signs
-        self._signed_at = self._loop.time()
-        self._pulse: asyncio.TimerHandle | None = None
+        self._told_receiving_at = self._loop.time()
+        self._alive_timer: asyncio.TimerHandle | None = None
         self._greets = greets and self._knows_signs
         if self._greets:
             self._writer.tell(ALIVE)
 
     async def serve(self) -> None:
         """Run the stream until its responses end. Raises the error that ended the session."""
-        if (call := open_call.get()) is not None:
-            call.fail = self._session.fail
+        call = open_call.get()
+        if call is not None:
+            call.fail = self._session.fail  # how the stream is ended if its credential becomes invalid
         try:
             try:
                 failure = await self._exchange()
@@ -153,10 +154,10 @@ class Stream(Generic[M]):
                 self._socket.resume()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(CLOSE_SECONDS_MAX):
-                        await self._closed.wait()
+                        await self._socket_closed.wait()
         finally:
-            if self._pulse is not None:
-                self._pulse.cancel()
+            if self._alive_timer is not None:
+                self._alive_timer.cancel()
             if self._direct is not None and self._offer is not None:
                 self._direct.withdraw(self._offer)
             if self._socket is not None:
@@ -192,8 +193,10 @@ class Stream(Generic[M]):
         """
         try:
             while True:
-                if self._greets and (self._pause_seconds or not self._session.has_room()):
-                    self._pause()
+                if self._greets:
+                    must_wait = self._pause_seconds or not self._session.has_room()
+                    if must_wait:
+                        self._pause()
                 await self._session.room()
                 if self._pause_seconds:
                     await asyncio.sleep(self._pause_seconds)
@@ -210,24 +213,33 @@ class Stream(Generic[M]):
                 assert isinstance(data, bytes), "no deserializer is set"
                 if self._socket is not None and data == MOVED:
                     self._move(self._socket)
-                elif (request := self._request_in(data)) is not None:
+                    continue
+                request = self._request_in(data)
+                if request is not None:
                     self._count_message(request)
                     self._pause_seconds = self._take(parse(self._request, request, self._bytes_max))
         except Exception as error:  # the top level of a task: passed to the responses, which end the stream
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
-        self._session.fail(error if isinstance(error, MillpondError) else unexpected(self._request, error))
+        if isinstance(error, MillpondError):
+            self._session.fail(error)
+        else:
+            self._session.fail(unexpected(self._request, error))
 
     # --- signs of life ----------------------------------------------------------------------------------
 
     def _request_in(self, data: bytes) -> bytes | None:
+        """Return the request that a gRPC message is or completes. None: it is a notice, or not the last
+        piece.
+        """
         if data == FAST:
             self._pieces.note_fast()
             return None
-        if data in (PROBE, RECEIVING):
-            if data == PROBE:
-                self._writer.tell(ALIVE)
+        if data == PROBE:
+            self._writer.tell(ALIVE)
+            return None
+        if data == RECEIVING:
             return None
         if data.startswith((PIECE, LAST_PIECE)):
             self._tell_receiving()
@@ -235,8 +247,12 @@ class Stream(Generic[M]):
         return data
 
     def _tell_receiving(self) -> None:
-        if self._knows_signs and (now := self._loop.time()) >= self._signed_at + SIGN_SECONDS:
-            self._signed_at = now
+        """Tell the client that its request is still arriving, at most once in SIGN_SECONDS."""
+        if not self._knows_signs:
+            return
+        now = self._loop.time()
+        if now >= self._told_receiving_at + SIGN_SECONDS:
+            self._told_receiving_at = now
             self._writer.tell(RECEIVING)
 
     def _pause(self) -> None:
@@ -244,11 +260,11 @@ class Stream(Generic[M]):
         without being asked.
         """
         self._paused.set()
-        if self._knows_signs and self._pulse is None:
-            self._pulse = self._loop.call_later(SIGN_SECONDS, self._tell_alive)
+        if self._knows_signs and self._alive_timer is None:
+            self._alive_timer = self._loop.call_later(SIGN_SECONDS, self._tell_alive)
 
     def _tell_alive(self) -> None:
-        self._pulse = None
+        self._alive_timer = None
         self._writer.tell(ALIVE)
         if self._paused.is_set():
             self._pause()
@@ -259,24 +275,29 @@ class Stream(Generic[M]):
         """Return about how many bytes the next response can take straight from files. None means that it must
         have no such parts, since it goes through gRPC or TLS.
         """
-        if self._socket is None or not self._writer.has_moved or self._socket.is_encrypted:
+        if self._socket is None or not self._writer.has_moved:
+            return None
+        if self._socket.is_encrypted:
             return None
         return room_for_files(self._socket.connection)
 
     def _count_message(self, message: bytes) -> None:
-        self._messages += 1 + len(message) // COUNTED_BYTES
-        if self._messages >= OFFER_AFTER_MESSAGES and self._offer is None and self._direct is not None:
-            self._messages = 0
+        """Count a message on gRPC, and offer a direct connection once the stream is busy enough."""
+        self._message_count += 1 + len(message) // COUNTED_BYTES
+        if self._message_count < OFFER_AFTER_MESSAGES:
+            return
+        if self._offer is None and self._direct is not None:
+            self._message_count = 0  # if the port makes no offer now, ask again after as many messages
             wished = dict(self._context.invocation_metadata() or ()).get(WISH_KEY)
-            self._offer = self._direct.offer(wished, self._connected)
+            self._offer = self._direct.offer(wished, self._on_connected)
             if self._offer is not None:
                 self._writer.tell(self._offer.pack())
 
-    def _connected(self, socket: FrameSocket) -> None:
+    def _on_connected(self, socket: FrameSocket) -> None:
         self._socket = socket
         socket.buffer.frame_bytes_max = MESSAGE_BYTES_MAX
-        socket.on_frame = self._receive
-        socket.on_closed = self._lost
+        socket.on_frame = self._on_frame
+        socket.on_closed = self._on_socket_closed
         socket.on_part = self._tell_receiving
 
     def _move(self, socket: FrameSocket) -> None:
@@ -285,16 +306,18 @@ class Stream(Generic[M]):
         self._writer.move(socket)
         self._pause()
         if socket.is_closed:
-            self._lost()
+            self._on_socket_closed()
 
-    def _receive(self, frame: memoryview) -> None:
+    def _on_frame(self, frame: memoryview) -> None:
         assert self._socket is not None, "the frame came from it"
         try:
             if frame == END_FRAME:
                 self._socket.on_frame = lambda _frame: None
                 self._session.end_of_input()
                 return
-            if frame and not frame[0] and bytes(frame) in (PROBE, FAST, RECEIVING):  # two may be late
+            is_notice = frame and not frame[0]
+            # FAST and RECEIVING belong to pieces on gRPC, but may arrive after the move.
+            if is_notice and bytes(frame) in (PROBE, FAST, RECEIVING):
                 self._writer.tell(ALIVE)
                 return
             self._pause_seconds = self._take(parse(self._request, frame, self._bytes_max))
@@ -305,8 +328,8 @@ class Stream(Generic[M]):
             self._socket.on_frame = lambda _frame: None
             self._fail(error)
 
-    def _lost(self) -> None:
-        self._closed.set()
+    def _on_socket_closed(self) -> None:
+        self._socket_closed.set()
         # Before the move, the stream simply stays on gRPC.
         if self._has_moved:
             self._writer.stop(BrokerNotReady(reason="the direct connection broke", outcome=Outcome.UNKNOWN))

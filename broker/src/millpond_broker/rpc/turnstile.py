@@ -29,18 +29,20 @@ class Turnstile:
         """Return at once, unless too many have passed in this turn."""
         loop = asyncio.get_running_loop()
         if not self._passed:
-            loop.call_soon(self._turn)
+            loop.call_soon(self._next_turn)
         if self._passed < AT_ONCE:
             self._passed += 1
         else:
-            self._waiting.append(turn := loop.create_future())
-            await turn
+            waiter = loop.create_future()
+            self._waiting.append(waiter)
+            await waiter
 
-    def _turn(self) -> None:
+    def _next_turn(self) -> None:
         self._passed = 0
         while self._waiting and self._passed < AT_ONCE:
-            if not (turn := self._waiting.popleft()).cancelled():
-                turn.set_result(None)
+            waiter = self._waiting.popleft()
+            if not waiter.cancelled():
+                waiter.set_result(None)
                 self._passed += 1
         if self._passed:
-            asyncio.get_running_loop().call_soon(self._turn)
+            asyncio.get_running_loop().call_soon(self._next_turn)
