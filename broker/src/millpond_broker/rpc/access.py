@@ -1,4 +1,4 @@
-"""The gRPC handlers of AccessService: tokens and users."""
+"""The gRPC handlers of AccessService: tokens and users. `rpc/server.py` registers the service."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The encryption of a broker's port, and of its connections to the same port of other brokers."""
+"""The encryption of a broker's port, and of its connections to the same port of other brokers.
+
+Certificates may be replaced while the broker runs, and each new connection uses the current one. The port for
+clients (`rpc/server.py`) and that for brokers (`rpc/peers/`) each have an `Encryption`.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,7 @@ class Encryption:
         self._certificates = certificates
         self._mixed = MixedPort() if certificates is not None and is_optional else None
         self._contexts: dict[tuple[int, bool], tuple[Certificate, ssl.SSLContext]] = {}
+        """By protocol and `verifies`: the latest context, and the certificate for which it was made."""
 
     @property
     def is_used(self) -> bool:
@@ -75,7 +80,8 @@ class Encryption:
             context.verify_mode = ssl.CERT_REQUIRED
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the authority need not be a root
             context.load_verify_locations(cadata=now.authority.decode("ascii", "ignore"))
-        # OpenSSL reads only files. This one has what was checked.
+        # OpenSSL loads a certificate only from a file. The configured files may have changed since they were
+        # checked, so it gets a copy of the checked bytes.
         with private_file(now.chain + b"\n" + now.key) as path:
             context.load_cert_chain(path)
         self._contexts[protocol, verifies] = now, context

@@ -1,6 +1,10 @@
 """Applies rights to calls: every message of a call passes through that call's `Gate`.
 
 A call without a gate may do everything. In a cluster that does not require security, no call has one.
+
+`rpc/interceptor.py` creates the gate, and puts it in a context variable. `rpc/calls.py` passes each request
+to `Gate.admit`, which applies the method's row of `rpc/rights.py`. For all else, the services call the
+functions of this module, which also answer for a call without a gate.
 """
 
 from __future__ import annotations
@@ -82,7 +86,9 @@ class Gate:
         return self._caller
 
     def admit(self, request: Message) -> None:
-        """Raise Forbidden unless the caller may send this request. Add the tenant's prefix to its names."""
+        """Raise Forbidden unless the caller may send this request, and QuotaExceeded if it writes with its
+        storage quota used up. Add the tenant's prefix to the request's names, and log administrative calls.
+        """
         if not self._row.needs and not names.has_names(
             request
         ):  # most messages: batches, and credit for them
@@ -113,8 +119,8 @@ class Gate:
             )
 
     def admit_topic(self, topic_id: bytes, operation: Operation | None = None) -> None:
-        """Raise Forbidden unless the caller has this right for a topic, by default the one that the method
-        needs for each (`MethodRights.each`).
+        """Raise Forbidden unless the caller may perform this operation on a topic. The default is the
+        operation that the method needs for each topic of a request (`MethodRights.each`).
         """
         caller = self.caller
         operation = operation or self._row.each
@@ -145,7 +151,7 @@ class Gate:
             return True
         letters = permission_for_name(image, Operation.WRITE, main.name + DEAD_LETTERS)
         if is_needed:
-            with suppress(Forbidden):
+            with suppress(Forbidden):  # `check` is called only because it logs the refusal
                 caller.check(*letters, self._context.method)
         return caller.decide(*letters).allowed
 
@@ -175,7 +181,9 @@ class Gate:
         return self.caller.decide(*asked).allowed
 
     def sees(self, content: Content, topic: str | None, group: str | None) -> bool:
-        """Whether the caller may be shown this content of a queue, or else of the cluster."""
+        """Whether the caller may be shown this content of the queue of `topic` and `group`. For each of the
+        two that is None, the right is needed for the cluster instead.
+        """
         of_topic = CLUSTER
         if topic is not None:
             _, of_topic = permission_for_name(self._broker.metadata(), Operation.DESCRIBE, topic)
@@ -193,7 +201,7 @@ class Gate:
 
 
 def roles_and_tenant(broker: HasRights, principal: Principal) -> tuple[tuple[str, ...], str]:
-    """Return the roles and the tenant of a caller; none without security. Raises BrokerNotReady."""
+    """Return the roles and the tenant of a caller; both are empty without security. Raises BrokerNotReady."""
     if not broker.access.is_required:
         return (), ""
     caller = broker.access.caller(principal, broker.metadata().access.rights)
@@ -290,12 +298,12 @@ def has_read(parts: Iterable[Any], size_of: Callable[[Any], int] = lambda part: 
 
 
 def reading_paced() -> Callable[[], float] | None:
-    """Return the function that throttles a stream of records; None if no quota can apply."""
+    """Return the function that tells a stream how long to pause its records; None if no quota can apply."""
     return None if gate() is None else read_wait_seconds
 
 
 def sees(content: Content, topic: str | None = None, group: str | None = None) -> bool:
-    """Whether the caller may be shown this content of a queue, or else of the cluster."""
+    """Whether the caller may be shown this content of a queue. See `Gate.sees`."""
     its = gate()
     return its is None or its.sees(content, topic, group)
 
@@ -331,6 +339,9 @@ def stored_pattern(pattern: str) -> str:
 def _required_permissions(
     image: MetadataImage, need: RequiredRight, request: Message
 ) -> Iterator[tuple[Operation, Resource]]:
+    """Yield what a request must be allowed to do for one of its method's rights: an operation on each
+    resource that the right's field names. Raises UnknownTopic for the id of a topic that does not exist.
+    """
     if need.kind is Kind.CLUSTER:
         yield need.operation, CLUSTER
         return

@@ -2,6 +2,8 @@
 
 gRPC's own implementation is not used, because it writes to a watcher while it holds a lock that every change
 of the status needs: one client that reads nothing would stop all reports, and keep the broker from ending.
+
+`rpc/server.py` registers the service, and sets its status.
 """
 
 from __future__ import annotations

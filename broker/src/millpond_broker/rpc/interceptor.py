@@ -1,4 +1,8 @@
-"""The entry point of every call: identifies the caller, and creates the call's context."""
+"""The entry point of every call: identifies the caller, and creates the call's context and its gate.
+
+A call that is meant for another cluster or broker is refused before its credentials are looked at (rules N1
+and N3). `rpc/server.py` wraps every handler here, except those of health checks, reflection and signing in.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,9 @@ TRACE_PARENT_CHARACTERS: Final = 55
 COMMON_NAME: Final = "x509_common_name"
 """What gRPC calls the common name of the subject of a certificate that it has verified."""
 CERTIFICATE: Final = "x509_pem_cert"
+"""What gRPC calls the verified certificate itself."""
 _FOR_ANY_BROKER: Final = "MetadataService/Tunnel"
+"""The method that any broker serves, whichever broker the call's metadata name."""
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 
@@ -89,7 +95,8 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
 async def _require_cluster(meant: str, broker: Broker, context: Context) -> None:
     """Refuse a call that is meant for another cluster (rule N1). Raises BrokerNotReady.
 
-    This comes before the credentials: they are of that cluster, and a client gives up if they are refused.
+    This comes before the check of the credentials. They are meant for the other cluster, and a client gives
+    up if they are refused.
     """
     if meant != (broker.metadata().cluster_id or b"").hex():
         await context.abort(
@@ -106,6 +113,7 @@ async def _while_credential_is_valid(
 ) -> Any:
     """Serve the call, and end it if its credential becomes invalid."""
     clock = asyncio.get_running_loop().time
+    # A time-out without a deadline, which the watch makes expire in order to cancel the call.
     limit = asyncio.timeout(None)
     try:
         async with limit:
@@ -120,7 +128,9 @@ async def _while_credential_is_valid(
 def _presented_credentials(
     call_metadata: dict[str, str | bytes], context: Context, peer: str, broker: Broker
 ) -> PresentedCredentials:
-    """Return what the caller has shown. Its certificate is noted, so that the end of that is announced."""
+    """Return the credentials of a call. A client certificate is also noted, so that the broker can warn
+    before it expires.
+    """
     verified = context.auth_context()
     names = verified.get(COMMON_NAME)
     common_name = next(iter(names)).decode(errors="replace") if names else ""

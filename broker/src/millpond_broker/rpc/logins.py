@@ -1,5 +1,8 @@
 """The gRPC handler of AccessService.CheckLogins: tells MQTT gateways who their clients are, and what they may
 do. A gateway then serves all of them on its own connection.
+
+A gateway presents a client's credential once, and gets a *ticket* with which it can have the login checked
+again later. `rpc/access.py` registers the handler.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from millpond_broker.rpc.gate import gate
 
 TICKETS_MAX: Final = 500
 """The most tickets of one request, which blocks the event loop for some tens of milliseconds."""
+# The rights on the gateway's own topics that are reported: for the caller, and for the logins it asks about.
 _TESTED_FOR_CALLER: Final = tuple(product(GRANTED, TOPICS))
 _TESTED_FOR_OTHERS: Final = (
     (Operation.VIEW, MESSAGES),
@@ -36,6 +40,7 @@ class LoginChecker:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._access: object = None
+        """The credentials and rights in the image of the last call. Only their identity is compared."""
         self._changed_version = 0
         """The metadata version in which `_access` was first seen here. It may have changed earlier."""
 
@@ -43,7 +48,8 @@ class LoginChecker:
         """Describe the caller, and the logins that it asks about."""
         if request.authorization or request.tickets:
             self._check_request(request)
-        # Taken first: a credential that is revoked while its password is checked counts as changed later.
+        # The version is taken before a password is checked. A credential that is revoked during that check
+        # then counts as changed after this answer.
         image = self._broker.metadata()
         logins = list[pb.Login]()
         if image.access is not self._access:
@@ -76,6 +82,7 @@ class LoginChecker:
             raise InvalidRequest(reason=f"up to {TICKETS_MAX} tickets can be checked at once")
 
     def _describe(self, found: Caller, tested: Iterable[tuple[Operation, str]]) -> pb.Login:
+        """Describe a login: its ticket, its MQTT rights, and which of the `tested` rights it has."""
         login = pb.Login(principal=found.principal.name)
         its = gate()
         if (credential := found.credential) is not None:

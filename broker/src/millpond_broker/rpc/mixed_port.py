@@ -2,7 +2,7 @@
 
 gRPC has no such port. So this one inspects the first byte of a connection, and forwards the connection to one
 of two local ports of the server. It runs on a thread of its own, and copies all bytes, so it is meant for
-temporary use.
+temporary use. `rpc/encryption.py` creates it when TLS is optional.
 """
 
 from __future__ import annotations
@@ -28,13 +28,16 @@ SILENT_SECONDS_MAX: Final = 5.0
 COPIED_BYTES_MAX: Final = 256 << 10
 """How much is read at once, and may wait in each direction."""
 FILES_OF_CONNECTION: Final = 4
-"""A connection takes three descriptors, and leaves one for logs. Beyond their limit, it is closed at once."""
+"""How many of the process's descriptors are counted for each connection: it takes three, and leaves one for
+logs. A connection beyond the limit of open files is closed at once."""
 LOG_SECONDS: Final = 60.0
 """How often the addresses of unencrypted connections are logged."""
 LOGGED_HOSTS_MAX: Final = 20
 """How many hosts with unencrypted connections one log event names."""
 BACKLOG: Final = 4096
+"""How many connections may wait in the kernel to be accepted."""
 STOP_SECONDS_MAX: Final = 3.0
+"""How long `close` waits for the thread."""
 
 
 class MixedPort:
@@ -47,6 +50,7 @@ class MixedPort:
         self.plain: Final = self._addresses.enter_context(local_address())
         """The address at which the server accepts connections without encryption."""
         self.encrypted: Final = self._addresses.enter_context(local_address())
+        """The address at which the server accepts connections with TLS."""
         self._loop: asyncio.AbstractEventLoop | None = None
         """None until the first `listen`."""
         self._servers: list[asyncio.Server] = []
@@ -158,7 +162,7 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
     while data := await reader.read(COPIED_BYTES_MAX):
         writer.write(data)
         await writer.drain()
-    # gRPC never closes one direction alone.
+    # gRPC never closes one direction alone, so the end of one ends the other too, through their task group.
     raise ConnectionResetError
 
 

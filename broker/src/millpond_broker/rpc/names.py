@@ -2,6 +2,7 @@
 
 Requests get the prefix where they arrive, and responses lose it where they leave, so that nothing in between
 knows of tenants. The fields that have names are listed here, and a test compares them with all messages.
+`rpc/gate.py` is the only caller.
 """
 
 from __future__ import annotations
@@ -78,10 +79,11 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
 """The fields with names of topics and groups, and transactional ids, by message."""
 
 _Plan = tuple[tuple[FieldDescriptor, Any], ...]
-_plans: Final[dict[str, _Plan]] = {}
-"""By message type: the fields that hold names, directly or in nested messages. Bounded by the number of
-message types.
+"""The fields of a message type that hold names: each with None if it is a name or a list of names, or else
+with the plan of its nested message.
 """
+_plans: Final[dict[str, _Plan]] = {}
+"""The plans by message type, and so bounded by the number of types."""
 
 
 def has_names(message: Message) -> bool:
@@ -105,6 +107,7 @@ def remove_prefix(message: Message, prefix: str) -> None:
 
 
 def _map_names(message: Message, to: Callable[[str, str], str]) -> None:
+    """Replace every name in a message by what `to` returns for the name of its field and the name."""
     for field, plan in _name_fields(message.DESCRIPTOR):
         found: Any = getattr(message, field.name)
         if plan is None:

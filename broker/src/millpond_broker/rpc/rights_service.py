@@ -1,4 +1,7 @@
-"""The gRPC handlers of RightsService: access rules, roles, tenants and quotas."""
+"""The gRPC handlers of RightsService: access rules, roles, tenants and quotas.
+
+`rpc/server.py` registers the service. The rights that each method needs are in `rpc/rights.py`.
+"""
 
 from __future__ import annotations
 

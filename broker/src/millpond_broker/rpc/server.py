@@ -1,4 +1,8 @@
-"""The gRPC server for clients: its services, its port, and its limits."""
+"""The gRPC server for clients: its services, its port, and its limits.
+
+Every service gets its handlers wrapped by `rpc/interceptor.py`, except health checks, reflection and signing
+in, which are open to everybody. `app.py` and `stopped.py` start the server.
+"""
 
 from __future__ import annotations
 
@@ -97,10 +101,8 @@ _OPTIONS: Final = (
     # hours.
     ("grpc.keepalive_time_ms", SILENCE_MS),
     ("grpc.keepalive_timeout_ms", PING_ANSWER_MS_MAX),
-    (
-        "grpc.http2.ping_timeout_ms",
-        PING_ANSWER_MS_MAX,
-    ),  # without it, gRPC ignores the keepalive time-out (1.85)
+    # Without this, gRPC 1.85 ignores the keepalive time-out.
+    ("grpc.http2.ping_timeout_ms", PING_ANSWER_MS_MAX),
 )
 
 

@@ -1,5 +1,5 @@
 """The gRPC handler of SignInService, for SCRAM logins. Like health checks, it is open to everybody: the
-caller is not yet known.
+caller is not yet known. `rpc/server.py` registers the service, and `access/identity.py` conducts the login.
 """
 
 from __future__ import annotations
