@@ -40,7 +40,10 @@ class AccessService:
         name = caller.principal.name
         kind = caller.principal.kind
         roles = caller.principal.roles
-        rights = None if (its := gate()) is None else its.caller.own_rights()
+        call_gate = gate()
+        rights = None if call_gate is None else call_gate.caller.own_rights()
+        # Without a list of rights, the caller may do everything.
+        shown_rights = [(Operation.ADMINISTER, CLUSTER)] if rights is None else rights
         return pb.IdentifyResponse(
             name=name,
             kind=kind,
@@ -49,7 +52,7 @@ class AccessService:
             secured=self._broker.access.is_required,
             rights=[
                 pb.OwnRight(operation=operation, resource=str(resource))
-                for operation, resource in ([(Operation.ADMINISTER, CLUSTER)] if rights is None else rights)
+                for operation, resource in shown_rights
             ],
         )
 
@@ -64,8 +67,8 @@ class AccessService:
         tokens = self._broker.credentials().access.tokens
         return pb.ListTokensResponse(
             tokens=[
-                pb.Token(id=key, name=its.name, created_ms=its.created_ms, expires_ms=its.expires_ms)
-                for key, its in tokens.items()
+                pb.Token(id=key, name=token.name, created_ms=token.created_ms, expires_ms=token.expires_ms)
+                for key, token in tokens.items()
             ],
             version=self._broker.metadata().version,
         )
@@ -74,8 +77,8 @@ class AccessService:
         return pb.AccessChanged(version=await self._broker.credentials().revoke_token(request.id))
 
     async def _set_user(self, request: pb.SetUserRequest) -> pb.AccessChanged:
-        its = request.verifier
-        verifier = Verifier(its.salt, its.iterations, its.stored_key, its.server_key)
+        sent = request.verifier
+        verifier = Verifier(sent.salt, sent.iterations, sent.stored_key, sent.server_key)
         others = tuple(ScramKeys(keys.stored_key, keys.server_key) for keys in request.other_keys)
         version = await self._broker.credentials().set_user(
             request.name, verifier, others, exists=request.exists

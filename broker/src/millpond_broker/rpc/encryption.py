@@ -67,24 +67,26 @@ class Encryption:
         """Return a context with the current certificate."""
         if self._certificates is None:
             return None
-        now = self._certificates.current
+        certificate = self._certificates.current
         known = self._contexts.get((protocol, verifies))
-        if known is not None and known[0] is now:
-            return known[1]
+        if known is not None:
+            known_certificate, known_context = known
+            if known_certificate is certificate:
+                return known_context
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         if protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0
         if verifies:
-            assert now.authority is not None, "brokers use TLS among themselves only with tls.peer_ca"
+            assert certificate.authority is not None, "brokers use TLS among themselves only with tls.peer_ca"
             context.verify_mode = ssl.CERT_REQUIRED
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the authority need not be a root
-            context.load_verify_locations(cadata=now.authority.decode("ascii", "ignore"))
+            context.load_verify_locations(cadata=certificate.authority.decode("ascii", "ignore"))
         # OpenSSL loads a certificate only from a file. The configured files may have changed since they were
         # checked, so it gets a copy of the checked bytes.
-        with private_file(now.chain + b"\n" + now.key) as path:
+        with private_file(certificate.chain + b"\n" + certificate.key) as path:
             context.load_cert_chain(path)
-        self._contexts[protocol, verifies] = now, context
+        self._contexts[protocol, verifies] = certificate, context
         return context
 
     def add_port(self, server: grpc.Server | grpc.aio.Server) -> Callable[[str], int]:
@@ -104,10 +106,12 @@ class Encryption:
 
         If encryption is optional, this first finds out whether the broker has it, and blocks meanwhile.
         """
-        if self._certificates is None or (self._mixed is not None and not _uses_tls(target)):
+        if self._certificates is None:
             return grpc.insecure_channel(target, options=options)
-        now = self._certificates.current
-        credentials = grpc.ssl_channel_credentials(now.authority, now.key, now.chain)
+        if self._mixed is not None and not _uses_tls(target):
+            return grpc.insecure_channel(target, options=options)
+        certificate = self._certificates.current
+        credentials = grpc.ssl_channel_credentials(certificate.authority, certificate.key, certificate.chain)
         return grpc.secure_channel(target, credentials, options=options)
 
     def close(self) -> None:
@@ -127,11 +131,11 @@ def _server_credentials(files: CertificateFiles) -> grpc.ServerCredentials:
     def newer() -> Any:
         """Return the certificate if it has changed, else None. Called on threads of gRPC."""
         nonlocal served
-        now = files.current
-        if now is served:
+        certificate = files.current
+        if certificate is served:
             return None
-        served = now
-        return _configuration(now)
+        served = certificate
+        return _configuration(certificate)
 
     return grpc.dynamic_ssl_server_credentials(
         _configuration(served), newer, require_client_authentication=served.authority is not None
@@ -153,9 +157,9 @@ def try_handshake(certificate: Certificate, is_mutual: bool) -> str | None:
     """
     pair = certificate.key, certificate.chain
     if is_mutual:
-        shown = grpc.ssl_channel_credentials(certificate.authority, *pair)
+        client_credentials = grpc.ssl_channel_credentials(certificate.authority, *pair)
     else:
-        shown = grpc.ssl_channel_credentials(certificate.chain)
+        client_credentials = grpc.ssl_channel_credentials(certificate.chain)
     options = (("grpc.ssl_target_name_override", certificate.host), ("grpc.enable_http_proxy", 0))
     with local_address() as address, ThreadPoolExecutor(1) as pool:
         server = grpc.server(pool)
@@ -167,7 +171,7 @@ def try_handshake(certificate: Certificate, is_mutual: bool) -> str | None:
             return f"cannot be loaded by gRPC; {_ACCEPTED}"
         server.start()
         try:
-            with grpc.secure_channel(address, shown, options) as channel:
+            with grpc.secure_channel(address, client_credentials, options) as channel:
                 call: Any = channel.unary_unary("/trial/trial")
                 call(b"", timeout=TRIAL_SECONDS_MAX)
         except grpc.RpcError as error:

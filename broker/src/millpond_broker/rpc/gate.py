@@ -89,13 +89,11 @@ class Gate:
         """Raise Forbidden unless the caller may send this request, and QuotaExceeded if it writes with its
         storage quota used up. Add the tenant's prefix to the request's names, and log administrative calls.
         """
-        if not self._row.needs and not names.has_names(
-            request
-        ):  # most messages: batches, and credit for them
-            return
+        if not self._row.needs and not names.has_names(request):
+            return  # most messages: batches, and credit for them
         caller = self.caller
         method = self._context.method
-        asked = dict[tuple[Operation, Resource], None]()
+        asked = dict[tuple[Operation, Resource], None]()  # an ordered set
         if caller.prefix:
             names.add_prefix(request, caller.prefix)
         image = self._broker.metadata()
@@ -124,7 +122,7 @@ class Gate:
         """
         caller = self.caller
         operation = operation or self._row.each
-        assert operation is not None, "the row says so"
+        assert operation is not None, "the row of this method has an operation for each topic"
         caller.check_topic(operation, topic_id, self._broker.metadata, self._context.method)
         if caller.meter is not None and operation is Operation.WRITE:
             caller.meter.check_stored_bytes(self._broker.metadata())
@@ -144,12 +142,13 @@ class Gate:
         """
         caller = self.caller
         image = self._broker.metadata()
-        if (topic := image.topics.get(topic_id)) is None:
+        topic = image.topics.get(topic_id)
+        if topic is None:
             return False
-        main = owner_of(image, topic)
-        if caller.decide(*permission_for_topic(image, Operation.WRITE, main)).allowed:
+        owner = owner_of(image, topic)
+        if caller.decide(*permission_for_topic(image, Operation.WRITE, owner)).allowed:
             return True
-        letters = permission_for_name(image, Operation.WRITE, main.name + DEAD_LETTERS)
+        letters = permission_for_name(image, Operation.WRITE, owner.name + DEAD_LETTERS)
         if is_needed:
             with suppress(Forbidden):  # `check` is called only because it logs the refusal
                 caller.check(*letters, self._context.method)
@@ -217,12 +216,12 @@ def gate() -> Gate | None:
 
 
 @contextmanager
-def use_gate(its: Gate | None) -> Iterator[None]:
+def use_gate(call_gate: Gate | None) -> Iterator[None]:
     """Make this gate the value of `gate()` until the block ends."""
-    if its is None:
+    if call_gate is None:
         yield
         return
-    token = _gate.set(its)
+    token = _gate.set(call_gate)
     try:
         yield
     finally:
@@ -231,35 +230,37 @@ def use_gate(its: Gate | None) -> Iterator[None]:
 
 def watched(stream: Stream) -> AbstractContextManager[None]:
     """End the stream if the caller loses rights before the block ends."""
-    its = gate()
-    return nullcontext() if its is None else its.open(stream)
+    call_gate = gate()
+    return nullcontext() if call_gate is None else call_gate.open(stream)
 
 
 def visible_metadata(image: MetadataImage) -> MetadataImage:
     """Return the metadata that the caller may see."""
-    its = gate()
-    return image if its is None else its.caller.view(image)
+    call_gate = gate()
+    return image if call_gate is None else call_gate.caller.view(image)
 
 
 def check_visible(topics: Iterable[str]) -> None:
     """Raise Forbidden if the caller may not see one of these topics, whether it exists or not."""
-    if (its := gate()) is not None:
+    call_gate = gate()
+    if call_gate is not None:
         for name in topics:
-            its.check_visible(name)
+            call_gate.check_visible(name)
 
 
 def prefix_of_caller() -> str:
     """Return the tenant prefix to remove from names sent to the caller; usually empty. This never raises, so
     it can be used in reporting errors.
     """
-    its = gate()
-    return "" if its is None else its.prefix
+    call_gate = gate()
+    return "" if call_gate is None else call_gate.prefix
 
 
 def shown(response: M) -> M:
     """Remove the tenant's prefix from the names in a response, and return the response."""
-    if (its := gate()) is not None:
-        its.shown(response)
+    call_gate = gate()
+    if call_gate is not None:
+        call_gate.shown(response)
     return response
 
 
@@ -267,34 +268,35 @@ def topics_admitted() -> Callable[[bytes], None] | None:
     """Return a function that raises Forbidden for topics that the caller may not use in this call; None if it
     may use all.
     """
-    its = gate()
-    return None if its is None else its.admit_topic
+    call_gate = gate()
+    return None if call_gate is None else call_gate.admit_topic
 
 
 def may_dead_letter(topic_id: bytes, is_needed: bool) -> bool:
     """Whether the caller may dead-letter messages of a topic. A refusal is logged if the right
     `is_needed`.
     """
-    its = gate()
-    return its is None or its.may_dead_letter(topic_id, is_needed)
+    call_gate = gate()
+    return call_gate is None or call_gate.may_dead_letter(topic_id, is_needed)
 
 
 def meter() -> Meter | None:
     """Return the meter of the caller's quota; None if it has no quota."""
-    its = gate()
-    return None if its is None else its.caller.meter
+    call_gate = gate()
+    return None if call_gate is None else call_gate.caller.meter
 
 
 def read_wait_seconds() -> float:
     """Return how long to wait before the caller gets more records."""
-    its = meter()
-    return 0.0 if its is None else its.wait_seconds(READ_RATE)
+    quota = meter()
+    return 0.0 if quota is None else quota.wait_seconds(READ_RATE)
 
 
 def has_read(parts: Iterable[Any], size_of: Callable[[Any], int] = lambda part: len(part.batches)) -> None:
     """Charge the batches of these parts to the caller's read quota."""
-    if (its := meter()) is not None:
-        its.take(READ_RATE, sum(map(size_of, parts)))
+    quota = meter()
+    if quota is not None:
+        quota.take(READ_RATE, sum(map(size_of, parts)))
 
 
 def reading_paced() -> Callable[[], float] | None:
@@ -304,36 +306,40 @@ def reading_paced() -> Callable[[], float] | None:
 
 def sees(content: Content, topic: str | None = None, group: str | None = None) -> bool:
     """Whether the caller may be shown this content of a queue. See `Gate.sees`."""
-    its = gate()
-    return its is None or its.sees(content, topic, group)
+    call_gate = gate()
+    return call_gate is None or call_gate.sees(content, topic, group)
 
 
 def sees_cluster() -> bool:
     """Whether the caller may read the cluster's administrative information."""
-    its = gate()
-    return its is None or its.caller.decide(Operation.VIEW, CLUSTER).allowed
+    call_gate = gate()
+    return call_gate is None or call_gate.caller.decide(Operation.VIEW, CLUSTER).allowed
 
 
 def sees_group(group: str) -> bool:
     """Whether the caller may see this group."""
-    its = gate()
-    return its is None or its.caller.decide(Operation.DESCRIBE, Resource(Kind.GROUP, group)).allowed
+    call_gate = gate()
+    return (
+        call_gate is None or call_gate.caller.decide(Operation.DESCRIBE, Resource(Kind.GROUP, group)).allowed
+    )
 
 
 def sees_topic(name: str) -> bool:
     """Whether the caller may see this topic."""
-    its = gate()
-    return its is None or its.sees_topic(name)
+    call_gate = gate()
+    return call_gate is None or call_gate.sees_topic(name)
 
 
 def stored_pattern(pattern: str) -> str:
-    """Return a member's topic pattern in the form that its coordinator stores.
+    """Return a member's topic pattern in the form that call_gate coordinator stores.
 
     Members with the same pattern share the topics that the newest of them has found. With the principal's
     name in the pattern, those are topics that all of them may read.
     """
-    its = gate()
-    return pattern if its is None or not pattern else f"{pattern}{PATTERN_END}{its.caller.name}"
+    call_gate = gate()
+    if call_gate is None or not pattern:
+        return pattern
+    return f"{pattern}{PATTERN_END}{call_gate.caller.name}"
 
 
 def _required_permissions(
@@ -365,8 +371,14 @@ def _loggable_fields(message: Any) -> Iterator[str]:
     """
     for field, value in message.ListFields():
         if field.message_type is None:
-            texts = [value] if isinstance(value, str) else value if field.type == field.TYPE_STRING else ()
-            yield from (f"{field.name}={text}" for text in texts)
-        elif not field.message_type.GetOptions().map_entry:
-            for each in (value,) if isinstance(value, Message) else list(value):
-                yield from _loggable_fields(each)
+            if isinstance(value, str):
+                yield f"{field.name}={value}"
+            elif field.type == field.TYPE_STRING:  # a repeated field
+                yield from (f"{field.name}={text}" for text in value)
+        elif field.message_type.GetOptions().map_entry:
+            continue
+        elif isinstance(value, Message):
+            yield from _loggable_fields(value)
+        else:
+            for item in list(value):
+                yield from _loggable_fields(item)

@@ -60,15 +60,15 @@ class Health:
         if self._watchers >= WATCHERS_MAX:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{WATCHERS_MAX} clients watch already")
         self._watchers += 1
-        told = None
+        sent_status = None
         try:
             while True:
                 changed = self._changed
                 is_known = request.service in self._services
                 status = self._status if is_known else pb.HealthCheckResponse.SERVICE_UNKNOWN
-                if status != told:
+                if status != sent_status:
                     await context.write(pb.HealthCheckResponse(status=status))
-                    told = status
+                    sent_status = status
                 await changed.wait()
         finally:
             self._watchers -= 1

@@ -50,46 +50,62 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
     """Wrap a handler so that it serves only identified callers. `method` is its name, such as
     `AdminService/AddVoter`.
     """
-    kind = "unary_stream" if handler.response_streaming else "unary_unary"
     if handler.request_streaming:
         kind = "stream_stream"
+    elif handler.response_streaming:
+        kind = "unary_stream"
+    else:
+        kind = "unary_unary"
     serve: Callable[[Any, Context], Awaitable[Any]] = getattr(handler, kind)
 
     async def handle(request: Any, context: Context) -> Any:
         call_metadata: dict[str, str | bytes] = dict(context.invocation_metadata() or ())
         peer = broker.tunnel_ends.origin_of(context.peer())
         try:
-            if meant := call_metadata.get(CLUSTER_ID_KEY):
-                await _require_cluster(_text(meant), broker, context)
-            meant = None if method == _FOR_ANY_BROKER else call_metadata.get(BROKER_ID_KEY)
-            if meant and meant != str(broker.options.broker_id):
+            meant_cluster = call_metadata.get(CLUSTER_ID_KEY)
+            if meant_cluster:
+                await _require_cluster(_text(meant_cluster), broker, context)
+            meant_broker = None if method == _FOR_ANY_BROKER else call_metadata.get(BROKER_ID_KEY)
+            if meant_broker and meant_broker != str(broker.options.broker_id):
                 await context.abort(
                     grpc.StatusCode.UNAVAILABLE, "this is another broker", ((OTHER_BROKER_KEY, "1"),)
                 )
-            shown = _presented_credentials(call_metadata, context, peer, broker)
-            caller = await broker.identity.caller(shown)
+            credentials = _presented_credentials(call_metadata, context, peer, broker)
+            caller = await broker.identity.caller(credentials)
             roles, tenant = roles_and_tenant(broker, caller.principal)
         except MillpondError as error:
             await refuse(context, error)
         client_id = _text(call_metadata.get(f"{CLIENT_ID_KEY}-bin", call_metadata.get(CLIENT_ID_KEY, "")))
         trace_parent = _text(call_metadata.get(TRACE_PARENT_KEY, ""))
-        its = RequestContext(
-            principal=replace(caller.principal, roles=roles) if roles else caller.principal,
+        if len(trace_parent) != TRACE_PARENT_CHARACTERS:
+            trace_parent = ""
+        principal = caller.principal
+        if roles:
+            principal = replace(principal, roles=roles)
+        _scheme, _, address = unquote(peer).partition(":")
+        request_context = RequestContext(
+            principal=principal,
             client_id=without_secrets(client_id)[:CLIENT_ID_CHARACTERS_MAX],
-            address=unquote(peer).partition(":")[2],
+            address=address,
             tenant=tenant,
-            trace_parent=trace_parent if len(trace_parent) == TRACE_PARENT_CHARACTERS else "",
+            trace_parent=trace_parent,
             method=method,
         )
-        with use_context(its), use_gate(Gate(broker, its) if broker.access.is_required else None):
+        with use_context(request_context), use_gate(_new_gate(broker, request_context)):
             if caller.credential is None:
                 return await serve(request, context)
             return await _while_credential_is_valid(
                 broker.identity, caller.credential, serve, request, context
             )
 
-    made: Handler = getattr(grpc, f"{kind}_rpc_method_handler")(handle)
-    return made
+    wrapped: Handler = getattr(grpc, f"{kind}_rpc_method_handler")(handle)
+    return wrapped
+
+
+def _new_gate(broker: Broker, request_context: RequestContext) -> Gate | None:
+    if not broker.access.is_required:
+        return None
+    return Gate(broker, request_context)
 
 
 async def _require_cluster(meant: str, broker: Broker, context: Context) -> None:

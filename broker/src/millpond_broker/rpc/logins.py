@@ -63,42 +63,50 @@ class LoginChecker:
                 logins.append(self._describe(await identity.caller(shown), _TESTED_FOR_OTHERS))
             except Unauthenticated as error:
                 logins.append(pb.Login(refusal=error.reason))
-        for found in map(identity.caller_of_ticket, request.tickets):
-            if found is None:
+        for login_caller in map(identity.caller_of_ticket, request.tickets):
+            if login_caller is None:
                 logins.append(pb.Login(refusal="the credential was revoked or changed, or has expired"))
             else:
-                logins.append(self._describe(found, _TESTED_FOR_OTHERS))
+                logins.append(self._describe(login_caller, _TESTED_FOR_OTHERS))
         own = self._describe(Caller(current().principal), _TESTED_FOR_CALLER)
         return pb.CheckLoginsResponse(
             own=own, logins=logins, version=image.version, changed_version=changed_version
         )
 
     def _check_request(self, request: pb.CheckLoginsRequest) -> None:
-        if (its := gate()) is not None:
-            its.caller.check(Operation.WRITE, Resource(Kind.TOPIC, its.prefix + SESSIONS), current().method)
+        """Raise unless the caller may ask about the logins of others, and the request is valid."""
+        call_gate = gate()
+        if call_gate is not None:
+            sessions = Resource(Kind.TOPIC, call_gate.prefix + SESSIONS)
+            call_gate.caller.check(Operation.WRITE, sessions, current().method)
         if self._broker.metadata().feature_level < DEVICES_LEVEL:
             raise UnsupportedFormat(what="logins can be checked once all brokers have been upgraded")
         if len(request.tickets) > TICKETS_MAX:
             raise InvalidRequest(reason=f"up to {TICKETS_MAX} tickets can be checked at once")
 
-    def _describe(self, found: Caller, tested: Iterable[tuple[Operation, str]]) -> pb.Login:
+    def _describe(self, identified: Caller, tested: Iterable[tuple[Operation, str]]) -> pb.Login:
         """Describe a login: its ticket, its MQTT rights, and which of the `tested` rights it has."""
-        login = pb.Login(principal=found.principal.name)
-        its = gate()
-        if (credential := found.credential) is not None:
+        login = pb.Login(principal=identified.principal.name)
+        call_gate = gate()
+        credential = identified.credential
+        if credential is not None:
             login.ticket = ticket_of(credential)
             if isinstance(credential.value, Token) and credential.value.expires_ms is not None:
                 login.expires_ms = credential.value.expires_ms
-        if its is None:
+        if call_gate is None:
             login.is_unrestricted = True
             return login
-        caller = self._broker.access.caller(found.principal, self._broker.metadata().access.rights)
-        if caller.tenant != its.caller.tenant:
+        caller = self._broker.access.caller(identified.principal, self._broker.metadata().access.rights)
+        if caller.tenant != call_gate.caller.tenant:
             login.is_foreign = True
             return login
         login.publishes.extend(caller.mqtt_filters(Operation.WRITE))
         login.subscribes.extend(caller.mqtt_filters(Operation.READ))
-        login.views.extend(it for it in caller.mqtt_filters(Operation.VIEW) if it not in login.subscribes)
+        login.views.extend(
+            topic_filter
+            for topic_filter in caller.mqtt_filters(Operation.VIEW)
+            if topic_filter not in login.subscribes
+        )
         login.allowed.extend(
             f"{operation} {topic}"
             for operation, topic in tested

@@ -106,13 +106,19 @@ class MixedPort:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
-        assert task is not None, "asyncio runs it as one"
-        files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        if 0 <= files_max <= FILES_OF_CONNECTION * len(self._serving):
-            if (now := task.get_loop().time()) >= self._warns_at:
-                self._warns_at, most = now + LOG_SECONDS, len(self._serving)
+        assert task is not None, "asyncio runs each connection's handler as a task"
+        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)  # negative if there is no limit
+        connections = len(self._serving)
+        if 0 <= files_max <= FILES_OF_CONNECTION * connections:
+            now = task.get_loop().time()
+            if now >= self._warns_at:
+                self._warns_at = now + LOG_SECONDS
                 event(
-                    _log, logging.WARNING, "few_connections", connections_max=most, open_files_max=files_max
+                    _log,
+                    logging.WARNING,
+                    "few_connections",
+                    connections_max=connections,
+                    open_files_max=files_max,
                 )
             writer.transport.abort()
             return
@@ -124,8 +130,9 @@ class MixedPort:
                 return
             target = self.encrypted if first.startswith(TLS_HANDSHAKE) else self.plain
             if target is self.plain:
-                # There is no name for a connection that was reset meanwhile.
-                self._plain_hosts[task] = str((writer.get_extra_info("peername") or ("unknown",))[0])
+                # A connection that was reset meanwhile has no peer name.
+                host, *_ = writer.get_extra_info("peername") or ("unknown",)
+                self._plain_hosts[task] = str(host)
                 self._schedule_log()
             path = socket_path(target)
             inner_reader, inner_writer = await asyncio.open_unix_connection(path, limit=COPIED_BYTES_MAX)

@@ -96,7 +96,9 @@ def add_prefix(message: Message, prefix: str) -> None:
 
     def with_prefix(field: str, name: str) -> str:
         is_internal = is_reserved_name(name) and field not in ("group", "groups", "transactional_id")
-        return f"{prefix}{name}" if name and not is_internal else name
+        if not name or is_internal:
+            return name
+        return f"{prefix}{name}"
 
     _map_names(message, with_prefix)
 
@@ -109,29 +111,33 @@ def remove_prefix(message: Message, prefix: str) -> None:
 def _map_names(message: Message, to: Callable[[str, str], str]) -> None:
     """Replace every name in a message by what `to` returns for the name of its field and the name."""
     for field, plan in _name_fields(message.DESCRIPTOR):
-        found: Any = getattr(message, field.name)
+        value: Any = getattr(message, field.name)
         if plan is None:
-            if isinstance(found, str):
-                setattr(message, field.name, to(field.name, found))
+            if isinstance(value, str):
+                setattr(message, field.name, to(field.name, value))
             else:
-                found[:] = [to(field.name, name) for name in found]
-        elif not isinstance(found, Message):
-            for each in found:
-                _map_names(each, to)
+                value[:] = [to(field.name, name) for name in value]
+        elif not isinstance(value, Message):
+            for item in value:
+                _map_names(item, to)
         elif message.HasField(field.name):
-            _map_names(found, to)
+            _map_names(value, to)
 
 
 def _name_fields(descriptor: Any) -> _Plan:
-    if (known := _plans.get(descriptor.full_name)) is not None:
+    """Return the plan of a message type, which is computed once."""
+    known = _plans.get(descriptor.full_name)
+    if known is not None:
         return known
     _plans[descriptor.full_name] = ()  # ends the recursion for messages that contain themselves
     names = NAMES.get(descriptor.name, ())
-    found: list[tuple[FieldDescriptor, Any]] = []
+    fields: list[tuple[FieldDescriptor, Any]] = []
     for field in descriptor.fields:
         if field.name in names:
-            found.append((field, None))
-        elif field.message_type is not None and (plan := _name_fields(field.message_type)):
-            found.append((field, plan))
-    _plans[descriptor.full_name] = tuple(found)
+            fields.append((field, None))
+        elif field.message_type is not None:
+            plan = _name_fields(field.message_type)
+            if plan:
+                fields.append((field, plan))
+    _plans[descriptor.full_name] = tuple(fields)
     return _plans[descriptor.full_name]

@@ -27,6 +27,13 @@ class RequiredRight(NamedTuple):
     field: str = ""
 
 
+class Unless(NamedTuple):
+    """An exception in a method's row: the rights that a request needs instead, if `applies` holds for it."""
+
+    applies: Callable[[Any], bool]
+    needs: tuple[RequiredRight, ...]
+
+
 class MethodRights(NamedTuple):
     """The rights that a caller needs for one gRPC method."""
 
@@ -36,8 +43,8 @@ class MethodRights(NamedTuple):
     """The operation needed for each topic in the request's list. If one topic is refused, the others are
     still served.
     """
-    unless: tuple[Callable[[Any], bool], tuple[RequiredRight, ...]] | None = None
-    """A predicate on the request, and the needs that replace `needs` if it holds."""
+    unless: Unless | None = None
+    """The requests that need other rights than `needs`."""
     note: str = ""
     """A remark for this method's row in docs/reference/behaviour/rights.md."""
 
@@ -80,7 +87,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "OffsetService/ListOffsets": MethodRights(each=_DESCRIBE),
         "AdminService/CreateTopic": MethodRights(
             (_topic(_ADMINISTER, "name"),),
-            unless=(lambda request: bool(request.companion_of), (_topic(_WRITE, "companion_of"),)),
+            unless=Unless(lambda request: bool(request.companion_of), (_topic(_WRITE, "companion_of"),)),
             note="a companion topic: write to the topic that it belongs to",
         ),
         "AdminService/DeleteTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
@@ -94,7 +101,8 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AdminService/AddVoter": _ADMINISTRATOR,
         "AdminService/RemoveVoter": _ADMINISTRATOR,
         "AdminService/Balance": _ADMINISTRATOR._replace(
-            unless=(lambda request: not request.ListFields(), _SEES_ALL.needs), note="to only ask: view it"
+            unless=Unless(lambda request: not request.ListFields(), _SEES_ALL.needs),
+            note="to only ask: view it",
         ),
         "AdminService/SetLeaving": _ADMINISTRATOR,
         "AdminService/GiveUpDamaged": _ADMINISTRATOR,
@@ -102,7 +110,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AdminService/ListQueues": MethodRights(note=_FILTERED_NOTE),
         "AdminService/AlterQueue": MethodRights(
             (_group(_ADMINISTER), _topic(_READ, "topic")),
-            unless=(
+            unless=Unless(
                 lambda request: "depth" in request.set,
                 (_group(_ADMINISTER), _topic(_ADMINISTER, "topic")),
             ),
@@ -158,7 +166,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "ScheduleService/List": MethodRights((_topic(_VIEW, "topic_id"),)),
         "ScheduleService/Scan": MethodRights(
             (_topic(_VIEW, "topic_id"),),
-            unless=(lambda request: not request.topic_id, ()),
+            unless=Unless(lambda request: not request.topic_id, ()),
             note="without a topic: shows those that the caller may view",
         ),
         "SchemaService/Register": MethodRights(
@@ -171,12 +179,12 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "SchemaService/List": MethodRights(note=_FILTERED_NOTE),
         "SchemaService/Delete": MethodRights((_topic(_ADMINISTER, "subject"),)),
         "SchemaService/DescribeSettings": MethodRights(
-            (_topic(_DESCRIBE, "subject"),), unless=(lambda request: not request.subject, ())
+            (_topic(_DESCRIBE, "subject"),), unless=Unless(lambda request: not request.subject, ())
         ),
         "SchemaService/ChangeSettings": MethodRights(
             (_topic(_ADMINISTER, "subject"),),
             # Schema ids are shared by the whole cluster.
-            unless=(
+            unless=Unless(
                 lambda request: not request.subject or request.mode.upper() == "IMPORT",
                 (RequiredRight(_ADMINISTER, Kind.CLUSTER),),
             ),
@@ -200,20 +208,23 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
 
 def required_rights(row: MethodRights, request: Message) -> tuple[RequiredRight, ...]:
     """Return the rights that this request needs."""
-    if row.unless is not None and row.unless[0](request):
-        return row.unless[1]
+    if row.unless is not None and row.unless.applies(request):
+        return row.unless.needs
     return row.needs
 
 
 def field_values(message: Any, path: str) -> Iterator[str | bytes]:
     """Yield the values at a dotted field path: each item of a repeated field, none of an unset message."""
-    name, _, rest = path.partition(".")
-    if rest and message.DESCRIPTOR.fields_by_name[name].has_presence and not message.HasField(name):
-        return
-    found: Any = getattr(message, name)
-    several: Iterable[Any] = (found,) if isinstance(found, str | bytes | Message) else found
-    for each in several:
-        if rest:
-            yield from field_values(each, rest)
+    name, _, inner_path = path.partition(".")
+    if inner_path:
+        can_be_unset = message.DESCRIPTOR.fields_by_name[name].has_presence
+        if can_be_unset and not message.HasField(name):
+            return
+    value: Any = getattr(message, name)
+    is_single = isinstance(value, str | bytes | Message)
+    items: Iterable[Any] = (value,) if is_single else value
+    for item in items:
+        if inner_path:
+            yield from field_values(item, inner_path)
         else:
-            yield each
+            yield item

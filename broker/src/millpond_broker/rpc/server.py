@@ -144,15 +144,15 @@ def services(
         "SchemaService": (schemas_pb2, SchemaService(broker).handlers()),
         "TransactionService": (transactions_pb2, TransactionService(broker).handlers()),
     }
-    found = {}
+    by_full_name = {}
     for name, (module, handlers) in known.items():
         service = module.DESCRIPTOR.services_by_name[name]
         assert {method.name for method in service.methods} == set(handlers), f"{name} is complete"
-        found[service.full_name] = {
+        by_full_name[service.full_name] = {
             method: require_identity(f"{name}/{method}", handler, broker)
             for method, handler in handlers.items()
         }
-    return found
+    return by_full_name
 
 
 class RpcServer:
@@ -161,19 +161,23 @@ class RpcServer:
     def __init__(self, broker: Broker, options: RpcOptions) -> None:
         self._options = options
         limit = options.connections_max
-        direct_max = DIRECT_STREAMS_MAX if limit is None else min(DIRECT_STREAMS_MAX, limit // DIRECT_SHARE)
+        direct_max = DIRECT_STREAMS_MAX
+        limit_options: tuple[tuple[str, int], ...] = ()
+        if limit is not None:
+            direct_max = min(DIRECT_STREAMS_MAX, limit // DIRECT_SHARE)
+            # Direct connections and tunnels each have `direct_max` of the descriptors, and gRPC the rest.
+            limit_options = (("grpc.max_allowed_incoming_connections", limit - 2 * direct_max),)
         self._direct = DirectPort(options.encryption, direct_max, broker.metrics)
-        more = () if limit is None else (("grpc.max_allowed_incoming_connections", limit - 2 * direct_max),)
-        self._server = grpc.aio.server(options=(*_OPTIONS, *more))
+        self._server = grpc.aio.server(options=(*_OPTIONS, *limit_options))
         self._tunnels = Tunnels(broker, direct_max, options.locate)
         served = services(broker, self._direct, self._tunnels)
         self._health = Health(served)
         self._names = (*served, SIGN_IN, HEALTH, reflection.SERVICE_NAME)
-        is_open = {
+        open_to_all = {
             HEALTH: self._health.handlers(),
             SIGN_IN: SignInService(broker.identity, broker.tunnel_ends).handlers(),
         }
-        for name, handlers in (*served.items(), *is_open.items()):
+        for name, handlers in (*served.items(), *open_to_all.items()):
             self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, handlers),))
 
     async def start(self) -> int:

@@ -29,7 +29,7 @@ class SignInService:
     def __init__(self, identity: Identity, tunnel_ends: TunnelEnds) -> None:
         self._tunnel_ends = tunnel_ends
         self._identity = identity
-        self._open = 0
+        self._signing_in = 0
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the gRPC handlers by method name."""
@@ -45,9 +45,9 @@ class SignInService:
         async def answer(text: str, client_key: bytes) -> None:
             await context.write(pb.ScramMessage(text=text, client_key=client_key).SerializeToString())
 
-        if self._open >= SIGN_IN_MAX:
+        if self._signing_in >= SIGN_IN_MAX:
             raise BrokerNotReady(reason="too many clients are signing in")
-        self._open += 1
+        self._signing_in += 1
         try:
             async with asyncio.timeout(SIGN_IN_SECONDS):
                 await self._identity.sign_in(self._tunnel_ends.origin_of(context.peer()), read, answer)
@@ -56,4 +56,4 @@ class SignInService:
                 raise
             raise OperationTimeout(what="signing in", timeout=SIGN_IN_SECONDS) from None
         finally:
-            self._open -= 1
+            self._signing_in -= 1
