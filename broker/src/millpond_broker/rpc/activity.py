@@ -1,4 +1,8 @@
-"""The gRPC handlers of ActivityService: this broker's figures, as far as the caller may see them."""
+"""The gRPC handlers of ActivityService: this broker's figures, as far as the caller may see them.
+
+They are only this broker's share, which the client adds to those of the others. `serving/activity.py` has the
+figures, and `rpc/server.py` registers the service.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,8 @@ from millpond_broker.serving.activity import RECENT_STEPS
 
 REASONS_MAX: Final = 3
 REASON_CHARACTERS_MAX: Final = 200
-"""With these, the answer for thousands of queues stays small."""
+"""How many reasons of failures are shown for each queue, and how long each may be. So the answer for
+thousands of queues stays small."""
 
 
 class ActivityService:

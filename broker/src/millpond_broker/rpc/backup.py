@@ -1,4 +1,8 @@
-"""The gRPC handlers of BackupService: backing a cluster up, and restoring it."""
+"""The gRPC handlers of BackupService: backing a cluster up, and restoring it.
+
+The SDK's `backup/` conducts both, and reads the records themselves as a consumer does. The metadata are
+returned in the form of the requests that would create them again. `rpc/server.py` registers the service.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +48,8 @@ class BackupService:
 
     async def _read_metadata(self, _request: pb.ReadMetadataRequest) -> pb.StoredMetadata:
         current = self._broker.metadata()
+        # A broker that serves the copy of a data directory has rewritten its metadata. Backups get the
+        # original.
         image = self._broker.options.original or current
         topics = [image.topics[key] for key in image.topics if not is_internal(key)]
         rights = image.access.rights

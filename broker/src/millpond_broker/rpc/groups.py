@@ -1,4 +1,8 @@
-"""The gRPC handlers of GroupService: consumer groups and their offsets."""
+"""The gRPC handlers of GroupService: consumer groups and their offsets.
+
+This module converts the messages. A member's stream is served by `groups/member_stream.py`, and all other
+calls by `groups/coordinator.py`. `rpc/server.py` registers the service.
+"""
 
 from __future__ import annotations
 

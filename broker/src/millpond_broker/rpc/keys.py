@@ -1,4 +1,9 @@
-"""The gRPC KeyService, which reads and writes single keys of topics with a key index."""
+"""The gRPC KeyService, which reads and writes single keys of topics with a key index.
+
+Commands to the owners of jobs travel on the same stream. This module validates and converts the messages, and
+applies rights and quotas to each partition's calls, so that a refusal leaves the others served.
+`keys/stream.py` serves the calls, and `rpc/server.py` registers the service.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +79,7 @@ def _take(broker: Broker, session: KeySession, its_gate: Gate | None, request: p
             session.command(calls, partial(_submit, broker, its_gate, commands))
     for round_ in request.writes:
         writes = [_decode_write(each) for each in round_.writes]
+        # A round has either writes, or the number of earlier writes whose results were `lost` (rule K4).
         calls = Calls(round_.topic_id, round_.partition, round_.first_id, len(writes) or round_.lost)
         if its_gate is not None:
             needs = [Operation.WRITE]
@@ -103,7 +109,10 @@ def _submit(
 
 
 class _JobRights:
-    """A command needs the rights that the same act needs without an owner (rule J8). Implements `Caller`."""
+    """Checks the rights for commands to the owners of jobs. Implements `Caller` of `jobs/commands.py`.
+
+    A command needs the rights that the same act needs without an owner (rule J8).
+    """
 
     def __init__(self, its_gate: Gate) -> None:
         self._gate = its_gate
@@ -147,8 +156,10 @@ def _admit(
     *needs: Operation,
     rate: str | None = None,
 ) -> bool:
-    """Return whether the caller may make these calls now, and refuse them if not. The first of the `needs`
-    says which quota they count against, unless `rate` does.
+    """Return whether the caller may make these calls now, and refuse them in the session if not.
+
+    The caller needs the right for each of the `needs`, and must be within the quota of each. The calls count
+    against the quota of the first. If `rate` is given, it is the only quota that matters.
     """
     try:
         for operation in needs:

@@ -1,4 +1,9 @@
-"""The gRPC handlers of MetadataService: describing and watching the cluster's metadata."""
+"""The gRPC handlers of MetadataService: describing and watching the cluster's metadata.
+
+A watch gets the whole image first, and then the topics that have changed. It ends when this broker has lost
+contact with the controller, so that the client asks a broker that knows more. `rpc/server.py` registers the
+service, with the method `Tunnel` of `rpc/tunnel.py`.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ IDLE_SECONDS: Final = 1.0
 shows that a broker hangs, long before the connection is closed."""
 
 IDLE_SECONDS_MAX: Final = 10.0
+"""The longest interval between empty updates for which a client may ask."""
 
 TURNS: Final = 4
 """Watches are split into this many groups for empty updates, so that not all write at the same moment."""
@@ -86,6 +92,7 @@ class _Watches:
     def __init__(self, is_in_touch: Callable[[], bool]) -> None:
         self._is_in_touch = is_in_touch
         self._turns: dict[asyncio.Event, int] = {}
+        """The event that wakes each watch, with the one of the TURNS in which that happens."""
         self._opened = self._turn = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -186,7 +193,7 @@ class MetadataService:
         """Stream metadata updates until this broker has lost contact, the client disconnects, or the feed
         ends.
         """
-        known: MetadataImage | None = None
+        known: MetadataImage | None = None  # the image that the client has
         contact = ControllerContact()
         clock = asyncio.get_running_loop().time
         prefix = prefix_of_caller()
@@ -207,6 +214,7 @@ class MetadataService:
                     update = self._next_update(known, image)
                 known = image
             elif clock() - sent_at >= idle_seconds - IDLE_SECONDS / 2:
+                # The watch is woken only once in IDLE_SECONDS, so it rounds to the nearest wake-up.
                 update = b""
             else:
                 await wake.wait()

@@ -1,4 +1,8 @@
-"""The gRPC handler of OffsetService: looking up the offsets of partitions."""
+"""The gRPC handler of OffsetService: looking up the offsets of partitions.
+
+A leader tells offsets only once it has confirmed that it still leads (rule 49). Each query has its own answer
+or error. `rpc/server.py` registers the service.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,9 @@ class OffsetService:
     async def _admit_and_confirm(
         self, queries: Iterable[offsets_pb2.OffsetQuery]
     ) -> dict[Key, MillpondError]:
-        """Return the errors of partitions that the caller may not see, or whose end may be old (rule 24)."""
+        """Confirm that this broker still leads the queried partitions. Return the errors of those that the
+        caller may not see, or whose end may be outdated (rule 24).
+        """
         keys = dict.fromkeys((query.topic_id, query.partition) for query in queries)
         admit = topics_admitted()
         refused = {}
@@ -69,6 +75,7 @@ class OffsetService:
     async def _answer_query(
         self, query: offsets_pb2.OffsetQuery, written_max: int
     ) -> offsets_pb2.PartitionOffsets:
+        """Answer the query for one partition, with the write times of at most `written_max` offsets."""
         timestamp = query.timestamp if query.HasField("timestamp") else None
         try:
             asked = query.topic_id, query.partition

@@ -1,4 +1,8 @@
-"""The gRPC handlers of ScheduleService: delayed and recurring messages."""
+"""The gRPC handlers of ScheduleService: delayed and recurring messages.
+
+This module converts the messages, and checks rights, quotas and schemas. `schedules/coordinator.py` serves
+the calls, and `rpc/server.py` registers the service.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +56,9 @@ class ScheduleService:
         return await self._schedule(request, is_staged=True)
 
     async def _schedule(self, request: pb.ScheduleRequest, *, is_staged: bool = False) -> pb.ScheduleResponse:
+        """Schedule the messages of a request, or with `is_staged` stage them in a transaction. If one message
+        is refused, the response names it, and none is scheduled.
+        """
         if request.producer_id < 0 or not 0 <= request.sequence <= SEQUENCE_MAX:
             raise InvalidRequest(reason="the producer id and the sequence must be at least 0")
         if (its := meter()) is not None:
@@ -84,12 +91,14 @@ class ScheduleService:
     def _refusal(
         self, request: pb.ScheduleRequest, position: int, error: MillpondError
     ) -> pb.ScheduleResponse:
-        """Refuse one message. The client then omits it."""
+        """Return the response that refuses the message at `position`. The client sends the others again."""
         self._broker.count_refusal(request.messages[position].topic_id, error)
         return pb.ScheduleResponse(refused=position, error=error_detail(error))
 
     def _is_restored(self, topic_id: bytes) -> bool:
-        """Whether a message comes from a backup. It was accepted once, maybe under an earlier schema."""
+        """Whether a message comes from a backup: its topic is being restored, and the caller is an
+        administrator. It is not checked again, since it may have been accepted under an earlier schema.
+        """
         topic = self._broker.metadata().topics.get(topic_id)
         its = gate()
         is_administrator = its is None or its.caller.decide(Operation.ADMINISTER, CLUSTER).allowed
@@ -155,6 +164,7 @@ def _first_forbidden(request: pb.ScheduleRequest) -> tuple[int, MillpondError] |
 
 
 def _ownership_guard() -> Guard:
+    """Return the check of whether the caller may replace or cancel a message; None if it always may."""
     its = gate()
     return None if its is None else its.check_scheduled
 

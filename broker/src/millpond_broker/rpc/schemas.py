@@ -1,4 +1,8 @@
-"""The gRPC handlers of SchemaService: the schema registry."""
+"""The gRPC handlers of SchemaService: the schema registry.
+
+This module converts the messages, and hides the subjects of topics that the caller may not see.
+`schemas/registry.py` serves the calls, and `rpc/server.py` registers the service.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The gRPC handlers of TransactionService: transactional ids, commits and aborts."""
+"""The gRPC handlers of TransactionService: transactional ids, commits and aborts.
+
+`Take`, `End` and `EndEach` serve the SDK (rule 20). `Delegate`, `Add` and `Finish` serve Kafka clients,
+through their gateways (rule 26). `transactions/coordinator.py` decides, and `rpc/server.py` registers the
+service.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +84,7 @@ class TransactionService:
             await stream.run(context, pb.EndTransactionRequest, self._end)
 
     async def _end(self, request: pb.EndTransactionRequest) -> pb.EndTransactionResponse:
+        """Commit or abort a transaction, and return the name of the producer's next one."""
         admit = topics_admitted()
         for topic in request.written:
             if topic.topic_id == SCHEDULED.topic_id:  # the rights were checked for each message
@@ -95,6 +101,7 @@ class TransactionService:
         name = request.transactional_id
         transaction = _transaction_of(request.transaction)
         coordinator = transactions.of(name)
+        # A producer may ask before its last batches are acknowledged, if this broker leads them (rule 20).
         for topic in request.written:
             for partition, records in zip(topic.partitions, topic.records, strict=False):
                 if records:
@@ -225,8 +232,10 @@ def _owner_name() -> str:
 
 
 def _new_owner(transactional_id: str) -> str:
-    """Return the owner of an id that the caller takes. Raises Forbidden if it has no right that a transaction
-    could use: it would only keep the id from the program that it is meant for.
+    """Return the owner of a transactional id that the caller takes.
+
+    Raises Forbidden if the caller has no right that a transaction could use. Its taking the id would only
+    keep it from the program that it is meant for.
     """
     if (its := gate()) is not None and not its.caller.changes_something():
         resource = f"transactional id {transactional_id[:200]!r}"

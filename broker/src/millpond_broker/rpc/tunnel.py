@@ -1,4 +1,10 @@
-"""Carries the bytes of an admitted client to the client port of a member that it cannot reach itself."""
+"""Carries the bytes of an admitted client to the client port of a member that it cannot reach itself (rule
+N3).
+
+A tunnel carries no identity: TLS and credentials inside it are the client's own. Before the first byte, this
+broker tells the member whose connection it is (`cluster/tunnel_ends.py`). `rpc/server.py` registers
+`Tunnels.serve` as the method `Tunnel` of MetadataService.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +26,10 @@ from millpond_broker.peers.control_messages import Failed, TunnelNotice
 from millpond_broker.rpc.calls import Context, parse
 
 TUNNELS_LEVEL: Final = 11
-"""What the broker at the end has to support."""
+"""The feature level that the member at the tunnel's end has to support."""
 HELD_PER_FREE: Final = 3
-"""One user at one address gets no more tunnels once it has this many for each free one."""
+"""One user at one address gets no more tunnels once it has this many for each one that is still free. So no
+user can take them all."""
 CONNECTION_TUNNELS_MAX: Final = 32
 """How many tunnels one connection of a client may have."""
 PIECE_BYTES: Final = 64 << 10
@@ -35,9 +42,12 @@ IDLE_SECONDS: Final = 60.0
 """How long a direction may stand still. Clients ping every 10 s."""
 _REQUEST_BYTES_MAX: Final = PIECE_BYTES + 16
 _LOOPBACK_OF: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - nothing is bound here
+"""By each wildcard on which a broker may listen: the loopback address at which it is then reached."""
 
 Locate: TypeAlias = Callable[[int, str], str]
-"""Returns the host:port behind the peer address of a member, or nothing."""
+"""Takes a member's id and its peer address, and returns the host:port behind that address, or an empty
+text.
+"""
 
 
 class Tunnels:
@@ -49,6 +59,7 @@ class Tunnels:
         self._locate = locate
         self._others = broker.new_others()
         self._held: Counter[object] = Counter()
+        """The open tunnels, counted once by their connection and once by their user and its address."""
         self._stopped = asyncio.Event()
 
     def start(self, listen: str, port: int) -> None:
@@ -93,6 +104,7 @@ class Tunnels:
 
     @contextmanager
     def _counted(self, peer: str, name: str) -> Iterator[None]:
+        """Count a tunnel of this connection and principal until the block ends. Raises BrokerNotReady."""
         held = self._held
         user = (address_key(peer), name)
         if held[user] >= HELD_PER_FREE * self._free or held[peer] >= CONNECTION_TUNNELS_MAX:
@@ -109,12 +121,14 @@ class Tunnels:
                     del held[key]
 
     def _member(self, first: TunnelRequest | None) -> BrokerImage:
+        """Return the member that a tunnel's first request names. Raises InvalidRequest."""
         members = self._broker.metadata().brokers
         if first is None or first.data or first.broker_id not in members:
             raise InvalidRequest(reason="a tunnel must begin with only the id of a member of the cluster")
         return members[first.broker_id]
 
     async def _addresses_of(self, member: BrokerImage) -> list[str]:
+        """Return the addresses at which to try a member's client port, in order."""
         listen = await self._tell(member, TunnelNotice("", ""))
         if member.broker_id == self._broker.options.broker_id:
             host, _, port = listen.rpartition(":")
@@ -136,7 +150,9 @@ class Tunnels:
         return (await self._others.ask(member.broker_id, notice)).decode()
 
     async def _repeat(self, member: BrokerImage, notice: TunnelNotice) -> None:
-        """Keep a notice valid. Raises TimeoutError before it runs out."""
+        """Repeat a notice, so that it stays valid. If that keeps failing, raises TimeoutError before the
+        notice expires.
+        """
         seconds = NOTICE_SECONDS - OPEN_SECONDS
         async with asyncio.timeout(seconds) as limit:
             while True:
@@ -193,7 +209,7 @@ async def _up(context: Context, writer: asyncio.StreamWriter) -> None:
 
 
 async def _down(reader: asyncio.StreamReader, context: Context) -> None:
-    await context.write(TunnelResponse().SerializeToString())
+    await context.write(TunnelResponse().SerializeToString())  # tells the client that the tunnel is open
     while True:
         async with asyncio.timeout(IDLE_SECONDS):
             if not (data := await reader.read(PIECE_BYTES)):
