@@ -59,25 +59,25 @@ class ActivityService:
                 with_demand=request.with_demand,
             )
             response.incomplete = not is_complete
-            for (topic, group), its in queues.items():
+            for (topic, group), figures in queues.items():
                 added = response.of_queues.add(
                     topic=topic,
                     group=group,
-                    ready=its.ready,
-                    unjudged=its.unjudged,
-                    leased=its.leased,
-                    waiting=its.waiting,
-                    dead=its.dead,
-                    dead_max=its.dead_max,
-                    has_deleted_letters=its.has_deleted_letters,
-                    workers=its.workers,
-                    processes=sorted(its.processes),
-                    oldest_ms=its.oldest_ms,
-                    full=its.full,
-                    demand=_encode_demand(its.demand) if request.with_demand else None,
+                    ready=figures.ready,
+                    unjudged=figures.unjudged,
+                    leased=figures.leased,
+                    waiting=figures.waiting,
+                    dead=figures.dead,
+                    dead_max=figures.dead_max,
+                    has_deleted_letters=figures.has_deleted_letters,
+                    workers=figures.workers,
+                    processes=sorted(figures.processes),
+                    oldest_ms=figures.oldest_ms,
+                    full=figures.full,
+                    demand=_encode_demand(figures.demand) if request.with_demand else None,
                 )
-                if its.reasons and sees(Content.FAILURE_TEXTS, topic, group):
-                    for reason, count in its.reasons.most_common(REASONS_MAX):
+                if figures.reasons and sees(Content.FAILURE_TEXTS, topic, group):
+                    for reason, count in figures.reasons.most_common(REASONS_MAX):
                         added.reasons[reason[:REASON_CHARACTERS_MAX]] += count
         return response
 
@@ -85,7 +85,9 @@ class ActivityService:
         activity = self._broker.activity()
         recent = activity.history.steps(activity.now_ms(), RECENT_STEPS)
         refused = activity.refusals()
-        for topic, counts in ({name: Counter[str]() for name in refused} | activity.topics()).items():
+        # A topic whose writes are refused is listed even if nothing else is counted for it.
+        counts_by_topic = {name: Counter[str]() for name in refused} | activity.topics()
+        for topic, counts in counts_by_topic.items():
             if _is_shown(topic):
                 yield pb.TopicFigures(
                     topic=topic,
@@ -100,9 +102,9 @@ class ActivityService:
 
     def _groups(self) -> Iterator[pb.GroupFigures]:
         now_ms = self._broker.activity().now_ms()
-        for group, stuck, of_all in self._broker.groups().lag.lags():
+        for group, stuck, all_lags in self._broker.groups().lag.lags():
             if sees_group(group):
-                lags = [(topic, lag) for topic, lag in of_all if sees_topic(topic)]
+                lags = [(topic, lag) for topic, lag in all_lags if sees_topic(topic)]
                 yield pb.GroupFigures(
                     group=group,
                     topics=sorted({topic for topic, _ in lags}),
@@ -114,7 +116,9 @@ class ActivityService:
     async def _read_history(self, request: pb.ReadHistoryRequest) -> pb.ReadHistoryResponse:
         activity = self._broker.activity()
         await activity.sample()
-        topics = {companion(request.topic, priority) for priority in PRIORITIES} if request.topic else None
+        topics: set[str] | None = None  # None: all topics
+        if request.topic:
+            topics = {companion(request.topic, priority) for priority in PRIORITIES}
         is_shown = cache(_is_shown)
 
         def is_wanted(key: Series) -> bool:
@@ -122,19 +126,29 @@ class ActivityService:
                 return True
             if topics is not None and key.topic not in topics:
                 return False
-            if not key.group:  # the traffic of a topic belongs to its queues, but not to a group as such
-                return (topics is not None or not request.group) and is_shown(key.topic)
-            return request.group in ("", key.group) and is_shown(key.topic) and sees_group(key.group)
+            if not key.group:
+                # The traffic of a topic belongs to its queues, but not to a group as such.
+                asks_only_for_group = topics is None and bool(request.group)
+                return not asks_only_for_group and is_shown(key.topic)
+            if request.group and request.group != key.group:
+                return False
+            return is_shown(key.topic) and sees_group(key.group)
 
         history = activity.history
         now_ms = activity.now_ms()
         counted = self._broker.metrics.topics
-        has_traffic = request.topic in counted if request.topic else bool(request.group) or sees_cluster()
+        # With too many topics, the traffic of some is counted only in the sum OTHER_TOPICS.
+        if request.topic:
+            has_all_traffic = request.topic in counted
+        else:
+            has_all_traffic = bool(request.group) or sees_cluster()
+        lacks_traffic = OTHER_TOPICS in counted and not has_all_traffic
         steps = history.steps(now_ms)
+        sums = history.sums(steps, is_wanted)
         return pb.ReadHistoryResponse(
             steps=steps,
-            series={name: pb.Series(values=its) for name, its in history.sums(steps, is_wanted).items()},
-            incomplete=not history.is_complete(now_ms) or (OTHER_TOPICS in counted and not has_traffic),
+            series={name: pb.Series(values=values) for name, values in sums.items()},
+            incomplete=not history.is_complete(now_ms) or lacks_traffic,
         )
 
 

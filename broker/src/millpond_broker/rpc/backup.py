@@ -86,7 +86,8 @@ class BackupService:
                 ChangeMembersRequest(party=party, added=members) for party, members in rights.members.items()
             ],
             quotas=[
-                ChangeQuotaRequest(subject=subject, set=dict(its)) for subject, its in rights.quotas.items()
+                ChangeQuotaRequest(subject=subject, set=dict(limits))
+                for subject, limits in rights.quotas.items()
             ],
         )
 
@@ -95,8 +96,10 @@ class BackupService:
         saving = self._broker.queues().saving
         if request.rest:
             part = await saving.more(key, request.rest)
+        elif request.in_parts:
+            part = await saving.first(key)
         else:
-            part = await (saving.first(key) if request.in_parts else saving.whole(key, WHOLE_BYTES_MAX))
+            part = await saving.whole(key, WHOLE_BYTES_MAX)
         return pb.StoredProgress(
             progress=part.lines,
             end=part.end,
@@ -107,10 +110,10 @@ class BackupService:
 
     async def _read_scheduled(self, request: pb.ReadScheduledRequest) -> pb.StoredScheduled:
         offset = request.offset if request.HasField("offset") else None
-        found, next_offset = await self._broker.schedules().waiting(request.partition, offset)
+        waiting, next_offset = await self._broker.schedules().waiting(request.partition, offset)
         messages = [
             pb.WaitingMessage(number=number, message=_message_to_schedule(message))
-            for number, message in found.items()
+            for number, message in waiting.items()
         ]
         return pb.StoredScheduled(messages=messages, next_offset=next_offset)
 
@@ -159,14 +162,19 @@ def _alter_queue_requests(topics: Iterable[TopicImage]) -> Iterator[AlterQueueRe
 
 
 def _message_to_schedule(message: Message) -> schedules_pb2.MessageToSchedule:
-    cron = schedules_pb2.CronTimes(expression=message.cron, timezone=message.timezone)
-    ttl_ms = message.ttl_ms
+    times = schedules_pb2.CronTimes(expression=message.cron, timezone=message.timezone)
+    cron = None
+    expiring_cron = None
+    if message.ttl_ms:
+        expiring_cron = schedules_pb2.ExpiringCronTimes(times=times, ttl_ms=message.ttl_ms)
+    elif message.cron:
+        cron = times
     return schedules_pb2.MessageToSchedule(
         topic_id=message.topic_id,
         id=message.id,
         at_ms=None if message.cron else message.due_ms,
-        cron=cron if message.cron and not ttl_ms else None,
-        expiring_cron=schedules_pb2.ExpiringCronTimes(times=cron, ttl_ms=ttl_ms) if ttl_ms else None,
+        cron=cron,
+        expiring_cron=expiring_cron,
         key=message.key,
         value=message.value,
         headers=[

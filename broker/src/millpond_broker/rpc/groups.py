@@ -57,8 +57,9 @@ class GroupService:
 
             def take(request: pb.MemberRequest) -> None:
                 if request.WhichOneof("request") == "join":
-                    if (its := meter()) is not None:
-                        its.check_group(request.join.group)
+                    quota = meter()
+                    if quota is not None:
+                        quota.check_group(request.join.group)
                     stream.join(request.request_id, _join_request(request.join, client_id, address))
                 else:
                     _dispatch_request(stream, request)
@@ -87,21 +88,21 @@ class GroupService:
     # --- administrators -------------------------------------------------------------------------------
 
     async def _list(self, request: pb.ListGroupsRequest) -> pb.ListGroupsResponse:
-        found = await self._broker.groups().list(request.partitions)
-        groups = [each for each in found if sees_group(each.group)]
+        summaries = await self._broker.groups().list(request.partitions)
+        groups = [summary for summary in summaries if sees_group(summary.group)]
         return pb.ListGroupsResponse(groups=map(_group_listing, groups))
 
     async def _describe(self, request: pb.DescribeGroupRequest) -> pb.DescribeGroupResponse:
-        found: r.GroupDescription = await self._broker.groups().ask(
+        description: r.GroupDescription = await self._broker.groups().ask(
             request.group, r.DescribeGroup(request.group)
         )
         stuck = self._broker.groups().lag.stuck(request.group)
-        held: dict[str, list[Partition]] = {member: [] for member in found.members}
-        for partition, member in found.holders.items():
+        held: dict[str, list[Partition]] = {member: [] for member in description.members}
+        for partition, member in description.holders.items():
             held[member].append(partition)
         return pb.DescribeGroupResponse(
-            group=_group_listing(found.summary),
-            epoch=found.epoch,
+            group=_group_listing(description.summary),
+            epoch=description.epoch,
             members=[
                 pb.GroupMember(
                     member_id=member_id,
@@ -114,9 +115,9 @@ class GroupService:
                     assigned=_topic_partitions(held[member_id]),
                     is_stuck=member_id in stuck,
                 )
-                for member_id, member in found.members.items()
+                for member_id, member in description.members.items()
             ],
-            offsets=_offsets(found.positions),
+            offsets=_offsets(description.positions),
         )
 
     async def _reset(self, request: pb.ResetOffsetsRequest) -> pb.ResetOffsetsResponse:
@@ -154,7 +155,8 @@ def _join_request(join: pb.JoinGroup, client_id: str, address: str) -> r.Join:
 
 def _dispatch_request(stream: MemberStream, request: pb.MemberRequest) -> None:
     """Pass any request other than `join` to the stream. Raises InvalidRequest."""
-    request_id, (group, member) = request.request_id, stream.name
+    request_id = request.request_id
+    group, member = stream.name
     match request.WhichOneof("request"):
         case "heartbeat":
             stream.heartbeat(request_id)
@@ -178,12 +180,12 @@ def _partitions(topics: Iterable[pb.TopicPartitions]) -> list[Partition]:
 
 
 def _positions(offsets: Iterable[pb.GroupOffset]) -> dict[Partition, Position]:
-    return {
-        (offset.topic_id.hex(), offset.partition): Position(
-            offset.next_offset, offset.leader_epoch if offset.HasField("leader_epoch") else -1, offset.note
-        )
-        for offset in offsets
-    }
+    positions = {}
+    for offset in offsets:
+        partition = (offset.topic_id.hex(), offset.partition)
+        leader_epoch = offset.leader_epoch if offset.HasField("leader_epoch") else -1
+        positions[partition] = Position(offset.next_offset, leader_epoch, offset.note)
+    return positions
 
 
 # --- to messages -------------------------------------------------------------------------------------

@@ -48,20 +48,23 @@ class KeyService:
 
     async def _use(self, context: Context) -> None:
         async with self._broker.key_stream() as session:
-            take, responses = partial(_take, self._broker, session, gate()), _responses(session, gate())
-            await Stream(
+            call_gate = gate()
+            stream = Stream(
                 context,
                 session,
                 pb.KeyRequest,
-                take,
-                responses,
+                partial(_take, self._broker, session, call_gate),
+                _responses(session, call_gate),
                 direct=self._direct,
                 greets=True,
                 bytes_max=MESSAGE_BYTES_MAX,
-            ).serve()
+            )
+            await stream.serve()
 
 
-def _take(broker: Broker, session: KeySession, its_gate: Gate | None, request: pb.KeyRequest) -> float | None:
+def _take(
+    broker: Broker, session: KeySession, call_gate: Gate | None, request: pb.KeyRequest
+) -> float | None:
     """Serve a request. Return for how long the caller's quotas hold back the next one."""
     _check_limits(request)
     session.cancel(request.cancel)
@@ -69,41 +72,51 @@ def _take(broker: Broker, session: KeySession, its_gate: Gate | None, request: p
         session.ping()
     for group in request.reads:
         calls = Calls(group.topic_id, group.partition, group.first_id, len(group.reads))
-        if its_gate is None or _admit(session, its_gate, calls, group.ByteSize(), Operation.VIEW):
+        if call_gate is None or _admit(session, call_gate, calls, group.ByteSize(), Operation.VIEW):
             session.read(calls, map(_decode_read, group.reads))
     for commands in request.commands:
         calls = Calls(commands.topic_id, commands.partition, commands.first_id, len(commands.commands))
-        if its_gate is None or _admit(
-            session, its_gate, calls, commands.ByteSize(), Operation.VIEW, rate=WRITE_RATE
+        if call_gate is None or _admit(
+            session, call_gate, calls, commands.ByteSize(), Operation.VIEW, rate=WRITE_RATE
         ):
-            session.command(calls, partial(_submit, broker, its_gate, commands))
+            session.command(calls, partial(_submit, broker, call_gate, commands))
     for round_ in request.writes:
-        writes = [_decode_write(each) for each in round_.writes]
+        writes = [_decode_write(write) for write in round_.writes]
         # A round has either writes, or the number of earlier writes whose results were `lost` (rule K4).
         calls = Calls(round_.topic_id, round_.partition, round_.first_id, len(writes) or round_.lost)
-        if its_gate is not None:
+        if call_gate is not None:
             needs = [Operation.WRITE]
             if any(write.if_version is not None for write in writes):
                 needs.append(Operation.READ)  # a conflict shows the value
-            if not _admit(session, its_gate, calls, round_.ByteSize(), *needs):
+            if not _admit(session, call_gate, calls, round_.ByteSize(), *needs):
                 continue
         if writes:
             session.write(calls, Round(round_.writer_id, round_.round), writes)
         else:
             session.resolve(calls, Round(round_.writer_id, round_.round))
-    if its_gate is None or (meter := its_gate.caller.meter) is None:
+    if call_gate is None:
+        return None
+    return _quota_pause(call_gate, request)
+
+
+def _quota_pause(call_gate: Gate, request: pb.KeyRequest) -> float | None:
+    """Return how long to wait before the next request, by the quotas that this one has used."""
+    meter = call_gate.caller.meter
+    if meter is None:
         return None
     kinds = (READ_RATE, request.reads), (WRITE_RATE, request.writes), (WRITE_RATE, request.commands)
-    used = [rate for rate, calls in kinds if calls]
-    seconds = max(map(meter.wait_seconds, used), default=0.0)
-    return seconds if seconds <= DELAY_SECONDS_MAX else None  # beyond that, it is refused and told why
+    used_rates = [rate for rate, calls in kinds if calls]
+    seconds = max(map(meter.wait_seconds, used_rates), default=0.0)
+    if seconds > DELAY_SECONDS_MAX:
+        return None  # the next request is read at once, so that `_admit` can refuse it with the reason
+    return seconds
 
 
 def _submit(
-    broker: Broker, its_gate: Gate | None, commands: pb.JobCommands, deliver: Callable[[KeyResult], None]
+    broker: Broker, call_gate: Gate | None, commands: pb.JobCommands, deliver: Callable[[KeyResult], None]
 ) -> None:
     jobs = broker.job_owners().find(commands.topic_id, commands.partition)
-    caller = None if its_gate is None else _JobRights(its_gate)
+    caller = None if call_gate is None else _JobRights(call_gate)
     for call_id, command in enumerate(commands.commands, commands.first_id):
         submit(jobs, call_id, command, caller, deliver)
 
@@ -114,8 +127,8 @@ class _JobRights:
     A command needs the rights that the same act needs without an owner (rule J8).
     """
 
-    def __init__(self, its_gate: Gate) -> None:
-        self._gate = its_gate
+    def __init__(self, call_gate: Gate) -> None:
+        self._gate = call_gate
 
     def check_state(self, topic_id: bytes) -> None:
         self._gate.admit_topic(topic_id, Operation.WRITE)
@@ -124,33 +137,37 @@ class _JobRights:
     def check_queue(self, right: Right, name: str) -> None:
         if right in ("start", "send"):
             self._gate.admit_names(name, Operation.WRITE)
+        elif right == "consume":
+            self._gate.admit_names(name, Operation.READ, Operation.READ)
         else:
-            self._gate.admit_names(
-                name, Operation.READ, Operation.READ if right == "consume" else Operation.ADMINISTER
-            )
+            self._gate.admit_names(name, Operation.READ, Operation.ADMINISTER)
 
 
 def _check_limits(request: pb.KeyRequest) -> None:
-    reads = [len(group.reads) for group in request.reads] + [len(each.commands) for each in request.commands]
-    writes = [len(each.writes) + each.lost for each in request.writes]
+    """Raise InvalidRequest if a request has too many calls, an empty group of them, or an invalid number."""
+    reads = [len(group.reads) for group in request.reads]
+    reads += [len(group.commands) for group in request.commands]
+    writes = [len(round_.writes) + round_.lost for round_ in request.writes]
     if max(sum(reads) + sum(writes), len(request.cancel)) > MESSAGE_CALLS_MAX:
         raise InvalidRequest(reason=f"a message may have up to {MESSAGE_CALLS_MAX} reads and writes")
     if 0 in reads or not all(0 < count <= ROUND_WRITES_MAX for count in writes):
         raise InvalidRequest(reason=f"a partition needs at least one read, or 1 to {ROUND_WRITES_MAX} writes")
     if any(
-        each.first_id >= KEYED_ID_MIN
-        for calls in (request.reads, request.writes, request.commands)
-        for each in calls
+        calls.first_id >= KEYED_ID_MIN
+        for of_one_kind in (request.reads, request.writes, request.commands)
+        for calls in of_one_kind
     ):
         raise InvalidRequest(reason="the id of a read or write must be below 2**62")
-    for each in request.writes:
-        if each.writer_id >= KEYED_ID_MIN or each.round >= ROUNDS_MAX or (each.lost and each.writes):
-            raise InvalidRequest(reason=f"round {each.round} of writer {each.writer_id} is not valid")
+    for round_ in request.writes:
+        is_out_of_range = round_.writer_id >= KEYED_ID_MIN or round_.round >= ROUNDS_MAX
+        is_ambiguous = round_.lost and round_.writes
+        if is_out_of_range or is_ambiguous:
+            raise InvalidRequest(reason=f"round {round_.round} of writer {round_.writer_id} is not valid")
 
 
 def _admit(
     session: KeySession,
-    its_gate: Gate,
+    call_gate: Gate,
     calls: Calls,
     size_bytes: int,
     *needs: Operation,
@@ -163,13 +180,16 @@ def _admit(
     """
     try:
         for operation in needs:
-            its_gate.admit_topic(calls.topic_id, operation)
-        if (meter := its_gate.caller.meter) is not None:
-            rates = [WRITE_RATE if operation is Operation.WRITE else READ_RATE for operation in needs]
-            rates = rates if rate is None else [rate]
-            for each in rates:
-                if meter.wait_seconds(each) > DELAY_SECONDS_MAX:
-                    raise BrokerNotReady(reason=meter.why_held_back(each))
+            call_gate.admit_topic(calls.topic_id, operation)
+        meter = call_gate.caller.meter
+        if meter is not None:
+            if rate is None:
+                rates = [WRITE_RATE if operation is Operation.WRITE else READ_RATE for operation in needs]
+            else:
+                rates = [rate]
+            for needed_rate in rates:
+                if meter.wait_seconds(needed_rate) > DELAY_SECONDS_MAX:
+                    raise BrokerNotReady(reason=meter.why_held_back(needed_rate))
             meter.take(rates[0], size_bytes + CALL_BYTES * calls.size)
     except MillpondError as error:
         session.refuse(calls, error)
@@ -180,7 +200,8 @@ def _admit(
 
 
 def _decode_read(read: pb.KeyRead) -> tuple[bytes, int | None]:
-    return read.key, read.unless_version if read.HasField("unless_version") else None
+    unless_version = read.unless_version if read.HasField("unless_version") else None
+    return read.key, unless_version
 
 
 def _decode_write(write: pb.KeyWrite) -> KeyWrite:
@@ -193,11 +214,12 @@ def _decode_write(write: pb.KeyWrite) -> KeyWrite:
     return KeyWrite(write.key, value, write.if_version, write.ttl_ms, after_write)
 
 
-def _responses(session: KeySession, its_gate: Gate | None) -> Messages:
+def _responses(session: KeySession, call_gate: Gate | None) -> Messages:
     while session.has_response or not session.has_ended:
         if session.has_response:
             results = session.take()
-            if its_gate is not None and (meter := its_gate.caller.meter) is not None:
+            meter = None if call_gate is None else call_gate.caller.meter
+            if meter is not None:
                 meter.take(READ_RATE, sum(len(result.value) for result in results))
             yield pb.KeyResponse(results=map(_encode_result, results)).SerializeToString()
             if not session.has_response:

@@ -10,8 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
-from operator import is_not
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import grpc
 
@@ -19,7 +18,7 @@ from millpond._streams.notices import ALIVE, SIGNS_KEY
 from millpond._streams.pieces import Pieces
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import BrokerNotReady, MillpondError
-from millpond_broker.access.authorizer import EncodedImage
+from millpond_broker.access.authorizer import Caller, EncodedImage
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.cluster.readiness import CURRENT_SECONDS_MAX
@@ -81,7 +80,8 @@ class ControllerContact:
             return False
         if self._lost_at is None:
             self._lost_at = now
-        return now - self._lost_at >= (LOST_SECONDS if self._had_contact else NEVER_SECONDS)
+        seconds_max = LOST_SECONDS if self._had_contact else NEVER_SECONDS
+        return now - self._lost_at >= seconds_max
 
 
 class _Watches:
@@ -93,7 +93,8 @@ class _Watches:
         self._is_in_touch = is_in_touch
         self._turns: dict[asyncio.Event, int] = {}
         """The event that wakes each watch, with the one of the TURNS in which that happens."""
-        self._opened = self._turn = 0
+        self._opened = 0
+        self._turn = 0
         self._timer: asyncio.TimerHandle | None = None
 
     @contextmanager
@@ -128,6 +129,18 @@ class _Watches:
                 wake.set()
 
 
+class _EncodedChange(NamedTuple):
+    """The encoded update from one image to another, as it is shown to one caller."""
+
+    known: MetadataImage
+    image: MetadataImage
+    caller: Caller | None
+    data: bytes
+
+    def is_for(self, known: MetadataImage, image: MetadataImage, caller: Caller | None) -> bool:
+        return self.known is known and self.image is image and self.caller is caller
+
+
 class MetadataService:
     """Serves the cluster's metadata as this broker knows them."""
 
@@ -137,9 +150,10 @@ class MetadataService:
         self._turnstile = Turnstile()
         self.encoded: EncodedImage = None
         """The cached first update of a watch, for calls without access control."""
-        self._last_change: tuple[tuple[object, ...], bytes] = ((None, None, None), b"")
-        """The latest other update, with its two images and its caller. It repeats whole topics, and most
-        watches need the same."""
+        self._last_change: _EncodedChange | None = None
+        """The cached latest update after a first one. It repeats whole topics, and most watches need the
+        same.
+        """
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the gRPC handlers by method name."""
@@ -153,8 +167,9 @@ class MetadataService:
         image = visible_metadata(self._broker.metadata())
         cluster = self._cluster_message(image, _requested_topics(image, request.topics))
         cluster.MergeFrom(self._contact_message())
-        for kind, partitions, text in self._broker.health_monitor.current if sees_cluster() else ():
-            cluster.troubles.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
+        if sees_cluster():
+            for kind, partitions, text in self._broker.health_monitor.current:
+                cluster.troubles.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
         return cluster
 
     def _cluster_message(
@@ -162,8 +177,9 @@ class MetadataService:
     ) -> metadata_pb2.ClusterMetadata:
         options = self._broker.options
         cluster = cluster_metadata(image, topics, options.limits.batch_bytes_max, options.broker_id)
-        if (its := gate()) is not None:
-            cluster.tenant = its.caller.tenant
+        call_gate = gate()
+        if call_gate is not None:
+            cluster.tenant = call_gate.caller.tenant
         return cluster
 
     def _contact_message(self) -> metadata_pb2.ClusterMetadata:
@@ -176,11 +192,13 @@ class MetadataService:
     async def _watch(self, data: bytes, context: Context) -> None:
         try:
             asked_seconds = parse(metadata_pb2.WatchRequest, data).idle_ms / 1000
-            async with self._broker.watch_stream(
-                current().client_id, self._broker.tunnel_ends.origin_of(context.peer())
-            ) as feed:
-                its = meter()
-                with nullcontext() if its is None else its.connected(), self._watches.open(feed) as wake:
+            client_id = current().client_id
+            origin = self._broker.tunnel_ends.origin_of(context.peer())
+            async with self._broker.watch_stream(client_id, origin) as feed:
+                quota = meter()
+                # A client has one watch, so this is where its connection counts against the quota.
+                counted = nullcontext() if quota is None else quota.connected()
+                with counted, self._watches.open(feed) as wake:
                     idle_seconds = min(max(IDLE_SECONDS, asked_seconds), IDLE_SECONDS_MAX)
                     await self._send_updates(context, feed, wake, idle_seconds)
                 raise BrokerNotReady(reason="this broker has lost contact with the controller")
@@ -204,7 +222,8 @@ class MetadataService:
         sent_at = clock()
         while not contact.is_lost(clock(), is_in_touch=self._broker.is_in_touch()):
             wake.clear()
-            if (image := feed.poll(known)) is not None:
+            image = feed.poll(known)
+            if image is not None:
                 image = visible_metadata(image)
                 if prefix_of_caller() != prefix:  # all names change for the client, so it starts over
                     raise BrokerNotReady(reason="this client has joined or left a tenant")
@@ -224,32 +243,39 @@ class MetadataService:
             sent_at = clock()
 
     def _first_update(self, image: MetadataImage, idle_seconds: float) -> bytes:
-        """Return the first update of a watch, in two parts that are merged when the client parses them."""
-        keeper = self if (its := gate()) is None else its.caller
-        if keeper.encoded is None or keeper.encoded[0] is not image:
+        """Return the first update of a watch: the whole image, which is cached, and the contact with the
+        controller, which is not. Protobuf merges the two concatenated messages when the client parses them.
+        """
+        call_gate = gate()
+        # With rights, each caller sees another image, and so has a cache of its own.
+        cache = self if call_gate is None else call_gate.caller
+        encoded_image, data = cache.encoded or (None, b"")
+        if encoded_image is not image:
             whole = metadata_pb2.MetadataUpdate(changed=self._cluster_message(image, image.topics.values()))
-            keeper.encoded = image, shown(whole).SerializeToString()
+            data = shown(whole).SerializeToString()
+            cache.encoded = image, data
         more = metadata_pb2.MetadataUpdate(changed=self._contact_message(), idle_ms=int(idle_seconds * 1000))
-        return keeper.encoded[1] + more.SerializeToString()
+        return data + more.SerializeToString()
 
     def _next_update(self, known: MetadataImage, image: MetadataImage) -> bytes:
-        """Return the update from one image to another, also in two parts."""
-        asked = known, image, None if (its := gate()) is None else its.caller
-        if any(map(is_not, asked, self._last_change[0])):
+        """Return the update from one image to another, in two parts like `_first_update`."""
+        call_gate = gate()
+        caller = None if call_gate is None else call_gate.caller
+        if self._last_change is None or not self._last_change.is_for(known, image, caller):
             changed = changed_topics(known, image)
-            topics = [image.topics[key] for key in changed if key in image.topics]
+            topics = [image.topics[topic_id] for topic_id in changed if topic_id in image.topics]
             update = metadata_pb2.MetadataUpdate(
                 changed=self._cluster_message(image, topics),
-                removed_topic_ids=[key for key in changed if key not in image.topics],
+                removed_topic_ids=[topic_id for topic_id in changed if topic_id not in image.topics],
             )
-            self._last_change = asked, shown(update).SerializeToString()
+            self._last_change = _EncodedChange(known, image, caller, shown(update).SerializeToString())
         more = metadata_pb2.MetadataUpdate(changed=self._contact_message())
-        return self._last_change[1] + more.SerializeToString()
+        return self._last_change.data + more.SerializeToString()
 
 
 def _requested_topics(image: MetadataImage, names: Iterable[str]) -> list[TopicImage]:
     wanted = list(dict.fromkeys(names))
     if not wanted:
         return list(image.topics.values())
-    found = (topic_id_of(image, name) for name in wanted)
-    return [image.topics[topic_id] for topic_id in found if topic_id is not None]
+    topic_ids = (topic_id_of(image, name) for name in wanted)
+    return [image.topics[topic_id] for topic_id in topic_ids if topic_id is not None]

@@ -43,13 +43,14 @@ class OffsetService:
             raise InvalidRequest(reason=f"{len(request.queries)} queries exceed the limit of {QUERIES_MAX}")
         refused = await self._admit_and_confirm(request.queries)
         answers = []
-        left = WRITTEN_MAX
+        written_left = WRITTEN_MAX
         for query in request.queries:
-            if (error := refused.get((query.topic_id, query.partition))) is not None:
+            error = refused.get((query.topic_id, query.partition))
+            if error is not None:
                 answers.append(offsets_pb2.PartitionOffsets(error=error_detail(error)))
                 continue
-            answers.append(await self._answer_query(query, max(0, left)))
-            left -= len(query.written)
+            answers.append(await self._answer_query(query, max(0, written_left)))
+            written_left -= len(query.written)
             await asyncio.sleep(0)  # a look-up by time decodes a batch: let other tasks run
         return offsets_pb2.ListOffsetsResponse(offsets=answers)
 
@@ -63,14 +64,17 @@ class OffsetService:
         admit = topics_admitted()
         refused = {}
         for key in keys:
+            topic_id, _ = key
             try:
                 if admit is not None:
-                    admit(key[0])
+                    admit(topic_id)
                 self._broker.check_running()
             except MillpondError as error:
                 refused[key] = error
         admitted = [key for key in keys if key not in refused]
-        return refused | (await self._broker.confirmations().confirm(admitted) if admitted else {})
+        if not admitted:
+            return refused
+        return refused | await self._broker.confirmations().confirm(admitted)
 
     async def _answer_query(
         self, query: offsets_pb2.OffsetQuery, written_max: int
@@ -78,31 +82,34 @@ class OffsetService:
         """Answer the query for one partition, with the write times of at most `written_max` offsets."""
         timestamp = query.timestamp if query.HasField("timestamp") else None
         try:
-            asked = query.topic_id, query.partition
+            key = query.topic_id, query.partition
             next_offset = self._next_offset_of(query)
-            await self._broker.preload(*asked, timestamp, next_offset)
+            await self._broker.preload(*key, timestamp, next_offset)
             next_offset = self._next_offset_of(query)  # the wait may have outlasted a leadership
-            stable, offset = self._broker.offsets(*asked, timestamp, is_committed=True)
+            stable, offset = self._broker.offsets(*key, timestamp, is_committed=True)
             bounds = stable
             if query.uncommitted:
-                bounds, offset = self._broker.offsets(*asked, timestamp)
+                bounds, offset = self._broker.offsets(*key, timestamp)
             else:
-                self._broker.transactions().check_sure(*asked)
-            counter = self._broker.counter(*asked)
-            waiting_ms, records, next_record = (
-                (None, None, None) if next_offset is None else counter.waiting(next_offset)
-            )
+                self._broker.transactions().check_sure(*key)
+            counter = self._broker.counter(*key)
+            waiting_ms = records = next_record = None
+            if next_offset is not None:
+                waiting_ms, records, next_record = counter.waiting(next_offset)
             if query.HasField("shift"):
                 position = stable.log_start if next_offset is None else max(0, next_offset)
                 offset = counter.shifted(position, query.shift)
-            replica_ends = (
-                self._broker.topics().replica_ends(query.topic_id, query.partition)
-                if query.with_replicas
-                else None
-            )
-            size_bytes = self._broker.topics().size_bytes(*asked) if query.with_size else None
-            reported = bounds.log_start, bounds.high_watermark, bounds.log_start if offset is None else offset
-            epochs = self._broker.topics().epochs_at(*asked, reported)
+            replica_ends = None
+            if query.with_replicas:
+                replica_ends = self._broker.topics().replica_ends(*key)
+            size_bytes = None
+            if query.with_size:
+                size_bytes = self._broker.topics().size_bytes(*key)
+            # Each offset in the answer comes with its leader epoch (rule 3).
+            reported = [bounds.log_start, bounds.high_watermark]
+            if offset is not None:
+                reported.append(offset)
+            epochs = self._broker.topics().epochs_at(*key, reported)
         except MillpondError as error:
             return offsets_pb2.PartitionOffsets(error=error_detail(error))
         return offsets_pb2.PartitionOffsets(
@@ -111,7 +118,7 @@ class OffsetService:
             log_end=bounds.log_end,
             offset=offset,
             waiting_ms=waiting_ms,
-            written=[self._write_times(query, each) for each in query.written[:written_max]],
+            written=[self._write_times(query, written) for written in query.written[:written_max]],
             waiting_records=records,
             last_stable=stable.high_watermark,
             replica_ends=replica_ends,

@@ -61,13 +61,15 @@ class ScheduleService:
         """
         if request.producer_id < 0 or not 0 <= request.sequence <= SEQUENCE_MAX:
             raise InvalidRequest(reason="the producer id and the sequence must be at least 0")
-        if (its := meter()) is not None:
-            if seconds := its.wait_seconds(WRITE_RATE):
+        quota = meter()
+        if quota is not None:
+            if seconds := quota.wait_seconds(WRITE_RATE):
                 await asyncio.sleep(seconds)
-            its.take(WRITE_RATE, request.ByteSize())
+            quota.take(WRITE_RATE, request.ByteSize())
         producer = Producer(request.producer_id, request.producer_epoch if is_staged else 0, request.sequence)
-        if (without_right := _first_forbidden(request)) is not None:
-            return self._refusal(request, *without_right)
+        forbidden = _first_forbidden(request)
+        if forbidden is not None:
+            return self._refusal(request, *forbidden)
         messages = [_new_message(message, is_staged=is_staged) for message in request.messages]
         checks = self._broker.record_checks()
         for position, message in enumerate(request.messages):
@@ -81,12 +83,12 @@ class ScheduleService:
         schedules = self._broker.schedules()
         try:
             if is_staged:
-                found = await schedules.stage(request.partition, producer, messages, _ownership_guard())
+                ids = await schedules.stage(request.partition, producer, messages, _ownership_guard())
             else:
-                found = await schedules.schedule(request.partition, producer, messages, _ownership_guard())
+                ids = await schedules.schedule(request.partition, producer, messages, _ownership_guard())
         except RefusedMessage as refused:
             return self._refusal(request, refused.position, refused.error)
-        return pb.ScheduleResponse(scheduled=[pb.ScheduledId(**each._asdict()) for each in found])
+        return pb.ScheduleResponse(scheduled=[pb.ScheduledId(**scheduled._asdict()) for scheduled in ids])
 
     def _refusal(
         self, request: pb.ScheduleRequest, position: int, error: MillpondError
@@ -100,9 +102,10 @@ class ScheduleService:
         administrator. It is not checked again, since it may have been accepted under an earlier schema.
         """
         topic = self._broker.metadata().topics.get(topic_id)
-        its = gate()
-        is_administrator = its is None or its.caller.decide(Operation.ADMINISTER, CLUSTER).allowed
-        return topic is not None and topic.config.restoring > 0 and is_administrator
+        call_gate = gate()
+        is_administrator = call_gate is None or call_gate.caller.decide(Operation.ADMINISTER, CLUSTER).allowed
+        is_restoring = topic is not None and topic.config.restoring > 0
+        return is_restoring and is_administrator
 
     async def _cancel(self, request: pb.CancelScheduledRequest) -> pb.CancelScheduledResponse:
         cancelled = await self._broker.schedules().cancel(
@@ -115,45 +118,51 @@ class ScheduleService:
         return pb.CancelScheduledResponse(cancelled=cancelled)
 
     async def _list(self, request: pb.ListScheduledRequest) -> pb.ListScheduledResponse:
-        found = await self._broker.schedules().list(request.topic_id, request.limit, request.partitions)
-        if request.values and sum(each.message.size_bytes for each in found) > LISTED_BYTES_MAX:
+        listing = await self._broker.schedules().list(request.topic_id, request.limit, request.partitions)
+        if request.values and sum(listed.message.size_bytes for listed in listing) > LISTED_BYTES_MAX:
             raise InvalidRequest(reason=f"these messages have over {LISTED_BYTES_MAX} bytes; ask for fewer")
-        messages = [_scheduled_message(each, has_value=request.values) for each in found]
+        messages = [_scheduled_message(listed, has_value=request.values) for listed in listing]
         return pb.ListScheduledResponse(messages=messages)
 
     async def _scan(self, request: pb.ScanScheduledRequest) -> pb.ScanScheduledResponse:
         image = self._broker.metadata()
-        its = gate()
+        call_gate = gate()
 
         @cache
         def is_wanted(topic_id: bytes) -> bool:
-            if request.topic_id not in (b"", topic_id) or (topic := image.topics.get(topic_id)) is None:
+            if request.topic_id and request.topic_id != topic_id:
                 return False
-            return (
-                its is None or its.caller.decide(*permission_for_topic(image, Operation.VIEW, topic)).allowed
-            )
+            topic = image.topics.get(topic_id)
+            if topic is None:
+                return False
+            if call_gate is None:
+                return True
+            return call_gate.caller.decide(*permission_for_topic(image, Operation.VIEW, topic)).allowed
 
-        found, has_more = await self._broker.schedules().scan(
+        scanned, has_more = await self._broker.schedules().scan(
             tuple(request.after) or None, is_wanted, request.limit, request.partitions
         )
         messages = [
             pb.ScannedMessage(
-                topic_id=each.message.topic_id,
+                topic_id=listed.message.topic_id,
                 position=position,
-                message=_scheduled_message(each, has_value=request.values),
+                message=_scheduled_message(listed, has_value=request.values),
             )
-            for position, each in found.items()
+            for position, listed in scanned.items()
         ]
         return pb.ScanScheduledResponse(messages=messages, has_more=has_more)
 
     async def _find(self, request: pb.FindScheduledRequest) -> pb.FindScheduledResponse:
-        found = await self._broker.schedules().find(request.partition, request.topic_id, request.id)
-        return pb.FindScheduledResponse(message=found and _scheduled_message(found, has_value=True))
+        listed = await self._broker.schedules().find(request.partition, request.topic_id, request.id)
+        if listed is None:
+            return pb.FindScheduledResponse()
+        return pb.FindScheduledResponse(message=_scheduled_message(listed, has_value=True))
 
 
 def _first_forbidden(request: pb.ScheduleRequest) -> tuple[int, MillpondError] | None:
     """Return the position of the first message to whose topic the caller may not write, and the error."""
-    if (admit := topics_admitted()) is None:
+    admit = topics_admitted()
+    if admit is None:
         return None
     for position, message in enumerate(request.messages):
         try:
@@ -165,14 +174,21 @@ def _first_forbidden(request: pb.ScheduleRequest) -> tuple[int, MillpondError] |
 
 def _ownership_guard() -> Guard:
     """Return the check of whether the caller may replace or cancel a message; None if it always may."""
-    its = gate()
-    return None if its is None else its.check_scheduled
+    call_gate = gate()
+    return None if call_gate is None else call_gate.check_scheduled
 
 
 def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessage:
-    caller = "" if (its := gate()) is None else its.caller.name
+    call_gate = gate()
+    owner = "" if call_gate is None else call_gate.caller.name
+    if message.HasField("owner") and not is_staged:
+        owner = message.owner  # `Gate.check_scheduled` decides whether the caller may name another owner
     when = message.WhichOneof("when")
-    times = message.expiring_cron.times if when == "expiring_cron" else message.cron  # empty if unset
+    times = message.cron  # empty if unset
+    ttl_ms = None
+    if when == "expiring_cron":
+        times = message.expiring_cron.times
+        ttl_ms = message.expiring_cron.ttl_ms
     return NewMessage(
         message.topic_id,
         message.value if message.HasField("value") else None,
@@ -185,8 +201,8 @@ def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessag
         times.expression,
         times.timezone,
         is_cancellation=when == "cancel",
-        ttl_ms=message.expiring_cron.ttl_ms if when == "expiring_cron" else None,
-        owner=message.owner if message.HasField("owner") and not is_staged else caller,
+        ttl_ms=ttl_ms,
+        owner=owner,
         delayed_at_ms=message.delayed_at_ms,
     )
 
@@ -194,12 +210,15 @@ def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessag
 def _scheduled_message(listed: Listed, *, has_value: bool) -> pb.ScheduledMessage:
     message = listed.message
     headers = message.produced_headers if has_value else ()
+    cron = None
+    if message.cron:
+        cron = pb.CronTimes(expression=message.cron, timezone=message.timezone)
     return pb.ScheduledMessage(
         id=listed.id,
         due_ms=message.due_ms,
         key=message.key,
         size_bytes=message.size_bytes,
-        cron=pb.CronTimes(expression=message.cron, timezone=message.timezone) if message.cron else None,
+        cron=cron,
         priority=message.priority,
         reason=listed.reason,
         value=message.value if has_value else None,

@@ -50,8 +50,9 @@ class SchemaService:
         return self._broker.schemas()
 
     async def _register(self, request: pb.RegisterSchemaRequest) -> pb.SchemaVersion:
-        if (its := meter()) is not None:
-            its.check_stored_bytes(self._broker.metadata(), self._schemas.size_bytes)
+        quota = meter()
+        if quota is not None:
+            quota.check_stored_bytes(self._broker.metadata(), self._schemas.size_bytes)
         return _version_message(
             await self._schemas.register(
                 request.subject,
@@ -92,7 +93,8 @@ class SchemaService:
         schema, versions = await self._schemas.read(
             lambda schemas: (schemas.schema(request.id), schemas.with_id(request.id))
         )
-        if not (visible := _visible_versions(versions)):
+        visible = _visible_versions(versions)
+        if not visible:  # a schema that the caller may not see looks like one that does not exist
             raise UnknownSchema(missing="schema", reason=f"there is no schema {request.id}")
         return pb.GetSchemaResponse(schema=_schema_message(schema), versions=visible)
 
@@ -104,7 +106,7 @@ class SchemaService:
             if request.using_version:
                 return schemas.using(subject, [request.using_version])
             subjects = [subject] if subject else sorted(schemas.subjects)
-            return [found for each in subjects for found in schemas.versions(each, deleted=deleted)]
+            return [found for name in subjects for found in schemas.versions(name, deleted=deleted)]
 
         return pb.ListSchemasResponse(versions=_visible_versions(await self._schemas.read(find)))
 
@@ -115,13 +117,13 @@ class SchemaService:
 
     async def _describe_settings(self, request: pb.DescribeSchemaSettingsRequest) -> pb.SchemaSettings:
         subject = request.subject
-        found = _settings_message(
+        response = _settings_message(
             await self._schemas.read(lambda schemas: schemas.settings.get(subject, Settings()))
         )
         if request.with_subjects:
             subjects = await self._schemas.read(lambda schemas: sorted(schemas.settings))
-            found.subjects.extend(each for each in subjects if each and sees_topic(topic_of(each)))
-        return found
+            response.subjects.extend(name for name in subjects if name and sees_topic(topic_of(name)))
+        return response
 
     async def _change_settings(self, request: pb.ChangeSchemaSettingsRequest) -> pb.SchemaSettings:
         settings = await self._schemas.configure(
@@ -138,7 +140,9 @@ def _schema_from_message(message: pb.Schema) -> Schema:
         raise InvalidSchema(
             reason="brokers compile descriptors themselves; to send one, give it as the text, in base64"
         )
-    references = tuple(Reference(each.name, each.subject, each.version) for each in message.references)
+    references = tuple(
+        Reference(reference.name, reference.subject, reference.version) for reference in message.references
+    )
     return Schema(message.kind, message.text, references)
 
 
@@ -146,24 +150,25 @@ def _schema_message(schema: Schema) -> pb.Schema:
     return pb.Schema(
         kind=schema.kind,
         text=schema.text,
-        references=[pb.SchemaReference(**each._asdict()) for each in schema.references],
+        references=[pb.SchemaReference(**reference._asdict()) for reference in schema.references],
         descriptor=b64decode(schema.descriptor),
     )
 
 
 def _version_message(found: Found) -> pb.SchemaVersion:
-    (message,) = _visible_versions([found], is_visible=True)
+    message = _listed_version(found)
     message.schema.CopyFrom(_schema_message(found.schema))
     return message
 
 
-def _visible_versions(versions: Iterable[Found], *, is_visible: bool = False) -> list[pb.SchemaVersion]:
+def _listed_version(found: Found) -> pb.SchemaVersion:
+    """Return a version without its schema."""
+    return pb.SchemaVersion(subject=found.subject, version=found.version, id=found.id, deleted=found.deleted)
+
+
+def _visible_versions(versions: Iterable[Found]) -> list[pb.SchemaVersion]:
     """Return the versions that the caller may see, without their schemas."""
-    return [
-        pb.SchemaVersion(subject=each.subject, version=each.version, id=each.id, deleted=each.deleted)
-        for each in versions
-        if is_visible or sees_topic(topic_of(each.subject))
-    ]
+    return [_listed_version(found) for found in versions if sees_topic(topic_of(found.subject))]
 
 
 def _settings_message(settings: Settings) -> pb.SchemaSettings:

@@ -106,6 +106,10 @@ class TransactionService:
             for partition, records in zip(topic.partitions, topic.records, strict=False):
                 if records:
                     await transactions.acknowledged(topic.topic_id, partition, transaction, records)
+        parts = [Part(topic.topic_id.hex(), tuple(topic.partitions)) for topic in request.written]
+        parts += [
+            Part(queue.topic_id.hex(), tuple(queue.partitions), queue.group) for queue in request.acknowledged
+        ]
         following = await coordinator.end(
             r.End(
                 name,
@@ -113,24 +117,20 @@ class TransactionService:
                 transaction,
                 request.commit,
                 transactions.new_producer_id(name),
-                (
-                    *(Part(topic.topic_id.hex(), tuple(topic.partitions)) for topic in request.written),
-                    *(
-                        Part(queue.topic_id.hex(), tuple(queue.partitions), queue.group)
-                        for queue in request.acknowledged
-                    ),
-                ),
+                tuple(parts),
                 tuple(request.groups),
                 request.metadata_version,
                 refusal=self._why_not_committable(request),
             )
         )
-        return pb.EndTransactionResponse(next=None if following is None else _transaction_name(following))
+        if following is None:
+            return pb.EndTransactionResponse()
+        return pb.EndTransactionResponse(next=_transaction_name(following))
 
     def _why_not_committable(self, request: pb.EndTransactionRequest) -> str:
         """Return why a part of the transaction may be gone (rule 20); empty if nothing suggests that."""
-        topic_ids = [each.topic_id for each in request.written]
-        topic_ids += [each.topic_id for each in request.acknowledged]
+        topic_ids = [topic.topic_id for topic in request.written]
+        topic_ids += [queue.topic_id for queue in request.acknowledged]
         if not self._transactions.has_topics(topic_ids):
             return "one of its topics was deleted meanwhile"
         for topic in request.written:
@@ -163,13 +163,14 @@ class TransactionService:
     async def _add(self, request: pb.AddToTransactionRequest) -> pb.AddToTransactionResponse:
         admit = topics_admitted()
         name = request.transactional_id
-        if not request.is_check and request.metadata_version > self._broker.metadata().version:
-            raise BrokerNotReady(reason="this broker does not know the latest topics yet")
-        for topic in () if request.is_check else request.partitions:
-            check_not_internal(topic.topic_id)
-            if admit is not None:
-                admit(topic.topic_id)
-        found = await self._transactions.of(name).add(
+        if not request.is_check:  # a check adds nothing
+            if request.metadata_version > self._broker.metadata().version:
+                raise BrokerNotReady(reason="this broker does not know the latest topics yet")
+            for topic in request.partitions:
+                check_not_internal(topic.topic_id)
+                if admit is not None:
+                    admit(topic.topic_id)
+        added = await self._transactions.of(name).add(
             r.Add(
                 name,
                 _transaction_of(request.identity),
@@ -182,7 +183,7 @@ class TransactionService:
             )
         )
         return pb.AddToTransactionResponse(
-            transaction=_transaction_name(found.transaction), first_epoch=found.first_epoch
+            transaction=_transaction_name(added.transaction), first_epoch=added.first_epoch
         )
 
     async def _finish(self, request: pb.FinishTransactionRequest) -> pb.FinishTransactionResponse:
@@ -195,33 +196,31 @@ class TransactionService:
         return pb.FinishTransactionResponse()
 
     async def _list_producers(self, request: pb.ListProducersRequest) -> pb.ListProducersResponse:
-        found = self._transactions.producers(request.topic_id, request.partition)
-        return pb.ListProducersResponse(producers=[pb.ActiveProducer(**each._asdict()) for each in found])
+        producers = self._transactions.producers(request.topic_id, request.partition)
+        return pb.ListProducersResponse(
+            producers=[pb.ActiveProducer(**producer._asdict()) for producer in producers]
+        )
 
     async def _list(self, request: pb.ListTransactionsRequest) -> pb.ListTransactionsResponse:
-        found = await self._transactions.list(request.partitions)
+        ids = await self._transactions.list(request.partitions)
         sees_all = sees_cluster()
         own = _owner_name()
         return pb.ListTransactionsResponse(
-            ids=[_transactional_id_message(each) for each in found if sees_all or each.principal == own],
+            ids=[_transactional_id_message(listed) for listed in ids if sees_all or listed.principal == own],
             open=[
-                _open_transaction_message(each)
-                for each in self._transactions.open.find_all()
-                if sees_topic(each.partition.name.topic)
+                _open_transaction_message(transaction)
+                for transaction in self._transactions.open.find_all()
+                if sees_topic(transaction.partition.name.topic)
             ],
         )
 
     async def _abort(self, request: pb.AbortTransactionRequest) -> pb.AbortTransactionResponse:
         transactions = self._transactions
         name = request.transactional_id
-        open_now = request.transaction if request.HasField("transaction") else None
-        await transactions.of(name).abort(
-            r.Abort(
-                name,
-                transactions.new_producer_id(name),
-                None if open_now is None else _transaction_of(open_now),
-            )
-        )
+        transaction = None
+        if request.HasField("transaction"):
+            transaction = _transaction_of(request.transaction)
+        await transactions.of(name).abort(r.Abort(name, transactions.new_producer_id(name), transaction))
         return pb.AbortTransactionResponse()
 
 
@@ -237,7 +236,8 @@ def _new_owner(transactional_id: str) -> str:
     Raises Forbidden if the caller has no right that a transaction could use. Its taking the id would only
     keep it from the program that it is meant for.
     """
-    if (its := gate()) is not None and not its.caller.changes_something():
+    call_gate = gate()
+    if call_gate is not None and not call_gate.caller.changes_something():
         resource = f"transactional id {transactional_id[:200]!r}"
         raise Forbidden(principal=_owner_name(), operation="use", resource=resource)
     return _owner_name()

@@ -88,16 +88,23 @@ class Tunnels:
                 raise BrokerNotReady(reason="it cannot reach the other end of the tunnel") from None
             try:
                 host, port, *_ = writer.get_extra_info("sockname")
-                notice = TunnelNotice(f"[{host}]:{port}" if ":" in host else f"{host}:{port}", peer)
-                await self._tell(member, notice)
+                if ":" in host:
+                    host = f"[{host}]"  # IPv6
+                notice = TunnelNotice(f"{host}:{port}", peer)
+                await self._notify(member, notice)
                 async with asyncio.TaskGroup() as group:
-                    parts = _up(context, writer), _down(reader, context), self._repeat(member, notice)
-                    tasks = [group.create_task(part) for part in (*parts, self._stopped.wait())]
+                    tasks = [
+                        group.create_task(_copy_to_member(context, writer)),
+                        group.create_task(_copy_to_client(reader, context)),
+                        group.create_task(self._repeat(member, notice)),
+                        group.create_task(self._stopped.wait()),
+                    ]
                     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                     for task in tasks:
                         task.cancel()
             except ExceptionGroup as failed:
-                if not isinstance(first := failed.exceptions[0], OSError):  # which only ends the tunnel
+                first = failed.exceptions[0]
+                if not isinstance(first, OSError):  # a broken connection or a time-out only ends the tunnel
                     raise first from None
             finally:
                 writer.transport.abort()
@@ -123,26 +130,32 @@ class Tunnels:
     def _member(self, first: TunnelRequest | None) -> BrokerImage:
         """Return the member that a tunnel's first request names. Raises InvalidRequest."""
         members = self._broker.metadata().brokers
-        if first is None or first.data or first.broker_id not in members:
-            raise InvalidRequest(reason="a tunnel must begin with only the id of a member of the cluster")
-        return members[first.broker_id]
+        if first is not None and not first.data:
+            member = members.get(first.broker_id)
+            if member is not None:
+                return member
+        raise InvalidRequest(reason="a tunnel must begin with only the id of a member of the cluster")
 
     async def _addresses_of(self, member: BrokerImage) -> list[str]:
         """Return the addresses at which to try a member's client port, in order."""
-        listen = await self._tell(member, TunnelNotice("", ""))
+        listen = await self._notify(member, TunnelNotice("", ""))
         if member.broker_id == self._broker.options.broker_id:
             host, _, port = listen.rpartition(":")
             return [f"{_LOOPBACK_OF.get(host, host)}:{port}"]
-        is_shared = (
-            sum(each.address == member.address for each in self._broker.metadata().brokers.values()) > 1
-        )
-        peer_address = self._locate(member.broker_id, member.peer_address) if self._locate else ""
-        return client_ports_of("" if is_shared else member.address, listen, peer_address)
+        # An address that several brokers advertise is a balancer's, and may lead to any of them.
+        brokers = self._broker.metadata().brokers.values()
+        is_shared = sum(broker.address == member.address for broker in brokers) > 1
+        advertised = "" if is_shared else member.address
+        peer_address = ""
+        if self._locate:
+            peer_address = self._locate(member.broker_id, member.peer_address)
+        return client_ports_of(advertised, listen, peer_address)
 
-    async def _tell(self, member: BrokerImage, notice: TunnelNotice) -> str:
+    async def _notify(self, member: BrokerImage, notice: TunnelNotice) -> str:
         """Give a member a notice, and return where it listens. Raises BrokerNotReady."""
         if member.broker_id == self._broker.options.broker_id:
-            if isinstance(answer := self._broker.tunnel_ends.answer(notice), Failed):
+            answer = self._broker.tunnel_ends.answer(notice)
+            if isinstance(answer, Failed):
                 raise BrokerNotReady(reason=answer.reason)
             return answer.reply.decode()
         if member.is_lost or member.feature_level < TUNNELS_LEVEL:
@@ -158,28 +171,37 @@ class Tunnels:
             while True:
                 await asyncio.sleep(NOTICE_SECONDS / 3)
                 with suppress(BrokerNotReady):
-                    await self._tell(member, notice)
+                    await self._notify(member, notice)
                     limit.reschedule(asyncio.get_running_loop().time() + seconds)
 
 
 def client_ports_of(advertised: str, listen: str, peer_address: str) -> list[str]:
-    """Where to try another member. Its loopback is that of this broker only if they are peers over it."""
-    found = [advertised] if advertised and not _is_loopback(advertised) else []
-    if _host_of(listen) in _LOOPBACK_OF:
+    """Return the addresses at which to try another member's client port, in order.
+
+    `listen` is where that port is bound, and `peer_address` where brokers reach the member. A loopback
+    address of the member leads to it only if the two brokers are peers over the loopback.
+    """
+    addresses = []
+    if advertised and not _is_loopback(advertised):
+        addresses.append(advertised)
+    listens_everywhere = _host_of(listen) in _LOOPBACK_OF
+    if listens_everywhere:
         if peer_address:
-            found.append(f"{_host_of(peer_address)}:{listen.rpartition(':')[2]}")
+            _, _, port = listen.rpartition(":")
+            addresses.append(f"{_host_of(peer_address)}:{port}")
     elif not _is_loopback(listen) or _is_loopback(peer_address):
-        found.append(listen)
-    return list(dict.fromkeys(found))
+        addresses.append(listen)
+    return list(dict.fromkeys(addresses))
 
 
 async def _connect(addresses: list[str]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the first of the addresses that answers. The caller's time-out bounds the last attempt."""
     for address in addresses:
+        seconds = None if address == addresses[-1] else CONNECT_SECONDS
+        _, _, port = address.rpartition(":")
         with suppress(OSError):
-            async with asyncio.timeout(None if address == addresses[-1] else CONNECT_SECONDS):
-                return await asyncio.open_connection(
-                    _host_of(address), address.rpartition(":")[2], limit=PIECE_BYTES
-                )
+            async with asyncio.timeout(seconds):
+                return await asyncio.open_connection(_host_of(address), port, limit=PIECE_BYTES)
     raise ConnectionRefusedError
 
 
@@ -196,22 +218,26 @@ def _is_loopback(address: str) -> bool:
 
 async def _read(context: Context) -> TunnelRequest | None:
     data: object = await context.read()
-    return parse(TunnelRequest, data, _REQUEST_BYTES_MAX) if isinstance(data, bytes) else None
+    if not isinstance(data, bytes):
+        return None  # the client has half-closed the stream
+    return parse(TunnelRequest, data, _REQUEST_BYTES_MAX)
 
 
-async def _up(context: Context, writer: asyncio.StreamWriter) -> None:
+async def _copy_to_member(context: Context, writer: asyncio.StreamWriter) -> None:
     while True:
         async with asyncio.timeout(IDLE_SECONDS):
-            if (request := await _read(context)) is None:
+            request = await _read(context)
+            if request is None:
                 return
             writer.write(request.data)
             await writer.drain()
 
 
-async def _down(reader: asyncio.StreamReader, context: Context) -> None:
+async def _copy_to_client(reader: asyncio.StreamReader, context: Context) -> None:
     await context.write(TunnelResponse().SerializeToString())  # tells the client that the tunnel is open
     while True:
         async with asyncio.timeout(IDLE_SECONDS):
-            if not (data := await reader.read(PIECE_BYTES)):
+            data = await reader.read(PIECE_BYTES)
+            if not data:
                 return
             await context.write(TunnelResponse(data=data).SerializeToString())
