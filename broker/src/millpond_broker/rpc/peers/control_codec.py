@@ -1,7 +1,8 @@
 """Converts control messages to the envelopes of a peer stream and back.
 
-Most are converted by the names of their fields (`metadata.mapper`). Commands are encoded as in the metadata
-log (`metadata.command_codec`), their results here.
+Most are converted by the names of their fields (`metadata/mapper.py`). Commands are encoded as in the
+metadata log (`metadata/command_codec.py`), and their results here. `stream.py` chooses this codec for control
+streams.
 """
 
 from __future__ import annotations
@@ -166,7 +167,8 @@ def _decode_proposed(m: pb.ControlProposed) -> Proposed:
 def _decode_envelope(data: bytes) -> Envelope:
     envelope = command_codec.decode(data)
     if isinstance(envelope.command, Undecodable):
-        # It would be proposed in another form. A newer broker waits until the feature level is raised.
+        # This broker cannot pass on a command that it does not know: it would encode it differently. A newer
+        # broker proposes such commands only once the feature level is raised.
         raise LinkRefused(Reason.MALFORMED, f"a proposal of {envelope.command.reason}")
     return envelope
 

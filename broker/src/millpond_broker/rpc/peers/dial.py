@@ -1,4 +1,7 @@
-"""Opens a stream to another broker: one thread authenticates the peer and then reads its messages."""
+"""Opens a stream to another broker: one thread authenticates the peer and then reads its messages.
+
+`streams.py` starts a `Dial` for each stream that this broker opens.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ THREAD_SECONDS_MAX: Final = 1.0
 _OPTIONS: Final = (
     ("grpc.max_send_message_length", STREAM_FRAME_BYTES_MAX),
     ("grpc.max_receive_message_length", STREAM_FRAME_BYTES_MAX),
-    ("grpc.http2.bdp_probe", 0),  # as in server.py: windows that do not grow
+    ("grpc.http2.bdp_probe", 0),  # windows that do not grow; see rpc/server.py
     ("grpc.http2.lookahead_bytes", STREAM_FRAME_BYTES_MAX),
     # A host that fails silently is noticed after the sum of these two, which is longer than a session.
     ("grpc.keepalive_time_ms", 1_000),
@@ -68,8 +71,8 @@ class Dial:
         done: Callable[[GrpcPeerStream | LinkRefused], None],
         ended: Callable[[Dial], None],
     ) -> None:
-        """`done` receives the result of the attempt, and `ended` is called last; both on the thread of the
-        attempt.
+        """`wanted` is the id of the broker to reach. `done` receives the result of the attempt, and `ended`
+        is called when the thread is about to end. Both are called on that thread.
         """
         self._wanted = wanted
         self.route = Route(address)
@@ -90,7 +93,9 @@ class Dial:
         self._given_up: LinkRefused | None = None
         self._stream: GrpcPeerStream | None = None
         self._opening: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        """Frames of the handshake. None marks its end, with or without a stream."""
+        """The frames of the handshake, for gRPC's sending thread. None marks the end of the handshake,
+        whether or not it has succeeded.
+        """
         self._sender: threading.Thread | None = None
         """The thread of gRPC that sends the frames of this call."""
         self._thread = threading.Thread(target=self._run, name=f"millpond-dial-{wanted}", daemon=True)
@@ -152,6 +157,7 @@ class Dial:
             self._ended(self)
 
     def _make_stream(self, call: Any) -> GrpcPeerStream:
+        """Do the opener's side of the handshake, and return the stream. Raises LinkRefused, grpc.RpcError."""
         me = self._me
         opener = Opener(
             self._secret,

@@ -4,7 +4,8 @@
     envelope  the length of the message (4), the length of its body (4), the message, the body
 
 Both ends count the frames of each direction. One that was altered, repeated, dropped or reordered is refused,
-which ends the connection. `FrameSocket` adds and removes the length.
+which ends the connection. `FrameSocket` adds and removes the length. `direct_stream.py` and `voter_direct.py`
+use these frames.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ class Direction:
     """Packs or verifies the numbered, authenticated frames of one direction of a connection."""
 
     def __init__(self, key: bytes) -> None:
-        # `hmac.digest` would prepare the key each time, and release the GIL, which can take many times as
-        # long.
+        # Each frame's MAC begins as a copy of this one. `hmac.digest` would prepare the key each time, and
+        # release the GIL, which can take many times as long.
         self._new_mac = hmac.new(key, digestmod="sha256").copy
         self._number = 0
 
@@ -41,7 +42,7 @@ class Direction:
         self._number += 1
         mac = self._new_mac()
         start = _NUMBER.pack(self._number)
-        parts = [b""]
+        parts = [b""]  # the place of the MAC
         for message, body in envelopes:
             message_bytes = len(message)
             body_bytes = len(body)

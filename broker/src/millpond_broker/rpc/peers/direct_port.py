@@ -6,10 +6,12 @@ A stream is opened over gRPC, which authenticates both ends. In its last handsha
 the port for direct connections. The opener connects to that port, and each end presents a token derived from
 the stream's keys. Then the server passes the new connection to the handler, and the gRPC stream ends. If the
 port is unreachable, for example behind a firewall, the gRPC stream is used instead. Links between voters use
-the same port and tokens, but leave the event loop (`voter_direct`).
+the same port and tokens, but leave the event loop (`voter_direct.py`).
 
-If gRPC has TLS, so has the direct connection. Brokers that lack this neither ask for a port nor name one
-while they use TLS, so the handshake need not mention it.
+The direct connection has TLS exactly if gRPC has. The handshake need not mention that: versions without TLS
+on direct connections neither ask for a port nor name one while they use TLS.
+
+`streams.py` has the one `DirectPort`, and `voter_incoming.py` shares it.
 """
 
 from __future__ import annotations
@@ -44,10 +46,10 @@ CONNECT_SECONDS_MAX: Final = 0.5
 URGENT_SECONDS_MAX: Final = 0.1
 """The same for streams to the controller: leases run out while brokers look for a new one."""
 UNREACHABLE_PORT_BACKOFF: Final = Backoff.fixed(300.0)
-"""How long a broker whose port was unreachable is not tried again."""
+"""For how long a broker's direct port is not tried again after it was unreachable."""
 SILENT_MS_MAX: Final = 10_000
-"""How long a host may leave data unacknowledged. Linux also counts time during which a broker does not read
-because its event loop is stalled: after this long, its replicas are out of sync anyway (rule 9).
+"""How long a host may leave data unacknowledged. Linux also counts the time in which a broker does not read
+because its event loop is stalled. That does no harm: after this long, its replicas are out of sync (rule 9).
 """
 SERVED_PER_PEER_MAX: Final = 12
 """The most direct connections served for one peer: one for replication, two as the controller, four for
@@ -67,7 +69,9 @@ class LinkOffer(Protocol):
     """The receiving end of a link between voters, which may move to a direct connection."""
 
     def take(self, connection: socket.socket) -> bool:
-        """Return whether this has answered the connection, and owns it. Raises OSError."""
+        """Answer the connection that has presented this link's ticket, and own it from now on. Return False
+        if it is not wanted. Raises OSError.
+        """
 
     def interrupt(self) -> None:
         """End the link if it has moved, and take no connection afterwards."""
@@ -84,16 +88,19 @@ class DirectPort:
         self._encryption = encryption
         self._tickets = TicketPort(self._prepare, self._admit)
         self._offers: dict[bytes, Offer] = {}
-        """By ticket; at most one for each gRPC stream. Also written from gRPC's threads."""
+        """The offers to streams by ticket, at most one for each. Also written from gRPC's threads."""
         self._link_offers: dict[bytes, LinkOffer] = {}
-        """Likewise for the links of voters, for as long as they last."""
+        """The offers to the links of voters by ticket. Each stays for as long as its link lasts."""
         self._served: dict[DirectStream, None] = {}
         """The direct streams that are being served, oldest first."""
         self._opened: dict[DirectStream, None] = {}
+        """The direct streams that this broker has opened."""
         self._paused: dict[str, float] = {}
         """When a broker that was unreachable may be tried again, by its address."""
         self._paused_if_urgent: dict[str, float] = {}
-        """Likewise after an urgent attempt. That may only have been too short, so others still try."""
+        """The same, after an urgent attempt has failed. Its time may only have been too short, so this pauses
+        only further urgent attempts.
+        """
 
     def listen(self, address: str) -> None:
         """Listen on host:port; port 0 picks a free one. Raises InvalidConfig."""
@@ -135,7 +142,9 @@ class DirectPort:
     def _admit(self, ticket: bytes, connection: FrameSocket) -> bool:
         """Move the stream with this ticket to the connection. Raises OSError."""
         if (link := self._link_offers.get(ticket)) is not None:
-            return link.take(connection.connection)  # it is paused, so the event loop does not watch it
+            # The `FrameSocket` is paused, so the event loop does not watch the socket that the link takes
+            # over.
+            return link.take(connection.connection)
         offer = self._offers.pop(ticket, None)
         if offer is None or offer.stream.end_reason is not None:
             return False
@@ -195,7 +204,9 @@ class DirectPort:
 
 
 def _prepare_for_greeting(connection: FrameSocket) -> FrameSocket:
-    """Prepare a new connection. The greeting is sent without a length, which is supplied here."""
+    """Prepare a new connection to receive the other end's token as its first frame. The token is sent without
+    a length, so the length is put into the buffer here.
+    """
     _set_keepalive_timeouts(connection.connection)
     connection.buffer.room()[:LENGTH_BYTES] = TICKET_BYTES.to_bytes(LENGTH_BYTES, "big")
     connection.buffer.received(LENGTH_BYTES)

@@ -1,7 +1,8 @@
 """One end of a direct connection between brokers: a `PeerStream` on a socket of the event loop.
 
 A message is sent at once. Further messages in the same event loop iteration are sent together after it.
-Received data are bounded by pausing reads, and data to be sent by ending the stream.
+Received data are bounded by pausing reads, and data to be sent by ending the stream. `direct_port.py` creates
+the streams, for both ends.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class DirectStream:
         self._sent_at = float("-inf")
         """When a message was last sent without queueing."""
         self._is_unanswered = False
-        """Whether nothing has arrived since then."""
+        """Whether nothing has arrived since `_sent_at`."""
         self._is_gathering = False
         """Whether all further messages wait for a `_flush` that is scheduled."""
         # Received messages that were not taken, and their size.
@@ -78,7 +79,7 @@ class DirectStream:
         connection.on_writable = self._flush
         connection.resume()
 
-    # --- the port -------------------------------------------------------------------------------------
+    # --- the interface `PeerStream` -------------------------------------------------------------------
 
     @property
     def peer(self) -> Peer:
@@ -97,8 +98,11 @@ class DirectStream:
         envelope = self._kind.encode(message)
         if not (self._outbox or self._is_gathering) and self._connection.is_writable:
             now = time.monotonic()
-            if now - self._sent_at >= TURN_SECONDS:  # deferring it would cost as much as sending it
-                if self._is_unanswered:  # hundreds may follow, too slowly for the clock to tell
+            # A message that is alone is sent at once: scheduling it would cost as much as sending it.
+            if now - self._sent_at >= TURN_SECONDS:
+                # If the previous one is still unanswered, this may be a burst of hundreds whose messages are
+                # more than TURN_SECONDS apart. So the rest of this turn is gathered.
+                if self._is_unanswered:
                     self._is_gathering = True
                     self._loop.call_soon(self._flush)
                 self._sent_at = now
@@ -179,6 +183,7 @@ class DirectStream:
     # --- the connection -------------------------------------------------------------------------------
 
     def _flush(self) -> None:
+        """Send the queued envelopes, many to a frame, while the connection takes them."""
         outbox = self._outbox
         self._is_gathering = False
         while outbox and self._connection.is_writable:
@@ -193,7 +198,9 @@ class DirectStream:
 
     def _send_frame(self, envelopes: Sequence[PeerEnvelope]) -> None:
         parts = self._outgoing.pack(envelopes)
-        if len(envelopes[-1][1]) < LARGE_BYTES:  # a frame has little before its last envelope
+        # Joining copies the bodies. Only the last can be very large: a frame has at most SMALL_BYTES_MAX
+        # before.
+        if len(envelopes[-1][1]) < LARGE_BYTES:
             self._connection.send(b"".join(parts))
         else:
             self._connection.send_parts(parts)

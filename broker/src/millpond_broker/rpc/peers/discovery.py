@@ -1,8 +1,10 @@
-"""Finds a broker among the addresses of a name that several share (`shared_names`).
+"""Finds a broker among the addresses of a DNS name that several brokers share (`shared_names.py`).
 
-A survey looks the name up, and asks all its addresses at once which broker is there. One runs whenever a
-broker is unknown or was not reached, so a healthy cluster asks nothing. The answers are only hints: the
-handshake still proves who a peer is, and the metadata say whether it votes.
+A *survey* looks the name up, and asks all its addresses at once which broker is there. A survey runs only
+when a broker is unknown or was not reached, so a healthy cluster asks nothing. The answers are only hints:
+the handshake still proves who a peer is, and the metadata say whether it votes.
+
+`dial.py` and `voter_connection.py` find their routes and open their channels here.
 """
 
 from __future__ import annotations
@@ -28,7 +30,8 @@ WHO: Final = "millpond-broker-id"
 ANSWER_SECONDS_MAX: Final = 1.5
 """How long an address may take to answer, as for any attempt to connect."""
 PAUSE_SECONDS_PER_ADDRESS: Final = 0.1
-"""The pause after a survey. While a broker is down, each other opens ten connections a second at most."""
+"""The pause after a survey, for each address. So while a broker is down, each other broker opens at most ten
+connections a second."""
 PAUSE_SECONDS_MIN: Final = 0.3
 _METHOD: Final = f"/{pb.DESCRIPTOR.services_by_name['PeerService'].full_name}/Metadata"
 _OPTIONS: Final = (
@@ -55,8 +58,8 @@ class _Name:
     """What is known about one shared name."""
 
     brokers: dict[str, int | None] = field(default_factory=dict)
-    """Who answered last at each address. Of several with one id, the first is tried. Besides the
-    addresses that the name has, there are up to ADDRESSES_MAX that it had."""
+    """By address: the id of the broker that answered there last, or None. If several addresses have one id,
+    the first is tried. Besides the name's current addresses, there are up to ADDRESSES_MAX former ones."""
     failure: str = ""
     """Why the last survey may have missed a broker."""
     is_survey_due: bool = False
@@ -79,7 +82,8 @@ class Discovery:
         self._changed = threading.Condition()
         """Guards the following fields."""
         self._names: dict[str, _Name] = {}
-        """From the settings of the cluster's brokers, so usually one. Each has a thread."""
+        """The shared names, each with a thread for its surveys. They come from the settings of the cluster's
+        brokers, so there is usually one."""
         self._closed = False
 
     def find(self, broker_id: int, address: str, seconds: float) -> Route:
@@ -111,12 +115,14 @@ class Discovery:
         return self._encryption.open_channel(self._resolver + route.address, options)
 
     def doubt(self, route: Route) -> None:
-        """An attempt has failed: look again, and prefer any other address that claims the same id."""
+        """Note that an attempt on this route has failed: survey its name again, and prefer any other address
+        that claims the same id.
+        """
         if route.name:
             with self._changed:
                 brokers = self._names[route.name].brokers
                 if route.address in brokers:
-                    brokers[route.address] = brokers.pop(route.address)
+                    brokers[route.address] = brokers.pop(route.address)  # moves it to the end
                 self._ask_for_survey(route.name)
 
     def close(self, seconds: float) -> None:
@@ -159,6 +165,7 @@ class Discovery:
                 self._changed.wait_for(lambda: self._closed, pause)
 
     def _survey(self, name: str, known: _Name) -> None:
+        """Look a name up, and ask each of its addresses which broker is there."""
         addresses = []
         failure = ""
         try:
@@ -182,19 +189,20 @@ class Discovery:
             for route, answer in answers.items():
                 if isinstance(answer, str):
                     failure = failure or f"{route.address}: {answer}"
+                    # A silent address keeps its broker, unless that broker has answered at another.
                     if known.brokers[route.address] in answers.values():
                         known.brokers[route.address] = None
             known.failure = failure
 
     def _ask(self, known: _Name, route: Route) -> int | str:
-        """Return the id of the broker there, or why there is none. An id is noted at once, so that a silent
-        address delays nobody.
+        """Return the id of the broker at a route, or why there is none. The id is noted at once, so that
+        nobody waits for the survey's silent addresses.
         """
         with self.open_channel(route, _OPTIONS) as channel:
             method: Any = channel.unary_unary(_METHOD)
             try:
                 _, call = method.with_call(b"", timeout=ANSWER_SECONDS_MAX, metadata=((WHO, "?"),))
-            except grpc.RpcError as error:  # an answer ends so, too
+            except grpc.RpcError as error:  # a broker also answers with an error status
                 call = error
         with suppress(KeyError, ValueError), self._changed:
             broker_id = known.brokers[route.address] = int(dict(call.trailing_metadata() or ())[WHO])

@@ -5,7 +5,7 @@ Pieces that were altered, repeated, dropped or reordered are refused, which ends
 
 On links between voters, a message consists of bytes. On streams it is an envelope: a message and a body,
 which is sent in separate pieces after the message, so that it does not have to be copied into the message and
-out of it.
+out of it. `stream.py`, `voter_connection.py` and `voter_incoming.py` use these frames on gRPC.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ BODY: Final = 2
 """The flag of pieces that belong to the body of an envelope. They follow the message, and occur only on
 streams."""
 _ONE_SHOT_BYTES_MAX: Final = 2047
-"""Up to this size, a MAC is computed in one call. For larger data, hashlib releases the GIL, and nothing is
-copied."""
+"""Up to this size, a MAC is computed in one call, on a copy of the data. Larger data are not copied, and
+hashlib releases the GIL for them."""
 
 _WIRE_BYTES: Final = 2
 """The protobuf wire type of messages and bytes: a tag, the length, and the data."""
@@ -85,7 +85,7 @@ class FrameSplitter:
         yield from self._flush_frame()
 
     def cut_envelopes(self, envelopes: Iterable[PeerEnvelope]) -> Iterator[bytes]:
-        """Yield encoded frames with these envelopes, as `cut`."""
+        """Like `cut`, for the envelopes of a stream."""
         for message, body in envelopes:
             assert len(message) + len(body) <= MESSAGE_BYTES_MAX, "larger messages are refused before"
             assert message or not body, "a message with a body is not empty"
@@ -97,6 +97,9 @@ class FrameSplitter:
         yield from self._flush_frame()
 
     def _cut(self, data: bytes, flags: int, last: int) -> Iterator[bytes]:
+        """Add the data as pieces with these `flags`, and yield the frames that fill up. The last piece also
+        gets the flags `last`.
+        """
         start = 0
         while True:
             if not self._room or self._pieces == FRAME_PIECES_MAX:
@@ -142,7 +145,9 @@ class FrameJoiner:
         self._parts: list[bytes] = []
         self._body: list[bytes] = []
         self._bytes = 0
-        """The size of both lists, at most MESSAGE_BYTES_MAX."""
+        """The size of `_parts` and `_body`, which have the pieces of an unfinished message and of its
+        body.
+        """
 
     def join(self, frame: pb.PeerFrame) -> Iterator[bytes]:
         """Yield the messages that this frame completes. Raises LinkRefused, after which the object cannot be
@@ -151,7 +156,7 @@ class FrameJoiner:
         return (message for message, _ in self._join(frame, LAST))
 
     def join_envelopes(self, frame: pb.PeerFrame) -> Iterator[PeerEnvelope]:
-        """Yield the envelopes that this frame completes, as `join`."""
+        """Like `join`, for the envelopes of a stream."""
         return self._join(frame, LAST | BODY)
 
     def _join(self, frame: pb.PeerFrame, known_flags: int) -> Iterator[PeerEnvelope]:

@@ -9,9 +9,12 @@
 Each MAC covers all fields of Hello and Challenge, so any change on the way invalidates it. The MACs of the
 two sides have different labels, so that neither side's proof can be sent back to it. The opener proves its
 identity first, so a stranger who connects to the port receives nothing that could be used to guess the secret
-offline. Both sides derive the keys of the stream in the same way, one for each direction; `frames` uses them.
+offline. Both sides derive the keys of the stream in the same way, one for each direction; `frames.py` uses
+them.
 
-The names of brokers include the incarnation of their start, except on links between voters.
+A broker's identity includes the incarnation of its start, except on links between voters.
+
+`dial.py` and `voter_connection.py` are the openers, and `streams.py` and `voter_incoming.py` the servers.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ _WANTS_DIRECT: Final = b"opener wants a direct connection"
 
 
 class Reason(enum.StrEnum):
-    """Why a link was refused or has ended. The values are used in logs, which limit the lines for each."""
+    """Why a link or stream was refused or has ended. Logs show the value, and limit their rate for each."""
 
     MALFORMED = "malformed"
     VERSION = "version"
@@ -64,7 +67,7 @@ class Reason(enum.StrEnum):
 
 
 class LinkRefused(Exception):
-    """The link was refused or has ended."""
+    """A link or a stream was refused or has ended. `detail` explains the `reason` in words."""
 
     def __init__(self, reason: Reason, detail: str) -> None:
         super().__init__(detail)
@@ -104,14 +107,14 @@ class AuthenticatedPeer:
     answers_key: bytes = b""
     """The key for messages of the server."""
     direct_port: int = 0
-    """The port on which the server accepts direct connections (`direct_port`); 0 if it accepts none."""
+    """The port on which the server accepts direct connections (`direct_port.py`); 0 if it accepts none."""
 
 
 class _Side:
-    """What both sides sign.
+    """What opener and server have in common: the secret, and the two frames that their MACs cover.
 
-    A secret that was saved with a byte order mark counts as its text, and also as its bytes, which is how
-    earlier versions read it.
+    A secret that was saved with a byte order mark has two valid forms: its text, and its raw bytes, which is
+    how earlier versions read it.
     """
 
     def __init__(self, secret: bytes) -> None:
@@ -122,7 +125,9 @@ class _Side:
         self._challenge: pb.PeerChallenge | None = None
 
     def _choose_secret(self, mac: bytes, label: bytes) -> bool:
-        """Go on with the form of the secret that the peer has signed with. Return whether there is one."""
+        """Go on with the form of the secret with which the peer has made this MAC. Return whether any form
+        fits.
+        """
         for secret in self._secrets:
             self._secret = secret
             if hmac.compare_digest(mac, self._mac(label)):
@@ -173,6 +178,8 @@ class Opener(_Side):
             wanted = self._hello.wanted_broker_id
             raise LinkRefused(Reason.WRONG_PEER, f"broker {server.broker_id} answers there, not {wanted}")
         self._challenge = answer.challenge
+        # Two MACs for each form of the secret: the proof, and the request for a direct connection, which is
+        # empty if none is wanted.
         macs = [
             _mac(secret, label, self._hello, self._challenge) if label else b""
             for secret in self._secrets
@@ -248,6 +255,7 @@ class Server(_Side):
         assert self._hello is not None, "`challenge` comes first"
         mac = answer.proof.mac
         direct_mac = answer.proof.direct_mac
+        # An opener whose secret has two forms sends a second pair of MACs, for its text.
         if len(answer.proof.text_macs) == 2 and not self._choose_secret(mac, b"opener"):
             mac, direct_mac = answer.proof.text_macs
         if not self._choose_secret(mac, b"opener"):

@@ -2,7 +2,7 @@
 
 Peers are not authenticated before the handshake ends. If the first ones were preferred, a few strangers who
 open streams and send nothing could keep all brokers out. Therefore the newest handshake is accepted, and the
-oldest is ended: a genuine peer needs only milliseconds.
+oldest is ended: a genuine peer needs only milliseconds. `server.py` enters each handshake here.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from millpond_broker.rpc.peers.handshake import Reason
 from millpond_broker.rpc.peers.round_trips import RoundTrips
 
 HANDSHAKES_MAX: Final = 16
-"""The number of concurrent handshakes in a small cluster."""
+"""The limit for handshakes in progress, in a small cluster."""
 HANDSHAKES_PER_PEER: Final = 2
-"""In a larger one, so many for each peer that has been authenticated, which no stranger can add to. All
-brokers connect at once to one that starts or becomes the controller, and must not push each other out."""
+"""In a larger cluster, the limit is this many for each peer that has been authenticated, so no stranger can
+raise it. All brokers connect at once to one that starts or becomes the controller, and must not push each
+other out."""
 HANDSHAKE_SECONDS_MAX: Final = 2.0
 """The time-out of one handshake: three round trips, each of which may take a third of a second."""
 
@@ -32,13 +33,14 @@ class PendingHandshake:
         self.cancel = cancel
         """Ends the stream. Can be called from any thread."""
         self.given_up: Reason | None = None
+        """Why the limit has ended this handshake, if it has."""
 
 
 class HandshakeLimit:
     """Ends handshakes that take too long. Its thread sleeps while there are none."""
 
     def __init__(self, handshakes_max: int) -> None:
-        """`handshakes_max` holds for any number of peers."""
+        """`handshakes_max` is the limit that no number of peers raises."""
         self._handshakes_max = handshakes_max
         self.round_trips: Final = RoundTrips()
         """The round trips measured in the handshakes of this port, and of the streams that it opens."""

@@ -1,4 +1,8 @@
-"""Limits the log events of links: each kind is logged at most once a minute."""
+"""Limits the log events of links and streams, which are retried several times a second while a peer is down.
+
+A *kind* is an event's name with its reason and its peer. Each kind is logged at most once a minute, with the
+number of events that were left out. `server.py` has the one `PeerLog` of the port.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +30,8 @@ class PeerLog:
         """For each kind, when it was last logged, and how often it has occurred since."""
 
     def tell(self, level: int, name: str, /, peer: int, reason: str = "", **fields: object) -> None:
-        """Log an event, unless the same was logged within a minute. `peer` is 0 for an unauthenticated
-        one.
+        """Log an event, unless one of its kind was logged within a minute. `peer` is the other broker's id,
+        or 0 if it is not authenticated.
         """
         now = time.monotonic()
         with self._lock:

@@ -1,6 +1,7 @@
 """Converts the messages of metadata observers to the envelopes of a peer stream and back.
 
-An image is sent as the body of its envelope, since it may have tens of MiB.
+An image is sent as the body of its envelope, since it may have tens of MiB. `stream.py` chooses this codec
+for subscriptions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The port of a broker for other brokers: their streams, and the links of its voter if it has one."""
+"""The port of a broker for other brokers: their streams, and the links of its voter if it has one.
+
+`cluster_setup.py` creates it.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,8 @@ from millpond_broker.rpc.peers.voter_links import GrpcPeerLinks
 
 
 class PeerPort:
-    """The port for other brokers. `streams.start` opens it, and `streams.close` closes it for the links
-    too.
+    """The port for other brokers. Streams and links share its server, which `streams.start` opens and
+    `streams.close` closes for both.
     """
 
     def __init__(self, secret: bytes, options: PeerPortOptions) -> None:

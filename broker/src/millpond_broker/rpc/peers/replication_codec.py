@@ -2,6 +2,7 @@
 directions.
 
 The batches of a push are sent as the body of the envelope and not in the message, which saves copying them.
+`stream.py` chooses this codec for replication streams.
 """
 
 from __future__ import annotations
@@ -45,12 +46,14 @@ class Row:
 
     field: str
     encode: Callable[[Any, Any], None]
-    """Fills that field."""
+    """Takes the message and that field of the protobuf message, and fills the field."""
     decode: Callable[[Any], FromFollower | FromLeader]
 
 
 def _copied(build: Callable[[Any], Message]) -> Callable[[Any, Message], None]:
-    """Return an encoder for a rare message. Those of every send are filled in place, in half the time."""
+    """Return an encoder that builds a protobuf message and copies it into its field. That is for rare
+    messages: pushes and acknowledgements fill their field in place, which takes half the time.
+    """
     return lambda message, into: into.CopyFrom(build(message))
 
 
@@ -107,7 +110,7 @@ def _encode_acknowledged(m: Acknowledged, into: pb.ReplicaAcknowledgement) -> No
     into.log_end = a.log_end
     into.durable_end = a.durable_end
     into.log_start = a.log_start
-    if a.leaves or a.roll_call:
+    if a.leaves or a.roll_call:  # rarely set, and each assignment takes time
         into.leaves = a.leaves
         into.roll_call = a.roll_call
 

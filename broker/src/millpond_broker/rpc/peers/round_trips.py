@@ -1,4 +1,7 @@
-"""Round-trip times to other brokers, measured in handshakes. Timeouts between brokers grow with them."""
+"""Round-trip times to other brokers, measured in handshakes. Time-outs between brokers grow with them.
+
+`dial.py` and `server.py` measure, and `GrpcPeerStreams.allowance` uses the results.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The cluster's secret: the content of a small file that all brokers of the cluster share."""
+"""Reads the cluster's secret: the content of a small file that all brokers of the cluster share.
+
+`cluster_setup.py` reads it at the start, and `handshake.py` proves it to other brokers.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ SECRET_BYTES_MAX: Final = 4096
 """Larger files are refused: they are not secrets."""
 _KEY: Final = "cluster.secret_file"
 _OTHERS: Final = 0o077
+"""The permission bits of the file's group and of everybody else."""
 
 
 def read_secret(path: Path) -> bytes:

@@ -3,6 +3,8 @@
 It uses the synchronous API of gRPC, because the event loop may be busy for a tenth of a second, and a voter
 that is silent for several times as long is deposed. Each stream has a thread of the server while it lasts.
 Streams of a method without a handler are refused before anything is read.
+
+`port.py` creates the server. `streams.py` and `voter_links.py` set the handlers of their methods.
 """
 
 from __future__ import annotations
@@ -30,14 +32,15 @@ LINKS_MAX: Final = 2 * VOTERS_MAX
 have not ended yet."""
 CONNECTIONS_MIN: Final = 256
 CONNECTIONS_MAX: Final = 4096
-"""The range of the limit for connections to the port. gRPC takes it before the size of the cluster is known.
+"""The range of the limit for connections to the port. gRPC needs the limit before the size of the cluster is
+known.
 """
 DESCRIPTORS_SHARE: Final = 8
-"""Within that range the port gets one in so many of the descriptors, so that a port scan cannot take those
-that the logs need."""
+"""Within that range, the limit is the process's limit of open files divided by this number. So a port scan
+cannot take the descriptors that the logs need."""
 IDLE_MS_MAX: Final = 3_000
-"""How long a connection without a stream may stay open. Brokers open a stream at once; a stranger could
-answer pings."""
+"""How long a connection without a stream may stay open. Brokers open a stream at once, and a stranger could
+keep a connection alive by answering pings."""
 RESOLVER: Final = "dns:///"
 """The prefix of gRPC targets whose names are resolved as the machine does it."""
 SERVICE: Final = pb.DESCRIPTOR.services_by_name["PeerService"]
@@ -45,7 +48,7 @@ SERVICE: Final = pb.DESCRIPTOR.services_by_name["PeerService"]
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", STREAM_FRAME_BYTES_MAX),
     ("grpc.max_send_message_length", STREAM_FRAME_BYTES_MAX),
-    ("grpc.http2.bdp_probe", 0),  # as in server.py
+    ("grpc.http2.bdp_probe", 0),  # windows that do not grow; see rpc/server.py
     ("grpc.http2.lookahead_bytes", STREAM_FRAME_BYTES_MAX),
     ("grpc.so_reuseport", 0),
     ("grpc.max_concurrent_streams", 16),  # for each connection; a broker opens one stream on each
@@ -88,15 +91,16 @@ class PeerPortOptions:
     advertise: str = ""
     """The host:port at which others reach the port; empty if it is the one it listens on."""
     resolver: str = RESOLVER
-    """The prefix that makes host:port a gRPC target. This one resolves names as the machine does. Without a
-    prefix, a host named like a scheme, such as `unix`, would not work. "dns://192.0.2.1:53/" asks that name
-    server."""
+    """The prefix that makes host:port a gRPC target. The default resolves names as the machine does, and
+    "dns://192.0.2.1:53/" asks that name server. Without a prefix, a host named like a scheme, such as `unix`,
+    would not work."""
     encryption: Encryption = field(default_factory=Encryption)
     direct_port: int = 0
-    """The port for direct connections (`direct_port`), on the host of `listen`; 0 picks a free one, and -1
-    allows none, in either direction."""
+    """The port for direct connections (`direct_port.py`), on the host of `listen`. 0 picks a free one, and -1
+    allows no direct connections, in either direction."""
     broker_id: int = 0
-    """What the port answers to brokers that look for one among the addresses of a name (`discovery`)."""
+    """This broker's id, which it tells those that look for a broker among the addresses of a shared name
+    (`discovery.py`)."""
     name_server: tuple[str, int] | None = None
     """The IP address and port of the name server for such names; None for those of the machine."""
     descriptors_max: int = 0
@@ -104,32 +108,37 @@ class PeerPortOptions:
 
     @property
     def connections_max(self) -> int:
-        """The number of connections to the port, and of the streams that this broker opens over gRPC."""
+        """The limit for connections to the port, and also for the streams that this broker opens over
+        gRPC.
+        """
         return min(max(CONNECTIONS_MIN, self.descriptors_max // DESCRIPTORS_SHARE), CONNECTIONS_MAX)
 
     @property
     def served_max(self) -> int:
-        """The number of streams that are served over gRPC: three for each broker at the controller, and a few
-        more without direct connections. It leaves connections for links, and for telling the next one why.
+        """The limit for streams that are served over gRPC. The controller needs three for each broker, and a
+        few more without direct connections. The other half of the connections is left for links, and for
+        telling a broker beyond the limit why it is refused.
         """
         return self.connections_max // 2
 
     @property
     def handshakes_max(self) -> int:
-        """The number of handshakes at once, however many peers there are."""
+        """The limit for handshakes in progress, however many peers there are."""
         return HANDSHAKES_MAX * self.connections_max // CONNECTIONS_MIN
 
     @property
     def calls_max(self) -> int:
-        """The number of gRPC calls at once, each of which has a thread: links, streams, handshakes, and
-        abandoned handshakes that have not ended yet. Further ones are refused before anything is read.
+        """The limit for gRPC calls in progress, each of which has a thread: links, streams, handshakes, and
+        abandoned handshakes that have not ended yet. Further calls are refused before anything is read.
         """
         return LINKS_MAX + self.served_max + 2 * self.handshakes_max
 
     @property
     def is_direct(self) -> bool:
-        """Whether there may be direct connections. They use no other name server, and have TLS if gRPC has,
-        which differs from peer to peer while it is optional.
+        """Whether there may be direct connections.
+
+        They resolve names only as the machine does, so another resolver rules them out. So does optional TLS:
+        they must have TLS exactly if gRPC has, which then differs from peer to peer.
         """
         return self.direct_port >= 0 and not self.encryption.is_optional and self.resolver == RESOLVER
 
@@ -186,7 +195,8 @@ class PeerServer:
     def _dispatcher_for(self, method: str) -> Behaviour:
         def serve(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
             if any(key == WHO for key, _ in context.invocation_metadata()):
-                # A stranger could make a message wait, and with it this thread. A status never waits.
+                # The answer to `discovery.py` is a trailer and not a message. A stranger that does not read
+                # could make a message wait, and with it this thread.
                 context.set_trailing_metadata(((WHO, str(self.options.broker_id)),))
                 context.abort(grpc.StatusCode.ABORTED, "only the id was asked for")
             behaviour = self._behaviours.get(method)

@@ -2,7 +2,7 @@
 
 Such a name stands wherever the address of a broker can, also in the metadata: `dns+host:port` for A and AAAA
 records, and `dns+_service._tcp.host` for SRV records. The prefix lets any broker recognise it, whatever its
-own settings are.
+own settings are. `discovery.py` is the caller.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Final
 
 PREFIX: Final = "dns+"
 ADDRESSES_MAX: Final = 250
-"""The addresses of one name. Each is asked over its own connection, on its own thread."""
+"""The limit for the addresses of one name. Each is asked over its own connection, on its own thread."""
 QUERY_SECONDS_MAX: Final = 3.0
 """How long one name server has to answer about one name, before the next is asked."""
 TARGETS_SECONDS_MAX: Final = 30.0
@@ -26,7 +26,9 @@ resolver waits five seconds for each silent name server, and tries up to three o
 
 
 def host_of(name: str) -> str:
-    """Return the host that certificates need. It never comes from an answer of DNS, which may be forged."""
+    """Return the host that the certificates of a shared name's brokers must have. It is taken from the name
+    itself, and never from an answer of DNS, which may be forged.
+    """
     name = name.removeprefix(PREFIX)
     return (name.partition(":")[0] if ":" in name else name.split(".", 2)[-1]).removesuffix(".")
 
@@ -103,7 +105,7 @@ def _query(name: str, kind: str, name_server: tuple[str, int] | None) -> list[An
             asker.nameservers, asker.port = [name_server[0]], name_server[1]
         search = [each.to_text() for each in asker.search]
         if name_server is None and not search:
-            search = [asker.domain.to_text()]  # that of the host's name
+            search = [asker.domain.to_text()]  # the domain of this host's own name
         servers = list(asker.nameservers)
         for candidate in _names_to_try(name, search, asker.ndots):
             records = _ask_in_turn(asker, servers, candidate, kind)

@@ -3,7 +3,7 @@
 The event loop sends and receives messages, one thread encodes frames, and another decodes them. Each field is
 written by only one of the three, so that they do not wait for each other's locks. Received data are bounded
 by pausing reads, so that HTTP/2 flow control stops the sender; data to be sent are bounded by ending the
-stream.
+stream. `streams.py` creates the streams, for both ends.
 """
 
 from __future__ import annotations
@@ -75,8 +75,10 @@ class Keys:
 
 
 class GrpcPeerStream:
-    """A `PeerStream` over a gRPC call. `cancel` ends the call, from any thread. `over` is called when the
-    stream has ended, on any thread; it is None on the side that has opened the stream.
+    """A `PeerStream` over a gRPC call.
+
+    `cancel` ends the call, and can be called from any thread. `over` is called when the stream has ended, on
+    any thread. It is None on the side that has opened the stream.
     """
 
     def __init__(
@@ -100,8 +102,8 @@ class GrpcPeerStream:
         """Ensures that `_end` is set only once."""
         self._end: LinkRefused | None = None
         """The reason why the stream has ended, or None."""
-        # Envelopes to send; None wakes the sending thread. The event loop counts what is added, that thread
-        # what is sent.
+        # The envelopes to send; None wakes the sending thread. The event loop counts the bytes that are
+        # added, and the sending thread those that are sent.
         self._outbox: queue.SimpleQueue[PeerEnvelope | None] = queue.SimpleQueue()
         self._put_bytes = 0
         self._sent_bytes = 0
@@ -171,7 +173,8 @@ class GrpcPeerStream:
         self._waiter = self._loop.create_future()
         self._is_awaited = True
         try:
-            if not self._inbox and self._end is None:  # otherwise no other thread will wake it
+            # What arrived before `_is_awaited` was set wakes nobody, so check again.
+            if not self._inbox and self._end is None:
                 await self._waiter
         finally:
             self._is_awaited = False
@@ -210,8 +213,10 @@ class GrpcPeerStream:
         self._wake_loop()
         if self._over is not None:
             self._over(self)
+        # On the serving side, `frames` returns and the call ends with a status that tells the reason. That
+        # cannot happen while gRPC waits to send a frame, so then the call is cancelled there too.
         if self._over is None or self._is_handed:
-            self._cancel()  # otherwise the server ends the call with a status for the reason
+            self._cancel()
 
     def _wake_loop(self) -> None:
         try:
@@ -265,6 +270,7 @@ class GrpcPeerStream:
             self.end(LinkRefused(Reason.FAILED, f"{type(error).__name__} in a stream"))
 
     def _add_to_inbox(self, message: Any, size: int) -> None:
+        """Hand a message to the event loop, and block while too much waits to be taken."""
         if self._end is not None:
             return
         self._come_bytes += size
@@ -275,6 +281,7 @@ class GrpcPeerStream:
         while self._come_bytes - self._taken_bytes >= RECEIVED_BYTES_MAX and self._end is None:
             self._room.clear()
             self._is_held = True
+            # Check again: the event loop sets `_room` only if it sees `_is_held`.
             if self._come_bytes - self._taken_bytes >= RECEIVED_BYTES_MAX and self._end is None:
                 self._room.wait()  # until messages are taken, or the stream ends
             self._is_held = False

@@ -1,8 +1,9 @@
 """Streams between brokers over gRPC: the ones that this broker opens, and the ones that it serves.
 
-`stream` implements one end of a stream, and `dial` opens one. This module serves incoming streams and keeps
-track of all. Streams with many small messages move to a direct connection where that is possible
-(`direct_port`).
+`stream.py` implements one end of a stream, and `dial.py` opens one. This module serves incoming streams and
+keeps track of all, so that their number is bounded and `close` ends them. Streams with many small messages
+move to a direct connection where that is possible (`direct_port.py`). `port.py` creates the one
+`GrpcPeerStreams`.
 """
 
 from __future__ import annotations
@@ -40,11 +41,15 @@ from millpond_broker.rpc.peers.stream import STREAM_KINDS, GrpcPeerStream, Keys
 _log: Final = logging.getLogger(__name__)
 
 SERVED_PER_PEER_MAX: Final = 10
-"""The number of streams that are served for one broker: for heartbeats, requests, replication, metadata and
-probes, and as many that have ended unnoticed. The newest is accepted, and the oldest is ended."""
+"""The limit for the streams that are served for one broker: five for heartbeats, requests, replication,
+metadata and probes, and as many that have ended unnoticed. At the limit, the oldest is ended for the
+newest.
+"""
 DIRECT_PURPOSES: Final = (Purpose.CONTROLLER, Purpose.QUESTIONS, Purpose.REPLICATION)
+"""The purposes whose streams ask for a direct connection."""
 FIND_SHARE: Final = 0.75
-"""How much of an attempt's time may go to finding the peer, so that the caller learns why it failed."""
+"""The share of an attempt's time that may go to finding the peer. If that fails, it does so before the
+attempt times out, and the caller learns the reason."""
 CLOSE_SECONDS_MAX: Final = 3.0
 """The time-out for everything that `close` waits for."""
 _IS_REACHED: Final = "is reached; it grows with the limit of open files"
@@ -71,11 +76,13 @@ class GrpcPeerStreams:
         """Guards the following fields."""
         self._closed = False
         self._served: list[GrpcPeerStream] = []
-        """The oldest first; at most the port's `served_max`."""
+        """The streams that are served, the oldest first; at most the port's `served_max`."""
         self._readers: set[threading.Thread] = set()
         """The reading threads of served streams, including ended ones."""
         self._dials: set[Dial] = set()
-        """Including attempts; at most the port's `connections_max`. Each takes three threads."""
+        """The streams that this broker has opened or is opening; at most the port's `connections_max`. Each
+        takes three threads.
+        """
 
     @property
     def direct_port(self) -> DirectPort:
@@ -113,8 +120,9 @@ class GrpcPeerStreams:
         settled: asyncio.Future[GrpcPeerStream | LinkRefused] = loop.create_future()
         seconds += self.allowance(broker_id)
         give_up_at = loop.time() + seconds
-        offered: list[AuthenticatedPeer] = []
+        offered: list[AuthenticatedPeer] = []  # has the peer if it has offered a direct connection
 
+        # `make` and `done` run on the thread of the dial, and `settle` on the event loop.
         def settle(result: GrpcPeerStream | LinkRefused) -> None:
             if not settled.done():
                 settled.set_result(result)
@@ -260,6 +268,9 @@ class GrpcPeerStreams:
     def _serve(
         self, purpose: Purpose, requests: Iterator[bytes], context: grpc.ServicerContext
     ) -> Iterator[bytes]:
+        """Serve one incoming stream: authenticate its opener, start its reader, and yield the frames to
+        send.
+        """
         assert self._me is not None
         peer = 0
         stream = None
@@ -310,6 +321,7 @@ class GrpcPeerStreams:
     def _register_incoming_stream(
         self, purpose: Purpose, proven: AuthenticatedPeer, context: grpc.ServicerContext
     ) -> GrpcPeerStream:
+        """Create the stream for an authenticated peer, within the limits. Raises LinkRefused."""
         assert self._loop is not None
         keys = Keys(sent=proven.answers_key, received=proven.key)
         new = GrpcPeerStream(
@@ -341,8 +353,11 @@ class GrpcPeerStreams:
     def _start_reader(
         self, stream: GrpcPeerStream, handler: Handler, requests: Iterator[bytes], *, may_move: bool
     ) -> None:
-        """Read the stream, and call its handler. If the stream `may_move` to a direct connection, the handler
-        is called only once a message has arrived over gRPC.
+        """Start the thread that reads the stream, and have its handler called.
+
+        If the stream `may_move` to a direct connection, the handler gets it only once a message has arrived
+        over gRPC, which shows that it stays there. Otherwise `DirectPort` hands the direct stream over
+        instead.
         """
         loop = self._loop
         assert loop is not None
@@ -356,7 +371,9 @@ class GrpcPeerStreams:
         def frames() -> Iterator[bytes]:
             for number, data in enumerate(requests):
                 if not number:
-                    self._direct.withdraw(stream)  # its ticket may still wait in the port's backlog
+                    # The opener has given the direct connection up, but its ticket may still wait in the
+                    # port's backlog, and must not be admitted later.
+                    self._direct.withdraw(stream)
                     hand_over()
                 yield data
 

@@ -4,8 +4,10 @@ Frames are made on the thread on which gRPC iterates over a call's requests. It 
 queued at once, so a burst of messages needs one frame, and it waits while gRPC cannot send. If a peer does
 not read, only this queue fills up, and it is bounded.
 
-After the link has moved to a direct connection (`voter_direct`), `put` writes small messages itself. Another
-thread writes what would make it wait.
+After the link has moved to a direct connection (`voter_direct.py`), `put` writes small messages itself.
+Another thread writes the large ones, and whatever the kernel does not take at once.
+
+`voter_outgoing.py` makes one `Connection` after another, and calls `run` on the *thread of the link*.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ METHOD: Final = f"/{pb.DESCRIPTOR.services_by_name['PeerService'].full_name}/Met
 _OPTIONS: Final = (
     ("grpc.max_send_message_length", FRAME_BYTES_MAX),
     ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
-    ("grpc.http2.bdp_probe", 0),  # as in server.py: windows that do not grow
+    ("grpc.http2.bdp_probe", 0),  # windows that do not grow; see rpc/server.py
     # A host that fails silently is noticed after the sum of these two.
     ("grpc.keepalive_time_ms", 1_000),
     ("grpc.keepalive_timeout_ms", 1_500),
@@ -111,16 +113,17 @@ class Connection:
         self._queue: deque[bytes] = deque()
         self._queued_bytes = 0
         self._proven = False
+        """Whether the peer is authenticated and admitted."""
         self._end: LinkRefused | None = None
         """The reason why the link has ended, or None. Only the first reason counts."""
         self._handed_at: float | None = None
-        """Since when gRPC has had a frame that was not sent yet."""
+        """Since when gRPC has had a frame that it has not sent yet. None if it has none."""
         self._direct: DirectSender | None = None
         """The direct connection, once it is open."""
         self._has_moved = False
-        """Whether the last frame was given to gRPC."""
+        """Whether MOVED, the last frame on gRPC, was given to it."""
         self._has_left_grpc = False
-        """Whether the peer has read that frame, so that the link outlives the call."""
+        """Whether the peer has read MOVED. From then on, the end of the gRPC call does not end the link."""
         self._is_direct_free = False
         """Whether the link has moved and its sending thread waits for work, so that `put` may write."""
         self._call: Any = None
@@ -130,7 +133,9 @@ class Connection:
         """The threads of gRPC for this call, and of the direct connection. They are joined at the end."""
         self._began_at = time.monotonic()
         self._is_hurried = False
+        """Whether the peer is known to be running, so that HURRIED_SECONDS is the time-out."""
         self._is_answered = False
+        """Whether the peer has answered the first frame of the handshake."""
 
     # --- on the thread of the link -----------------------------------------------------------------------
 
@@ -156,6 +161,7 @@ class Connection:
                     self._wait_until_ended_or_moved()
                     self._watch_direct_connection(channel)
                 finally:
+                    # Only the first reason counts, so this one is used only if something above has raised.
                     self.end(LinkRefused(Reason.FAILED, "the voter could not be notified"))
                     call.cancel()  # nothing may be sent after `disconnected`
                     disconnected()
@@ -175,6 +181,7 @@ class Connection:
         return self._end
 
     def _wait_until_authenticated(self) -> bool:
+        """Wait for the handshake, and end the attempt at its time-out. Return whether the link is up."""
         with self._changed:
             while not self._proven and self._end is None:
                 # Once the peer has answered, do not hurry: two voters that connect to each other could abort
@@ -192,6 +199,7 @@ class Connection:
             return self._end is None
 
     def _wait_until_ended_or_moved(self) -> None:
+        """Wait while the link is on gRPC, and end it if the peer stops reading."""
         with self._changed:
             while self._end is None and not self._has_moved:
                 if self._handed_at is not None and time.monotonic() - self._handed_at > STALL_SECONDS_MAX:
@@ -206,7 +214,7 @@ class Connection:
             return
         assert self._direct is not None, "the link has moved"
         try:
-            self._direct.wait_for_sign()
+            self._direct.wait_for_sign()  # the first sign says that the peer has read MOVED
             self._has_left_grpc = True
             self._call.cancel()
             channel.close()
@@ -305,7 +313,9 @@ class Connection:
             self.end(LinkRefused(Reason.FAILED, "its sending thread has failed"))
 
     def _send_directly(self, direct: DirectSender) -> None:
-        """Write what `put` has left, until the link ends. Raises LinkRefused."""
+        """Write the messages that `put` has queued or sent only in part, until the link ends. Raises
+        LinkRefused.
+        """
         while True:
             with self._work:
                 while not self._queue and not direct.has_unsent and self._end is None:
@@ -350,6 +360,7 @@ class Connection:
             self.end(LinkRefused(Reason.FAILED, f"{type(error).__name__} in a link"))
 
     def _handshake_and_messages(self, route: Route) -> Iterator[bytes]:
+        """Yield the frames of the handshake, then those of the messages, and MOVED if the link moves."""
         with self._work:
             if not self._work.wait_for(lambda: self._call is not None, ATTEMPT_SECONDS_MAX):
                 return

@@ -1,11 +1,13 @@
 """Carries the messages of a link between voters over a direct connection, which costs a fraction of gRPC.
 
 A link begins on gRPC, and is used at once. Meanwhile its opener connects to the peer's port for direct
-connections (`direct_port`). If that succeeds, it sends MOVED as its last frame on gRPC, and all further
+connections (`direct_port.py`). If that succeeds, it sends MOVED as its last frame on gRPC, and all further
 messages directly. The receiver reads gRPC up to that frame, so the messages keep their order.
 
 From then on the receiver sends a byte each second as a sign of life, like gRPC's keepalives. The first tells
 the opener that it can close the gRPC call. Only accepting the connection involves the event loop.
+
+`voter_connection.py` has the `DirectSender`, and `voter_incoming.py` the `DirectReceiver`.
 """
 
 from __future__ import annotations
@@ -39,10 +41,13 @@ SILENT_MS_MAX: Final = 2_500
 _SIGN: Final = b"."
 
 _NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+"""What a socket that does not block raises if it cannot read or write now."""
 
 
 def _interrupt(connection: socket.socket) -> None:
-    """End the reads and writes of other threads. The method of a TLS socket would also turn off its TLS."""
+    """End the reads and writes of other threads. This uses the plain socket's `shutdown`, because that of a
+    TLS socket would also turn off its TLS.
+    """
     with suppress(OSError):
         socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
@@ -192,7 +197,9 @@ class DirectReceiver:
                 connection.sendall(_SIGN)
                 self._sign_at = now + SIGN_SECONDS
             connection.settimeout(self._sign_at - now)
-            with suppress(TimeoutError):  # if it is the kernel's, the next send fails
+            # A time-out means that the next sign is due. If it is the kernel's instead, that sign's send
+            # fails.
+            with suppress(TimeoutError):
                 return connection.recv_into(room)
 
     def interrupt(self) -> None:

@@ -1,4 +1,8 @@
-"""The receiving side of links: authenticates other voters and passes on their messages in order."""
+"""The receiving side of links: authenticates other voters and passes on their messages in order.
+
+A peer's new link replaces its earlier ones, and no message of those is passed on after one of the new link.
+`voter_links.py` has the server call `IncomingLinks.serve` for each link.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ class _IncomingLink:
         self._cancel_call = cancel
         self.turn: Final = turn
         """Held while `on_message` is called. All links of a peer share it, so that no message of a replaced
-        link follows one of the newer link. No method of the port acquires it."""
+        link follows one of the newer link. No method of `PeerLinks` acquires it."""
         self.over = False
         """Whether the link was replaced or closed, so that its messages are ignored."""
 
@@ -52,7 +56,9 @@ class _IncomingLink:
 
 
 class IncomingLinks:
-    """Handles PeerService.Metadata. `served` is called for each peer that has connected."""
+    """Serves the gRPC method PeerService.Metadata. `served` is called with the id of each peer that
+    connects.
+    """
 
     def __init__(
         self,
@@ -84,7 +90,9 @@ class IncomingLinks:
             link.cancel()
 
     def serve(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-        """Serve one link; called by the server. A link that has moved keeps this thread after its call."""
+        """Serve one link, on a thread of the server. A link that has moved to a direct connection keeps this
+        thread after its gRPC call has ended.
+        """
         link: _IncomingLink | None = None
         peer = 0
         try:
@@ -121,6 +129,7 @@ class IncomingLinks:
                 self._forget(link)
 
     def _register_link(self, proven: AuthenticatedPeer, cancel: Callable[[], object]) -> _IncomingLink:
+        """Create the link of an authenticated peer, and end that peer's earlier links. Raises LinkRefused."""
         with self._lock:
             if self._closed:
                 raise LinkRefused(Reason.CLOSED, "this voter is stopping")

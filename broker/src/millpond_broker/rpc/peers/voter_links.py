@@ -1,9 +1,8 @@
 """The links of one voter over gRPC: one to each other voter, and the ones that they have opened.
 
-`handshake` and `frames` define the protocol. `voter_outgoing` maintains the link to one peer with one
-`voter_connection` after another. `voter_incoming` serves the links of other voters on the `server`, which
-limits handshakes by `handshake_limit`. The streams between brokers share the server (`port`). Where
-it is possible, the messages of a link move to a direct connection (`voter_direct`).
+`handshake.py` and `frames.py` define the protocol. `voter_outgoing.py` maintains the link to one peer, and
+`voter_incoming.py` serves the links of other voters. Where possible, the messages of a link move to a direct
+connection (`voter_direct.py`). `port.py` creates the links, on the server that they share with the streams.
 """
 
 from __future__ import annotations
@@ -44,6 +43,7 @@ class GrpcPeerLinks:
         """
         assert len(secret) >= SECRET_BYTES_MIN, "read_secret refuses shorter ones"
         self._is_alone = port is None
+        """Whether these links have a server of their own."""
         self._port = port or PeerServer(options)
         may_move = direct is not None and options.is_direct
         encryption = options.encryption if may_move else None
@@ -52,13 +52,17 @@ class GrpcPeerLinks:
         """Guards the following fields. It is never held while the voter is called."""
         self._links: dict[int, OutgoingLink] = {}
         self._given_up: dict[int, OutgoingLink] = {}
-        """The last link of each peer that has none now. It may not have ended yet."""
+        """The last link to each peer that was disconnected. Its thread may still run, so a new link to that
+        peer waits for it.
+        """
         self._closed = False
         self._incoming = IncomingLinks(events, secret, self._port, self._hurry, direct)
         self._port.serve(METADATA, self._incoming.serve)
 
     def start(self) -> int:
-        """Start a server of its own, and return the port. Raises InvalidConfig if the port is in use."""
+        """Start the server that these links have for themselves, and return its port. Raises InvalidConfig if
+        the port is in use.
+        """
         assert self._is_alone, "a shared server is started by its owner"
         return self._port.start()
 
@@ -111,5 +115,6 @@ class GrpcPeerLinks:
             link.join(max(0.0, deadline - time.monotonic()))
 
     def _hurry(self, broker_id: int) -> None:
+        """A peer has opened a link to this voter, so it is running: connect to it without further delay."""
         if (link := self._links.get(broker_id)) is not None:
             link.hurry()

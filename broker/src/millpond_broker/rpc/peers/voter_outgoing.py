@@ -1,6 +1,7 @@
 """The sending side of the link to one other voter, which one thread reopens whenever it breaks.
 
-Only this thread notifies the voter, so that "connected" and "disconnected" always alternate.
+Only this thread notifies the voter, so that "connected" and "disconnected" always alternate. `voter_links.py`
+has one `OutgoingLink` for each peer.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Shared:
 
 
 class OutgoingLink:
-    """Keeps a connection to one other voter open, and reconnects when it breaks. `after`: the previous,
+    """Keeps a connection to one other voter open, and reconnects when it breaks. `after` is the previous,
     closed link to the same peer, whose thread has to end first.
     """
 
@@ -86,8 +87,8 @@ class OutgoingLink:
             connection.end(LinkRefused(Reason.MOVED, "the address of the peer has changed"))
 
     def hurry(self) -> None:
-        """The peer is running: shorten the pause, and replace an attempt that began before. A name server may
-        take seconds to report that a name no longer exists.
+        """Note that the peer is running: shorten the pause, and replace an attempt that began before. That
+        attempt may be waiting for a name server, which can take seconds to report that a name does not exist.
         """
         with self._changed:
             self._not_before = min(self._not_before, self._earliest)
@@ -137,6 +138,9 @@ class OutgoingLink:
             self._schedule_retry_and_log(end, pause, connected=self._told_at is not None)
 
     def _next_connection(self) -> Connection | None:
+        """Wait until the next attempt may begin, and return its connection; None once the link is given
+        up.
+        """
         with self._changed:
             while not self._given_up:
                 if (wait := self._not_before - time.monotonic()) <= 0:
