@@ -1,9 +1,12 @@
 """The first administrator's credential: a token in the broker's data directory.
 
-Anyone who can read that directory can read all data anyway. Every broker of the cluster accepts the token. If
-it is missing or was revoked, the next start replaces it.
+The file gives nothing away, since anyone who can read that directory can read all data anyway. Every broker
+of the cluster accepts the token. If it is missing or was revoked, the next start replaces it.
 
-A new cluster can also be given a token that was made beforehand: the first token.
+A new cluster can also be given a token that was made beforehand: the *first token*
+(`security.first_token_file`).
+
+`broker` calls `AdminToken.provide` at each start.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ _log: Final = logging.getLogger(__name__)
 
 FILE: Final = "admin-token"
 OWN_PREFIX: Final = "admin-"
-"""How the ids of the tokens in data directories begin."""
+"""The prefix of the ids of the tokens that brokers write to their data directories. The broker's id
+follows.
+"""
 FILE_BYTES_MAX: Final = 4096
 PROPOSAL_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause after the proposal of a token failed with a retriable error."""
@@ -88,8 +93,10 @@ class AdminToken:
             await self._add_first_token(name, self._first_token, metadata)
 
     async def _add_first_token(self, name: str, token: str, metadata: Metadata) -> None:
-        """Add the first token, unless it may have been revoked. Only one broker does: storing a token again
-        would end the calls that were made with it.
+        """Add the first token to the metadata, unless it may have been revoked.
+
+        Only the voter with the lowest id adds it: storing a token again would end the calls that were made
+        with it.
         """
         token_id = token_id_of(token)
         assert token_id is not None, "it was checked when it was read"

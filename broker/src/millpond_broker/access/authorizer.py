@@ -2,6 +2,8 @@
 
 This module is used only if `security.required` is set. Decisions are cached for each principal until the
 rights change, so that a batch costs one set lookup.
+
+`rpc.gate` asks the `Caller` of each call. `core.access.rules` makes the decisions.
 """
 
 from __future__ import annotations
@@ -51,8 +53,8 @@ CALLERS_MAX: Final = 10_000
 DECISIONS_MAX: Final = 20_000
 """How many decisions are cached for each principal."""
 REFUSALS_MAX: Final = 10
-"""How many distinct refusals of one principal are logged in REFUSAL_SECONDS. Further ones are only counted:
-the caller chooses the resource names, so there is no limit to them.
+"""How many distinct refusals of one principal are logged in REFUSAL_SECONDS. Further ones are only counted,
+because a caller can invent any number of resource names.
 """
 REFUSAL_SECONDS: Final = 60.0
 LOGGED_CHARACTERS_MAX: Final = 1000
@@ -67,7 +69,9 @@ class _RecentRefusals:
     def __init__(self, since: float) -> None:
         self.since = since
         self.logged: set[tuple[str, str]] = set()
+        """The operations and resources whose refusal was logged since `since`."""
         self.left_out = 0
+        """How many refusals were not logged since then."""
 
 
 class RefusalLog:
@@ -124,6 +128,7 @@ class Caller:
         self.prefix: Final = prefix_of(self.tenant)
         """The tenant's prefix for names of topics and groups. The principal uses the names without it."""
         self._permissions = None if is_administrator else permissions
+        """None for an administrator, who may do everything."""
         self._refusals = refusals
         self._decisions: dict[tuple[Operation, Resource], Decision] = {}
         self._topics: dict[Operation, set[bytes]] = {operation: set() for operation in Operation}
@@ -136,6 +141,7 @@ class Caller:
         self._view = EMPTY, EMPTY
         """The latest image passed to `view`, and the filtered result."""
         self._seen: dict[bytes, bool] = {}
+        """The cached results of `_may_see`, by topic id."""
 
     def keeps_rights_of(self, before: Caller) -> bool:
         """Whether the principal still has every right that it had `before`."""
@@ -159,7 +165,7 @@ class Caller:
         return found
 
     def changes_something(self) -> bool:
-        """Whether the principal may do more than look, anywhere."""
+        """Whether the principal may change anything at all. See `Permissions.changes_something`."""
         return self._permissions is None or self._permissions.changes_something()
 
     def own_rights(self) -> list[tuple[Operation, Resource]] | None:
@@ -174,7 +180,7 @@ class Caller:
         """Raise Forbidden unless the principal may perform the operation on the resource."""
         decision = self.decide(operation, resource)
         if not decision.allowed:
-            if operation is Operation.VIEW:  # programs expect `read` here, and most of them need that
+            if operation is Operation.VIEW:  # the error names `read`: programs expect that, and most need it
                 operation = Operation.READ
                 decision = self.decide(Operation.READ, resource)
             self._refusals.add(self.name, method, operation, resource, decision.reason)
@@ -251,7 +257,9 @@ class AccessControl:
         self._refusals = RefusalLog(clock)
         self._rights = NO_RIGHTS
         self._callers: OrderedDict[tuple[str, bool], Caller] = OrderedDict()
-        """By name, and by whether the caller has authenticated under that name."""
+        """By the principal's name, and by whether the caller has authenticated. An anonymous caller must not
+        get the entry of a principal that is named `anonymous`.
+        """
         self._streams: dict[Stream, Caller] = {}
 
     def caller(self, principal: Principal, rights: Rights) -> Caller:
@@ -313,7 +321,9 @@ def permission_for_topic(
 
 
 def _permission_for(operation: Operation, topic: Resource) -> tuple[Operation, Resource]:
-    """Viewing and reading show records, which may take a higher right than the operation itself."""
+    """Return the permission for an operation on a topic. Viewing and reading show records, which takes a
+    higher right if the topic holds secrets.
+    """
     if operation in (Operation.VIEW, Operation.READ):
         ((needed, _),) = rights_to_see(Content.RECORDS, topic)
         if needed.includes(operation):
@@ -329,6 +339,7 @@ def permission_for_name(image: MetadataImage, operation: Operation, name: str) -
     topic_id = topic_id_of(image, name)
     if topic_id is not None:
         return permission_for_topic(image, operation, image.topics[topic_id])
+    # The topic does not exist, so its name alone tells which topics it would belong to.
     owners = [name]
     for _ in range(OWNERS_MAX):
         suffix = next(filter(owners[-1].endswith, SUFFIXES), None)

@@ -2,6 +2,9 @@
 
 The files are read again when they change. A new certificate replaces the one in use only after a trial
 handshake. If the new files are unusable, the broker reports that and keeps the current certificate.
+
+`tls_setup` makes the `CertificateFiles` and runs `watch_certificates`. `rpc.encryption` uses their `current`
+certificate.
 """
 
 from __future__ import annotations
@@ -34,8 +37,9 @@ POLL_SECONDS: Final = 2.0
 WARN_SECONDS: Final = 30 * 86_400.0
 """How long before it expires a certificate is reported."""
 SHORT_WARN_SECONDS: Final = 14 * 86_400.0
+"""WARN_SECONDS for a certificate whose whole life is shorter than SHORT_LIFE_SECONDS."""
 SHORT_LIFE_SECONDS: Final = 180 * 86_400.0
-"""Certificates with a shorter life are reported later, since programs renew those in their last third."""
+"""Certificates with a shorter life are reported later, since programs renew those in the last third of it."""
 FILE_BYTES_MAX: Final = 4 << 20
 """Larger files are refused: they are not certificates."""
 
@@ -53,7 +57,9 @@ class TlsFiles:
     is_own_authority: bool = False
     """Whether `authority` must also have signed the port's own certificate: brokers connect to each other."""
     host: str | None = None
-    """The host that the broker advertises for the port. A renewed certificate must not lose it."""
+    """The host that the broker advertises for the port. If the current certificate is valid for that host, a
+    new one must be too.
+    """
 
 
 class Validity(NamedTuple):
@@ -65,7 +71,7 @@ class Validity(NamedTuple):
 
     @property
     def warn_at(self) -> float:
-        """From when its end is announced."""
+        """The time from which the certificate is reported as expiring."""
         is_short = self.expires_at - self.valid_from < SHORT_LIFE_SECONDS
         return self.expires_at - (SHORT_WARN_SECONDS if is_short else WARN_SECONDS)
 
@@ -96,6 +102,7 @@ Handshake = Callable[[Certificate, bool], str | None]
 presents the certificate too. The call blocks, and may raise TimeoutError.
 """
 FileStates = tuple[tuple[int, int, int], ...]
+"""The inode, size and time of change of each file, by which a change is noticed."""
 
 
 class CertificateFiles:
@@ -146,6 +153,7 @@ class CertificateFiles:
         except Exception as error:  # whatever the files contain, the broker keeps its certificate
             return f"{self._files.certificate} or {self._files.key}: {type(error).__name__}: {error}"
         try:
+            # A new certificate with a flaw is refused only if the current one has none.
             if (flaw := self._why_not_accepted(new, now)) is not None and self._why_not_accepted(
                 self.current, now
             ) is None:
@@ -199,8 +207,10 @@ class CertificateFiles:
 
 
 def _refusal_of(certificate: Certificate, host: str | None = None) -> str | None:
-    """Return why clients would refuse a certificate, or None. A trial with gRPC alone does not tell: its
-    client has to trust the certificate itself, and then skips the purpose. Raises OSError.
+    """Return why clients would refuse a certificate, or None. Raises OSError.
+
+    A trial handshake with gRPC alone does not show that: its client has to trust the certificate itself, and
+    then does not check the certificate's purpose.
     """
     with private_file(certificate.chain + b"\n" + certificate.key) as path:
         reason = why_clients_refuse(path, path, host)
@@ -250,6 +260,7 @@ def read(files: TlsFiles) -> Certificate:
         )
 
     path = _certification_path(certificates[0], (*authorities, *certificates))
+    # Of an authority that was renewed, only the certificate that lasts longest counts.
     renewed = {each.subject: each for each in sorted(authorities, key=lambda each: each.not_valid_after_utc)}
     return Certificate(
         chain,
@@ -278,8 +289,10 @@ def _parse_private_key(path: Path, data: bytes) -> PrivateKeyTypes:
 def _certification_path(
     certificate: x509.Certificate, known: Sequence[x509.Certificate]
 ) -> list[x509.Certificate]:
-    """Return a certificate and the authorities above it. If an authority was renewed, or signed by several
-    others, its certificate that lasts longest counts, or else the first.
+    """Return a certificate and the authorities above it.
+
+    An authority that was renewed, or signed by several others, has several certificates. The one that lasts
+    longest is taken, and of equal ones the first.
     """
     path = [certificate]
     while not _has_signed(path[-1], path[-1]):
@@ -349,7 +362,9 @@ def _iso_date(at: float) -> str:
 
 
 def life_ms(pem: bytes) -> tuple[int, int]:
-    """Return from when and until when a client's certificate is valid, or zeros if it cannot be read."""
+    """Return the start and the end of a client certificate's validity (ms since 1970), or zeros if the
+    certificate cannot be read.
+    """
     try:
         certificate = x509.load_pem_x509_certificate(pem)
         issued, expires = certificate.not_valid_before_utc, certificate.not_valid_after_utc

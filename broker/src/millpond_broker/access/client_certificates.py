@@ -1,4 +1,8 @@
-"""Notices clients whose certificates expire soon. A broker knows only those that were shown to it."""
+"""Notices clients whose certificates expire soon.
+
+A broker knows only the certificates that clients have presented to it. `broker` reports the expiring ones as
+a health problem.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +17,21 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 WARN_MS: Final = 30 * DAY_MS
-"""How long before its end a certificate is announced, but only in the last quarter of its life."""
+"""How long before it expires a certificate is reported, but only in the last quarter of its life."""
 REPLACED_SECONDS: Final = 3600.0
-"""A certificate that has a successor counts for this long after its last use: another machine may have it."""
+"""If a client name has a newer certificate, the old one is still reported for this long after its last use:
+another machine may still have it.
+"""
 KNOWN_MAX: Final = 20_000
-"""One more makes the broker forget the certificate that was not shown for the longest time."""
+"""How many certificates are remembered. Beyond that, the one that was unused for the longest time is
+forgotten.
+"""
 
 
 @dataclass(slots=True)
 class _Shown:
+    """A certificate that a client has presented. `shown_at` is its last use, on the monotonic clock."""
+
     name: str
     issued_ms: int
     expires_ms: int
@@ -35,7 +45,7 @@ class ClientCertificates:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._known: dict[int, _Shown] = {}
-        """By the hash of their text, in the order of their last use."""
+        """By the hash of the PEM text, in the order of their last use."""
 
     def note(self, name: str, pem: bytes) -> None:
         """Remember that a call has come with this verified certificate."""
@@ -48,7 +58,10 @@ class ClientCertificates:
             del self._known[next(iter(self._known))]
 
     def describe_expiring(self) -> str:
-        """Describe those that expire soon, or return "". Only the log has their names, once for each."""
+        """Describe the certificates that expire soon, or return "" if there are none.
+
+        The text has no client names. Those go only to the log, once for each certificate.
+        """
         now_ms = self._clock.now_ms()
         now = self._clock.monotonic()
         last_end_ms: dict[str, int] = {}

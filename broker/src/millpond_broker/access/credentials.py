@@ -2,6 +2,8 @@
 
 Clients create tokens and password verifiers themselves. So no secret reaches this module, and a repeated
 request has the same effect as the first.
+
+The gRPC services get the `Credentials` from `Broker.credentials`.
 """
 
 from __future__ import annotations

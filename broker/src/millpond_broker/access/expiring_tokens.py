@@ -1,5 +1,7 @@
-"""Logs the tokens that expire soon. A program stops working when its token expires, and nothing else would
-warn of that.
+"""Logs the tokens that expire soon. A program stops working when its token expires, and would get no warning
+before.
+
+`broker` runs `log_expiring_tokens`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Callers present a token, a password or a certificate. A token costs one hash per call or stream. A password
 costs a few milliseconds in a thread, and only the first time. A caller that guesses is slowed down, and
 cannot fill up memory or the log.
+
+`rpc.interceptor` asks `Identity.caller` for each call. `rpc.sign_in` and `rpc.logins` serve the gateways.
 """
 
 from __future__ import annotations
@@ -65,7 +67,9 @@ WRONG_PASSWORD_SECONDS: Final = 0.5
 """The pause after a wrong password. With it, guessing from one address takes less than a tenth of a
 processor."""
 REASONS_MAX: Final = 256
-"""How many kinds of refusals are remembered. Each kind is logged once in LOG_SECONDS."""
+"""How many kinds of refusals, by reason and token id, are remembered. Each kind is logged once in
+LOG_SECONDS.
+"""
 PASSWORDS_MAX: Final = 1000
 """How many verified passwords are cached, so that they are not checked again."""
 LOG_SECONDS: Final = 60.0
@@ -78,7 +82,9 @@ which names exist.
 
 
 Read = Callable[[], Awaitable[str]]
+"""Receives the client's next SCRAM message."""
 Answer = Callable[[str, bytes], Awaitable[None]]
+"""Sends a SCRAM message to the client, with the client key if the exchange has succeeded."""
 
 
 class PresentedCredentials(NamedTuple):
@@ -98,6 +104,7 @@ class Credential(NamedTuple):
     """
 
     key: str
+    """The id of the token, or the name of the user."""
     value: Token | User
 
 
@@ -118,6 +125,7 @@ class OpenCall:
         self.end: Final = end
         self.fail: Callable[[MillpondError], None] | None = None
         self.ends_at: float | None = None
+        """When `end` is due. None while the credential is valid, and infinite once `end` was called."""
 
 
 open_call: Final[ContextVar[OpenCall | None]] = ContextVar("millpond_open_call", default=None)
@@ -143,9 +151,14 @@ class Identity:
         self._token_waiters = 0
         """How many calls wait for their token to become known."""
         self._pending_checks: Counter[tuple[str, str]] = Counter()
-        """How many calls wait for a password check: by address and name, by address, and in total."""
+        """How many calls wait for a password check. The key is (address, name) for one user, (address, "")
+        for one address, and ("", "") for the total.
+        """
         self._checking = asyncio.Lock()
         self._verified_passwords: OrderedDict[bytes, User] = OrderedDict()
+        """By the keyed hash of a name and password: the user for whom they were right, most recently used
+        last.
+        """
         self._key = secrets.token_bytes(32)
         """Passwords are remembered by a hash with this key, which never leaves the process."""
         self._open_calls: dict[OpenCall, None] = {}
@@ -186,6 +199,9 @@ class Identity:
             raise BrokerNotReady(reason="tokens are not available until all brokers have been upgraded")
 
     def _refuse(self, reason: str, address: str, token_id: str = "") -> NoReturn:
+        """Raise Unauthenticated, and log the refusal unless one of its kind was logged in the last
+        LOG_SECONDS.
+        """
         self.refused += 1
         now = self._clock.monotonic()
         told_at, left_out = self._logged_refusals.pop((reason, token_id), (-LOG_SECONDS, 0))
@@ -244,6 +260,8 @@ class Identity:
         except ValueError:  # neither base64 nor UTF-8
             return None
         user = self._broker.metadata().access.users.get(name)
+        # With security required, an unknown name goes on to be checked against the decoy, unless the caller
+        # has a certificate.
         if user is None and (shown.common_name or not (name and self._is_required)):
             return None
         proof = hashlib.blake2b(text.encode(), key=self._key, digest_size=32).digest()
@@ -270,8 +288,10 @@ class Identity:
         return Caller(Principal(name, "password"), Credential(name, user))
 
     async def sign_in(self, address: str, read: Read, answer: Answer) -> None:
-        """Let a client prove its password with SCRAM. `read` receives a message and `answer` sends one; the
-        last one carries the key derived from the password. Raises Unauthenticated and InvalidRequest.
+        """Let a client prove its password with SCRAM. Raises Unauthenticated and InvalidRequest.
+
+        `read` receives a message, and `answer` sends one. The last answer carries the client key, which is
+        derived from the password.
         """
         first = client_first(await read())
         user = self._broker.metadata().access.users.get(first.name)
@@ -284,6 +304,7 @@ class Identity:
         try:
             proven = exchange.finish(text)
         except Unauthenticated as error:
+            # A wrong guess counts as a pending check during its pause, which limits the guesses in parallel.
             self._pending_checks[its] += 1
             try:
                 await asyncio.sleep(WRONG_PASSWORD_SECONDS)
@@ -298,6 +319,8 @@ class Identity:
     ) -> bool:
         """Whether a password is right. Checks run one at a time. Raises BrokerNotReady if too many are
         waiting.
+
+        `credentials` are the name and the password, and `proof` is their key in `_verified_passwords`.
         """
         if self._verified_passwords.get(proof) is user:
             return True
@@ -333,7 +356,9 @@ class Identity:
 
     def caller_of_ticket(self, ticket: str) -> Caller | None:
         """Return the caller for whom `ticket_of` gave this ticket, or None if its credential is no longer
-        valid. A ticket proves nothing: only trusted gateways may ask.
+        valid.
+
+        A ticket is no secret, and does not authenticate anybody. So only trusted gateways may use this.
         """
         kind, _, rest = ticket.partition(" ")
         key = rest.partition(" ")[0]
@@ -363,6 +388,9 @@ class Identity:
             del self._open_calls[stay]
 
     def _recheck_open_calls(self) -> None:
+        """End the open calls whose credentials are no longer valid. A stream first gets GRACE_SECONDS to end
+        by itself.
+        """
         if not self._open_calls:  # the timer is not stopped earlier, because most calls are short
             self._timer = None
             return
@@ -395,7 +423,10 @@ class Identity:
 
 
 def ticket_of(credential: Credential) -> str:
-    """Return a text that names this version of a credential, for a gateway that has seen its secret."""
+    """Return a *ticket*: a text that names this version of a credential.
+
+    A gateway that has seen the secret keeps the ticket, and asks by it whether the login is still valid.
+    """
     key, value = credential
     if isinstance(value, Token):
         return f"token {key} {hashlib.sha256(value.token_hash).hexdigest()[:16]}"

@@ -4,6 +4,8 @@ A client that exceeds a rate is throttled: answers are delayed, and nothing more
 exceed a limit on a total is refused with QuotaExceeded. Each broker counts rates, connections and groups
 separately. Topics, partitions and stored bytes are counted for the whole cluster: a broker that does not have
 all of a tenant's partitions assumes that the others are as large as its own.
+
+`access.authorizer` gives each caller with a quota its `Meter`, which `rpc.gate` and the streams use.
 """
 
 from __future__ import annotations
@@ -85,6 +87,7 @@ class Account:
         """The rate limiters, by the name of the limit."""
         self.stored_bytes = 0
         self.stored_at = -STORED_SECONDS
+        """When `stored_bytes` was computed, on the monotonic clock."""
         self.warned_at: dict[str, float] = {}
         """When the last warning was logged, by limit and by whether the limit was reached."""
         self._clock = clock
@@ -174,8 +177,9 @@ class Meter:
     def check_stored_bytes(
         self, image: MetadataImage, others: Callable[[str], int] = lambda _prefix: 0
     ) -> None:
-        """Raise QuotaExceeded if a `stored_bytes` quota is used up. `others` returns the bytes stored besides
-        records, under names with a given prefix.
+        """Raise QuotaExceeded if a `stored_bytes` quota is used up.
+
+        `others` takes a tenant's prefix, and returns the bytes that the tenant stores besides records.
         """
         for account in self._accounts:
             if "stored_bytes" in account.limits:
@@ -223,7 +227,10 @@ class Quotas:
         return {group for group in self._held.groups() if group.startswith(account.prefix)}
 
     def stored(self, account: Account, image: MetadataImage) -> int:
-        """Return the bytes that a tenant has stored, not counting replicas."""
+        """Return an estimate of the bytes that a tenant has stored, not counting replicas.
+
+        The partitions that this broker does not have are assumed to be as large as those that it has.
+        """
         now = self.clock.monotonic()
         if now - account.stored_at >= STORED_SECONDS:
             sizes = [
@@ -262,7 +269,9 @@ class Quotas:
     # --- for administrators -----------------------------------------------------------------------------
 
     def uses(self, image: MetadataImage) -> Iterator[Use]:
-        """Yield the use of the quotas at which requests are refused. Rates only delay them."""
+        """Yield how much of each limit is used, except for rates: those only delay requests, and refuse
+        none.
+        """
         for subject, limit, used, maximum, _ in self.usage(image):
             if not LIMITS[limit].is_rate:
                 yield Use(f"quota {limit} of {subject}", used, maximum)

@@ -1,7 +1,9 @@
 """Pure functions that change rules, memberships and quotas, for the metadata commands about rights.
 
 The functions raise InvalidRequest and InvalidConfig, whose facts are replicated: see
-`core/metadata/apply.py`.
+`core/metadata/apply.py`. A *party* is a role or a tenant, written as `role:NAME` or `tenant:NAME`.
+
+The handlers in `core/metadata/rights.py` call them.
 """
 
 from __future__ import annotations
@@ -51,7 +53,8 @@ def with_rules(
 ) -> Rights:
     """Return the rights with rules added and removed. Removing an absent rule raises InvalidRequest.
 
-    `any_group_name`: whether the feature level lets any text name a group.
+    `any_group_name`: whether the feature level allows a rule to name a group by any text. Otherwise a group's
+    name has the form of a topic's.
     """
     rules = set(rights.rules)
     for rule in removed:
@@ -146,7 +149,10 @@ def with_quota(
 def parse_rule(
     subject: str, operation: str, kind: str, name: str, *, knows_mqtt: bool = True, knows_view: bool = True
 ) -> Rule:
-    """Build a rule from its parts as strings. The flags go by the feature level. Raises InvalidRequest."""
+    """Build a rule from its parts as strings. Raises InvalidRequest.
+
+    `knows_mqtt` and `knows_view`: whether the feature level allows rules for MQTT topics, and with `view`.
+    """
     if operation not in GRANTED or (operation == Operation.VIEW and not knows_view):
         raise InvalidRequest(reason=f"no rule can allow {operation[:100]!r}")
     if kind not in tuple(Kind) or (kind == Kind.MQTT and not knows_mqtt):

@@ -28,7 +28,9 @@ class User:
 
     verifier: Verifier
     other_keys: tuple[ScramKeys, ...] = ()
-    """More keys of the same password. Those set before feature level 9, or by older clients, have none."""
+    """Further keys derived from the same password. A password that was set before feature level 9, or by an
+    older client, has none.
+    """
 
     @property
     def keys(self) -> tuple[ScramKeys, ...]:

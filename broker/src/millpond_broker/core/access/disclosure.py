@@ -1,7 +1,10 @@
 """Which rights it takes to be shown a secret, or a text that may quote users' data.
 
-A method's rights (`rpc.rights`) say who gets an answer. Some answers go to everybody who may know that a
-queue exists, and hold more than that. `rights_to_see` decides about those parts, and about stored records.
+A method's rights (`rpc.rights`) say who gets an answer at all. Some answers go to everybody who may know that
+a queue exists, but have parts that not all of those callers may see. `rights_to_see` decides about those
+parts, and about stored records.
+
+`rpc.gate` and `access.authorizer` apply the result.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from millpond_broker.core.access.rules import CLUSTER, Kind, Operation, Resource
 
 
 class Content(enum.Enum):
-    """The kinds of content that not everybody may see who may describe their topic or queue."""
+    """The kinds of content for which the right to describe their topic or queue is not enough."""
 
     RECORDS = enum.auto()
     FAILURE_TEXTS = enum.auto()
@@ -26,14 +29,17 @@ class Content(enum.Enum):
 
 
 OF_SETTINGS: Final[Mapping[str, Content]] = MappingProxyType({"webhook": Content.WEBHOOK_ADDRESS})
-"""The settings of queues that only some may see. Those in `queues.settings.SECRETS` are shown to nobody."""
+"""The kind of content of each queue setting that only some callers may see. The settings in
+`queues.settings.SECRETS` are shown to nobody.
+"""
 
 
 def rights_to_see(
     content: Content, topic: Resource = CLUSTER, group: Resource = CLUSTER
 ) -> tuple[tuple[Operation, Resource], ...]:
     """Return the rights that a caller needs, all of them, to be shown this content of a topic or its queue.
-    The defaults for new queues belong to the cluster.
+
+    The defaults for new queues belong to no topic or group, so the rights on the cluster count for them.
     """
     match content:
         case Content.RECORDS if _holds_secrets(topic):
@@ -47,5 +53,7 @@ def rights_to_see(
 
 
 def _holds_secrets(topic: Resource) -> bool:
-    """Whether gateways keep secrets in this topic. Each tenant has its own, behind its prefix."""
+    """Whether this is the topic in which MQTT gateways keep webhooks with their secrets. Each tenant has such
+    a topic, under its prefix.
+    """
     return topic.kind is Kind.TOPIC and f".{topic.name}".endswith(f".{WEBHOOKS}")

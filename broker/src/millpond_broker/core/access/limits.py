@@ -3,6 +3,8 @@
 A client that exceeds a *rate* is delayed. A request that would exceed any other limit is refused. Topics and
 groups belong to a tenant by their names, so limits on what is stored are for tenants; a principal alone has
 rates and connections.
+
+`core.access.changes` validates quotas by this table, and `access.quotas` enforces them.
 """
 
 from __future__ import annotations

@@ -1,13 +1,15 @@
-"""Who may do what: allow rules for principals, roles and tenants on topics, groups and the cluster.
+"""Who may do what: rules that allow principals, roles and tenants to use topics, groups and the cluster.
 
 Nothing is allowed without a rule. `administer` includes the other operations, and `read` includes `view`. A
 rule for the cluster also applies to every topic and group: `view` and `read` allow describing them, but not
-reading records, and `administer` allows everything. A companion topic follows the topic that it belongs to.
+reading records, and `administer` allows everything. The rules for a topic also apply to its companion topics:
+its priority topics and dead-letter topics.
 
 A tenant owns the names that begin with the tenant's name and a dot, except for the companions of a topic that
 is named like the tenant. Its principals reach nothing else, whatever the rules say.
 
-Rules for MQTT topics are applied by gateways, within the principal's tenant.
+Rules for MQTT topics are applied by gateways, within the principal's tenant. `access.authorizer` applies all
+others, and caches the decisions.
 """
 
 from __future__ import annotations
@@ -60,7 +62,10 @@ class Kind(enum.StrEnum):
 
 
 class Resource(NamedTuple):
-    """A topic, a group or the cluster. For a companion topic, the rules of its `owners` apply, too."""
+    """A topic, a group or the cluster.
+
+    For a companion topic, `owners` names the topics that it belongs to, whose rules apply to it too.
+    """
 
     kind: Kind
     name: str = ""
@@ -133,7 +138,9 @@ NO_RIGHTS: Final = Rights()
 
 
 def _is_member(name: str, members: tuple[str, ...]) -> bool:
-    """Search sorted members. A role may have thousands of devices, each of which is looked up."""
+    """Whether a name is among sorted members. The search is binary, since a role may have thousands of
+    devices.
+    """
     at = bisect_left(members, name)
     return at < len(members) and members[at] == name
 
@@ -207,7 +214,9 @@ class Permissions:
         return Decision(allowed=False, reason=f"no rule allows {self._name} to {operation} {resource}")
 
     def changes_something(self) -> bool:
-        """Whether any rule allows more than looking."""
+        """Whether any rule allows an operation that changes something. Reading a topic or group counts as
+        one.
+        """
         return any(
             rule.operation is Operation.ADMINISTER
             or (rule.operation is not Operation.VIEW and rule.kind is not Kind.CLUSTER)
@@ -215,7 +224,10 @@ class Permissions:
         )
 
     def in_own_names(self) -> list[tuple[Operation, Resource]]:
-        """Return what the rules allow. In a tenant, that is what lies within it, without the prefix."""
+        """Return what the rules allow, under the names that the principal uses.
+
+        A tenant's principal gets only the rights within its tenant, without the tenant's prefix.
+        """
         prefix = prefix_of(self.tenant)
         found = set[tuple[Operation, Resource]]()
         for rule in self._rules:
@@ -224,6 +236,7 @@ class Permissions:
                 found.add((rule.operation, Resource(rule.kind, name)))
             elif rule.kind is not Kind.CLUSTER:
                 if rule.matches_name(prefix):
+                    # A wildcard that is shorter than the prefix covers all of the tenant's names.
                     found.add((rule.operation, Resource(rule.kind, EVERYBODY)))
             elif rule.operation is Operation.ADMINISTER:
                 found |= {(rule.operation, Resource(kind, EVERYBODY)) for kind in (Kind.TOPIC, Kind.GROUP)}
@@ -243,6 +256,8 @@ class Permissions:
         for topic_filter, rule in self.mqtt_filters(operation).items():
             if mqtt_rights.covers(topic_filter, resource.name):
                 return Decision(allowed=True, rule=rule)
+        # A right on the topic that stores MQTT messages covers all MQTT topics but those of queues and
+        # administration.
         if mqtt_rights.is_ordinary(resource.name):
             found = self.decide(
                 operation, Resource(Kind.TOPIC, prefix_of(self.tenant) + mqtt_rights.MESSAGES)

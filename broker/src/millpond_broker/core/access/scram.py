@@ -3,6 +3,8 @@
 A client's proof reveals its client key to the broker, and that key can only be derived from the password. A
 gateway then presents the key on the client's behalf. All keys of a user have the same salt, so the challenge
 is the same for SHA-256 and SHA-512, and the length of the proof says which one the client has used.
+
+`access.identity` runs the exchange.
 """
 
 from __future__ import annotations
@@ -21,16 +23,21 @@ MESSAGE_CHARACTERS_MAX: Final = 2000
 WRONG: Final = "the name or the password is wrong"
 
 _FIRST: Final = re.compile(r"([ny]),(?:a=([^,]+))?,(n=([^,]+),r=([!-+\--~]+))(?:,[^m].*)?", re.DOTALL)
-"""Channel binding is not supported, because TLS ends at the gateway between client and broker."""
+"""A client's first message. Channel binding is not supported, because TLS ends at the gateway between client
+and broker.
+"""
 _FINAL: Final = re.compile(r"(c=([^,]+),r=([!-+\--~]+)(?:,[^p].*)?),p=([^,]+)", re.DOTALL)
+"""A client's last message."""
 
 
 class ClientFirst(NamedTuple):
     """A client's first message, parsed."""
 
     header: str
+    """The GS2 header, which the client's last message must repeat."""
     name: str
     bare: str
+    """The message without that header. It is part of what the proof signs."""
     nonce: str
 
 
@@ -86,7 +93,8 @@ class Exchange:
             raise InvalidRequest(reason="expected the last message of SCRAM")
         header = _decode_base64(found[2])
         proof = _decode_base64(found[4])
-        # librdkafka before 2.6.1 repeats its own nonce. That allows no replay: the proof covers ours.
+        # librdkafka before 2.6.1 puts its own nonce before the combined one. Accepting that allows no replay,
+        # because the proof still covers the broker's nonce.
         nonces = self._nonce, self._first.nonce + self._nonce
         if header != self._first.header.encode() or found[3] not in nonces or len(proof) not in HASHES:
             raise InvalidRequest(reason="the last message of SCRAM does not belong to the first")

@@ -1,4 +1,4 @@
-"""Rights as plain values, for snapshots of the metadata."""
+"""Converts rights to plain values and back, for the snapshots that `core/metadata/access.py` makes."""
 
 from __future__ import annotations
 

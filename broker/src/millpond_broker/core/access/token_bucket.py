@@ -1,4 +1,7 @@
-"""Limits the write or read rate of a principal or tenant, by delaying those who exceed it."""
+"""Limits the write or read rate of a principal or tenant, by delaying those who exceed it.
+
+`access.quotas` keeps a bucket for each rate in a quota.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ DEBT_SECONDS_MAX: Final = 10.0
 """The longest delay. Clients assume that a broker that is silent for 20 s hangs."""
 
 RECENT_SECONDS: Final = 1.0
+"""The shortest time over which `per_second` measures the rate."""
 
 
 class TokenBucket:
@@ -23,8 +27,10 @@ class TokenBucket:
         self.delayed_seconds = 0.0
         """The total time by which responses were delayed."""
         self._left = rate * BURST_SECONDS
+        """The bytes that may still be used without a delay. Negative while the bucket is in debt."""
         self._filled_at = now
         self._recent = 0
+        """The value of `used` at `_recent_at`, when `per_second` last measured."""
         self._per_second = 0.0
         self._recent_at = now
 
