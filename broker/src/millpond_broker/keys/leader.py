@@ -1,8 +1,11 @@
-"""The keys of one partition that this broker leads: reads, waits, conditional writes and expiry.
+"""Serves the keys of one partition that this broker leads: reads, waits, conditional writes and expiry.
 
-Each request is decided at once against the index, which stands at the end of the log. Its results are then
-held until what they rest on is committed, and the followers have shown that this broker still leads (rules
-K2 and K3). Everything runs on the event loop, and nothing awaits.
+Each request is decided at once against the index, which has applied the whole log. Its results are then held
+until the records that they depend on are committed, and the followers have shown that this broker still leads
+(rules K2 and K3). Everything runs on the event loop, and nothing awaits.
+
+`keys.service` makes a `PartitionKeys` for each leadership. Requests come from `keys.stream`, and from the
+owners of jobs in `jobs`.
 """
 
 from __future__ import annotations
@@ -37,15 +40,18 @@ from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import ClusterClock
 
 _TIMER_SECONDS_MAX: Final = 60.0
-"""How long a waiting read relies on its timer for the expiry of its key. The wall clock may be corrected."""
+"""The longest time for which a waiting read sleeps before it checks its key's expiry again. The wall clock
+may be corrected meanwhile.
+"""
 _LATEST_BYTES_MAX: Final = 4 << 10
+"""The largest value that `PartitionKeys.latest` keeps."""
 
 
 class Client(Protocol):
     """The stream that a request came on."""
 
     def deliver(self, keys: PartitionKeys, results: Iterable[KeyResult]) -> None:
-        """Take results. Those that describe a key still lack its value."""
+        """Accept results for sending. Those that describe a key still lack its value."""
 
     def park(self, read: Read) -> None:
         """Count a read that begins to wait. Raises BrokerNotReady if too many do."""
@@ -55,7 +61,9 @@ class Client(Protocol):
 
 
 Overwriter = Callable[[int, KeyWrite, Callable[[KeyResult], None]], None]
-"""Decides the write with this id to a protected key, and passes its result to the function."""
+"""Lets the owner of jobs decide a write to a protected key. It takes the write's id, the write, and the
+function that gets the result.
+"""
 
 
 class Read:
@@ -72,8 +80,9 @@ class Read:
         self.key: Final = key
         self.digest: Final = digest_of(key)
         self.unless_version: Final = unless_version
+        """The read waits while the key has this version. None if it waits for no change."""
         self.log_end = 0
-        """The end of the log when it arrived."""
+        """The end of the log when the read arrived."""
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -83,10 +92,13 @@ def failed(results: Iterable[KeyResult], error: MillpondError) -> list[KeyResult
 
 
 class _Hold:
-    """Calls a function once, after a commit, a confirmation, or both. Implements `AckReceiver`."""
+    """Calls `release` once: when all awaited events have come, or at the first error. Implements
+    `AckReceiver`.
+    """
 
     def __init__(self, release: Callable[[MillpondError | None], None]) -> None:
         self.awaited = 1
+        """How many events are still to come: the commit, and perhaps the confirmation of the leadership."""
         self._release: Callable[[MillpondError | None], None] | None = release
 
     def settle(self, error: MillpondError | None) -> None:
@@ -98,7 +110,9 @@ class _Hold:
 
 
 class PartitionKeys:
-    """Serves one index, for as long as its partition has it. Implements `Watcher`."""
+    """Serves the requests for one key index, for as long as its partition has that index. Implements
+    `Watcher`.
+    """
 
     def __init__(
         self, partition: Partition, index: KeyIndex, clock: ClusterClock, arrivals: Arrivals, has_work: Wake
@@ -110,18 +124,25 @@ class PartitionKeys:
         self._is_state_of_app = is_state_of_app(partition.name.topic)
         self._has_results = has_results(partition.name.topic)
         self._is_cold = False
+        """Whether the last step had to stop at a record that is not in the page cache."""
         self.latest = 0, b""
-        """The version and the value of a recent write. Who has waited for it need not read the log."""
+        """The version and the value of a recent write, so that readers who have waited for it need no read of
+        the log.
+        """
         self.partition: Final = partition
         self.index: Final = index
         self._clock = clock
         self._loop = asyncio.get_running_loop()
-        # The reads that wait for a change or a transaction, by digest. Their clients bound them.
+        # The reads that wait for a change of their key, or for the end of a transaction, by digest. Their
+        # clients limit their number.
         self._waiting: dict[bytes, dict[Read, None]] = {}
         self._expiring: Iterator[list[bytes]] | None = None
+        """The search for expired keys that `work` is in the middle of, if any."""
         index.watched = self._waiting
+        # Records from before this leadership may have been stamped by another broker's clock (rule K5).
         foreign_end = 0 if clock.is_alone else partition.leading()[1].epoch_start
         self._ages = Ages(arrivals, foreign_end, clock.steady_ms())
+        # The first reading of the clocks, against which jumps are measured.
         self._now_ms()
 
     @property
@@ -130,7 +151,7 @@ class PartitionKeys:
         return self.partition.log.log_end
 
     def _now_ms(self) -> int:
-        """Return the time of day, and notice if it has jumped."""
+        """Return the wall-clock time, and notice if that clock has jumped."""
         before_ms = self._clock.steady_ms()
         now_ms = self._clock.now_ms()
         self._ages.read_clocks(before_ms, now_ms, self._clock.steady_ms(), self._log_end)
@@ -151,7 +172,9 @@ class PartitionKeys:
         return not self._is_cold
 
     def _leading(self) -> tuple[Log, KeyRules]:
-        """Raises NotLeader and the like, and TooManyKeys if the index cannot hold the log."""
+        """Return the log and the topic's rules. Raises as `Partition.leading`, BrokerNotReady if the index
+        was dropped, and TooManyKeys if the log has more keys than the index may hold.
+        """
         log, _ = self.partition.leading()
         rules = self.partition.options.keys
         name = self.partition.name
@@ -165,7 +188,8 @@ class PartitionKeys:
         """As `_leading`, and raises BrokerNotReady until the index has reached the end of the log."""
         log, rules = self._leading()
         if not is_current(self.index, log):
-            catch_up(self.index, log, self.read_log, self._is_cached)  # enough for a short log
+            # One step, which is enough for a short log.
+            catch_up(self.index, log, self.read_log, self._is_cached)
             if not is_current(self.index, log):
                 name = self.partition.name
                 progress = f"offset {self.index.end} of {log.log_end}"
@@ -175,7 +199,9 @@ class PartitionKeys:
         return log, rules
 
     def _hold(self, client: Client, results: list[KeyResult], end: int, arrived_at: int) -> None:
-        """Deliver results when `_when_true` says so."""
+        """Deliver results to the client once they are safe to tell. For `end` and `arrived_at`, see
+        `_when_true`.
+        """
 
         def deliver(error: MillpondError | None) -> None:
             if results:
@@ -184,12 +210,15 @@ class PartitionKeys:
         self._when_true(deliver, end, arrived_at)
 
     def _when_true(self, release: Callable[[MillpondError | None], None], end: int, arrived_at: int) -> None:
-        """Call `release` once the log is committed up to `end`, and the followers have answered something
-        that was sent after the request had arrived, when the log ended at `arrived_at` (rule K2).
+        """Call `release` once an answer is safe to send (rule K2), or with the error that prevents that.
+
+        The log must be committed up to `end`, and the followers must have answered a message that was sent
+        after the request arrived. `arrived_at` is the log end at that arrival.
         """
         _, leader = self.partition.leading()
         held = _Hold(release)
         try:
+            # If `end` is greater than `arrived_at`, the commit itself shows that this broker still leads.
             if end <= arrived_at:
                 held.awaited += 1
                 self.partition.confirm(held)
@@ -211,6 +240,7 @@ class PartitionKeys:
             self.partition.check_space(sum(sizes), "results" if self._has_results else "new work")
 
     def _delete_expired(self, keys: Iterable[bytes], now_ms: int) -> None:
+        """Append tombstones for those of these keys that have expired (rule K5)."""
         if due := self.index.expired_among(keys, now_ms):
             bytes_max = self.partition.options.limits.record_bytes_max
             due = self._old_enough(due, now_ms)
@@ -220,9 +250,11 @@ class PartitionKeys:
                 self.partition.append_keys(batch)
 
     def _old_enough(self, due: Iterable[bytes], now_ms: int) -> list[bytes]:
-        """Leave out the keys that may be due only because another clock stamped them (rule K5), and put off
-        their expiry. After a jump of the cluster's time, which may be taken back, that time counts for
-        nothing, and each request checks again.
+        """Return those of the due keys that have lived for their time to live, and put off the expiry of the
+        others (rule K5). A key may be due too early because another clock has stamped it.
+
+        After a jump of the cluster's time, which may be taken back, the wall clock is not trusted. No expiry
+        is put off then, and each request checks again.
         """
         entries = self.index.entries
         steady_ms = self._clock.steady_ms()
@@ -237,16 +269,21 @@ class PartitionKeys:
         return list(keys.values())
 
     def _trusted_ms(self, now_ms: int) -> int:
+        """Return `now_ms`, or 0 while deletions are suspended after a jump of the cluster's time."""
         return 0 if self._clock.held_ms() else now_ms
 
     def _in_doubt(self, digests: Iterable[bytes], trusted_ms: int) -> dict[int, bytes]:
-        """Return, by version, those of these due keys whose records must show whether they have expired."""
+        """Return the digests, by version, of those due keys that may not have expired yet. Only the times in
+        their records can tell.
+        """
         self._ages.note_foreign(*self.partition.restored)
         entries = ((digest, self.index.entries.get(digest)) for digest in digests)
         return {entry[0]: digest for digest, entry in entries if self._ages.is_in_doubt(*entry, trusted_ms)}
 
     def cold_offsets(self, keys: Iterable[bytes]) -> list[int]:
-        """Return the records for which a request about these keys would wait for the disk (rule 70)."""
+        """Return the offsets of the records that a request about these keys would read, and that are not in
+        the page cache (rule 70). Deciding a request reads records only to expire keys.
+        """
         if self.has_ended or self._clock.now_ms() < self.index.entries.next_expiry_ms:
             return []
         now_ms = self._now_ms()
@@ -268,6 +305,7 @@ class PartitionKeys:
         self._answer_or_park(client, reads)
 
     def _answer_or_park(self, client: Client, reads: Sequence[Read]) -> None:
+        """Answer the reads that can be answered now, and make the others wait."""
         now_ms = self._now_ms()
         index = self.index
         results = list[KeyResult]()
@@ -283,6 +321,7 @@ class PartitionKeys:
             self._hold(client, results, self._end_of(results), max(read.log_end for read in reads))
 
     def _park(self, read: Read, expires_in_ms: int | None) -> None:
+        """Make a read wait until its key changes, or expires in `expires_in_ms`."""
         try:
             read.client.park(read)
         except BrokerNotReady as error:
@@ -295,7 +334,7 @@ class PartitionKeys:
             read.timer = self._loop.call_later(seconds, self._retry_parked, [read.digest])
 
     def unpark(self, read: Read) -> None:
-        """Let a read wait no longer."""
+        """Remove a read from those that wait. This does not answer it."""
         others = self._waiting[read.digest]
         del others[read]
         if not others:
@@ -307,7 +346,8 @@ class PartitionKeys:
     def wake(self) -> None:
         """The high watermark has moved, or the index was dropped."""
         if self.index.changed or self.has_ended:
-            self._loop.call_soon(self._retry_changed)  # it may append, and the partition may be doing so
+            # Not within this call: retrying may append, and the partition may be in the middle of an append.
+            self._loop.call_soon(self._retry_changed)
         elif self._waiting:
             self.partition.watch(self)
 
@@ -319,6 +359,7 @@ class PartitionKeys:
             self.partition.watch(self)
 
     def _retry_parked(self, digests: Iterable[bytes]) -> None:
+        """Decide anew the reads that wait for these keys."""
         by_client: dict[Client, list[Read]] = {}
         for read in [read for digest in digests for read in self._waiting.get(digest, ())]:
             self.unpark(read)
@@ -326,7 +367,7 @@ class PartitionKeys:
         for client, reads in by_client.items():
             try:
                 self._ready()
-                if self.cold_offsets(read.key for read in reads):  # the client's next request waits for them
+                if self.cold_offsets(read.key for read in reads):  # the client's retry waits for the disk
                     raise BrokerNotReady(reason="the record of a key is not in memory")
                 self._answer_or_park(client, reads)
             except MillpondError as error:
@@ -335,7 +376,12 @@ class PartitionKeys:
     # --- writing ----------------------------------------------------------------------------------------
 
     def write(self, client: Client, first_id: int, its: Round, writes: Sequence[KeyWrite]) -> None:
-        """Decide a round of writes. Raises for all of them, with an unknown outcome if some were appended."""
+        """Decide a round of writes, append the accepted ones, and deliver the results once they are
+        committed.
+
+        An error that is raised applies to all writes of the round. Its outcome is unknown if some were
+        appended.
+        """
         log, rules = self._ready()
         partition = self.partition
         now_ms = self._now_ms()
@@ -376,7 +422,9 @@ class PartitionKeys:
             self._retry_changed()  # now, so that the commit answers the waiting readers too
 
     def _passes_to_owner(self, client: Client, result: KeyResult, write: KeyWrite) -> bool:
-        """Let the owner of jobs decide a conditional write that was refused because its key is protected."""
+        """Pass a conditional write that was refused because its key is protected to the owner of jobs, which
+        decides it (rule J9). Return whether it was passed.
+        """
         if self.overwriter is None or not isinstance(result.error, Forbidden):
             return False
         if write.if_version != self.index.entries.get(digest_of(write.key))[0]:
@@ -395,11 +443,14 @@ class PartitionKeys:
     # --- for the owner of jobs --------------------------------------------------------------------------
 
     def current_end(self) -> int:
-        """Return the end of the log, at which the index stands. Raises what a request would get."""
+        """Return the end of the log, all of which the index has applied. Raises what a request would get."""
         return self._ready()[0].log_end
 
     def committed(self, arrived_at: int) -> asyncio.Future[None]:
-        """Return when all is true that was decided since the log ended at `arrived_at`."""
+        """Return a future that is done once everything in the log is committed, and safe to tell (rule K2).
+
+        `arrived_at` is the log end at the arrival of the request.
+        """
         waiting = WaitingCaller(self._loop.create_future())
         self._when_true(waiting.settle, self._log_end, arrived_at)
         if self.index.changed:
@@ -421,6 +472,7 @@ class PartitionKeys:
             if self.index.changed and is_current(self.index, log):
                 self._retry_changed()
             return not self._is_cold
+        # This time is 0 while the cluster's time is in doubt, so that no search for expired keys begins.
         now_ms = self._clock.retention_ms()
         if expiring is None and self.index.entries.next_expiry_ms <= now_ms:
             expiring = expiring_keys(self.index, self.read_log, now_ms, self._is_cached)

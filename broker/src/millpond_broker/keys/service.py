@@ -1,4 +1,7 @@
-"""The key indexes of the partitions that are led here, and the task that builds them and expires keys."""
+"""The key indexes of the partitions that this broker leads, and the task that builds them and expires keys.
+
+`features` runs the task. `keys.stream` and `jobs.service` find a partition's index here.
+"""
 
 from __future__ import annotations
 
@@ -33,18 +36,20 @@ class Keys:
 
     def __init__(self, partitions: ReplicaManager, clock: ClusterClock) -> None:
         self.waiting = 0
-        """The weight of the reads that wait, on all streams."""
+        """How many reads wait, on all streams. A read with a long key counts several times."""
         self.on_index: Callable[[PartitionKeys], None] = lambda _: None
-        """Called for each index of a new leadership."""
+        """Called with each new `PartitionKeys`, as a leadership begins."""
         self._partitions = partitions
         self._clock = clock
         self._led: dict[Partition, PartitionKeys] = {}
-        # The code of the last error in the background, so that each is logged once.
+        # The code of each index's last error in the background, so that a repeated error is logged once.
         self._last_error_codes: dict[PartitionKeys, str] = {}
-        self._added = asyncio.Event()  # there is a new index, or one can go on
-        # Also of followers, which may lead next (rule K5).
+        self._added = asyncio.Event()  # set when there is a new index, or the disk has read what one needs
+        # For all replicas of topics with an index. Followers note arrivals too, since they may lead next
+        # (rule K5).
         self._arrivals: dict[Partition, Arrivals] = {}
         self._search_at = 0.0
+        """When `_note_arrivals` next searches all replicas for those of topics with an index."""
         partitions.on_key_index = self._add
 
     def _add(self, partition: Partition) -> None:
@@ -57,7 +62,10 @@ class Keys:
         self.on_index(self._led[partition])
 
     def find(self, topic_id: bytes, number: int) -> PartitionKeys:
-        """Raises as `ReplicaManager.find` and `Partition.leading`, and InvalidConfig without an index."""
+        """Return the keys of a partition that this broker leads.
+
+        Raises as `ReplicaManager.find` and `Partition.leading`, and InvalidConfig if the topic has no index.
+        """
         check_not_internal(topic_id)
         partition = self._partitions.find(topic_id, number)
         if partition.keys is None:
@@ -67,7 +75,9 @@ class Keys:
         return self._led[partition]
 
     async def run(self) -> None:
-        """Let the indexes work in turns, one step in each turn of the event loop, until cancelled."""
+        """Build the indexes and expire keys, until cancelled. The indexes take turns, and each step is
+        followed by a turn of the event loop.
+        """
         while True:
             self._added.clear()
             self._note_arrivals()
@@ -91,6 +101,7 @@ class Keys:
             arrivals.note(partition.high_watermark, self._clock.steady_ms())
 
     async def _step(self, keys: PartitionKeys) -> bool:
+        """Do one step of an index's background work, and return whether it has more to do now."""
         try:
             has_more = keys.work()
         except MillpondError as error:

@@ -2,6 +2,8 @@
 
 Values are read from the log only when their results are about to be sent, so a client that does not read
 takes no memory for them.
+
+`rpc.keys` passes the requests to a `KeySession`, and sends what `take` returns.
 """
 
 from __future__ import annotations
@@ -31,16 +33,17 @@ WAITS_MAX: Final = 200_000
 clients repeat them after a pause.
 """
 ANSWER_BYTES_MAX: Final = 16 << 20
-"""How much of the answers to commands about jobs may be unsent on one stream."""
+"""The most bytes of unsent answers to commands about jobs, on one stream."""
 _WAIT_BYTES: Final = 256
-"""A waiting read counts once more for so many bytes of its key."""
+"""A waiting read counts as one more read for every `_WAIT_BYTES` bytes of its key."""
 _MESSAGE_RESULTS_MAX: Final = 2000
+"""The most results in one response."""
 _MESSAGE_COST_BYTES: Final = 4 * STEP_BYTES
 """How much of the log is read for one response: a millisecond or two."""
 
 
 class Calls(NamedTuple):
-    """Names reads or writes for one partition, which have consecutive ids."""
+    """A group of `size` reads, writes or commands for one partition, whose ids count up from `first_id`."""
 
     topic_id: bytes
     partition: int
@@ -58,16 +61,20 @@ class KeySession:
         self.wake: Callable[[], None] = lambda: None
         self._keys = keys
         self._checks = checks
-        # Results by the partition that has their values, or None. They take turns, so that a reader of many
-        # keys holds up neither writes nor other partitions.
+        # The unsent results, by the partition from whose log their values must be read; under None if they
+        # need no read. The queues take turns, so that a reader of many keys holds up neither writes nor other
+        # partitions.
         self._results: dict[PartitionKeys | None, deque[KeyResult]] = {}
-        self._cold: set[PartitionKeys] = set()  # those of them whose next value is on its way from the disk
-        # The reads and writes whose results are not sent yet, including the waiting ones.
+        # The partitions in `_results` whose next value is being read from the disk.
+        self._cold: set[PartitionKeys] = set()
+        # The number of calls whose results are not sent yet, including the waiting reads.
         self._unanswered = 0
+        # The size of the unsent answers to commands about jobs.
         self._answer_bytes = 0
         self._waiting: dict[int, Read] = {}
         self._waiting_weight = 0
-        # The calls of the last message that await a check of their schemas, or records from the disk.
+        # The calls of the last request message that wait for a check of their schemas, or for records from
+        # the disk. `room` serves them in order.
         self._delayed: deque[Callable[[], Awaitable[None]]] = deque()
         self._has_room = asyncio.Event()
         self._is_pinged = False
@@ -77,7 +84,7 @@ class KeySession:
     # --- requests ---------------------------------------------------------------------------------------
 
     def read(self, calls: Calls, reads: Iterable[tuple[bytes, int | None]]) -> None:
-        """Read keys, each as soon as it has another version than the one beside it."""
+        """Read keys. Each comes with a version or None, and its read waits while the key has that version."""
         if not self._waiting.keys().isdisjoint(range(calls.first_id, calls.first_id + calls.size)):
             raise InvalidRequest(reason="a read has the id of one that waits")
         wanted = list(reads)
@@ -123,7 +130,7 @@ class KeySession:
         """Whether deciding about these keys would wait for the disk (rule 70)."""
         try:
             return bool(self._keys.find(calls.topic_id, calls.partition).cold_offsets(keys))
-        except MillpondError:  # `_serve` meets it too, and refuses the calls
+        except MillpondError:  # the error comes again in `_serve`, which refuses the calls
             return False
 
     async def _preload(self, calls: Calls, keys: Iterable[bytes]) -> None:
@@ -135,7 +142,11 @@ class KeySession:
             self.count_refusal(calls.topic_id, error)
 
     def command(self, calls: Calls, submit: Callable[[Callable[[KeyResult], None]], None]) -> None:
-        """Serve commands about jobs. `submit` gets what takes their results, and may raise for all."""
+        """Serve commands about jobs.
+
+        `submit` is called with the function that takes each result. An error that it raises applies to all
+        commands.
+        """
         try:
             self._unanswered += calls.size
             submit(self._deliver_answer)
@@ -144,7 +155,11 @@ class KeySession:
             self.refuse(calls, error)
 
     def _deliver_answer(self, result: KeyResult) -> None:
-        """An answer is not in the log. If too many are unsent, the client repeats its command."""
+        """Queue the answer to a command.
+
+        Unlike a key's value, an answer is not in the log, and takes memory until it is sent. So beyond
+        ANSWER_BYTES_MAX it is dropped, and the client is told to repeat its command.
+        """
         if self._answer_bytes >= ANSWER_BYTES_MAX:
             result = KeyResult(result.id, KeyOutcome.AGAIN)
         self._answer_bytes += len(result.value)
@@ -152,11 +167,11 @@ class KeySession:
         self.wake()
 
     def resolve(self, calls: Calls, its: Round) -> None:
-        """Report the results of a round once more."""
+        """Report the results of a round once more, for a client that has lost them (rule K4)."""
         self._serve(calls, lambda keys: keys.resolve(self, calls.first_id, its, calls.size))
 
     def _serve(self, calls: Calls, serve: Callable[[PartitionKeys], None]) -> MillpondError | None:
-        """Serve calls, or refuse them and return why."""
+        """Serve calls with their partition's keys. If that fails, refuse the calls and return the error."""
         if self._error is not None:
             return None  # the end of the stream tells the client
         try:
@@ -168,7 +183,11 @@ class KeySession:
         return None
 
     def refuse(self, calls: Calls, error: MillpondError) -> None:
-        """Answer reads or writes with an error. One that names records leaves the others to be sent again."""
+        """Answer reads or writes with an error.
+
+        If the error is an InvalidRecord that names positions, only those calls fail. The client is told to
+        send the others again.
+        """
         results = [KeyResult(calls.first_id, KeyOutcome.FAILED, more=calls.size - 1, error=error)]
         if isinstance(error, InvalidRecord) and (named := positions_in(error.positions or "")):
             each = [KeyResult(calls.first_id + at, KeyOutcome.AGAIN) for at in range(calls.size)]
@@ -177,7 +196,7 @@ class KeySession:
         self.deliver(None, results)
 
     def cancel(self, ids: Iterable[int]) -> None:
-        """Forget those of these reads that wait."""
+        """Drop those of these reads that wait, without an answer."""
         for read_id in ids:
             if (read := self._waiting.get(read_id)) is not None:
                 read.keys.unpark(read)
@@ -229,7 +248,9 @@ class KeySession:
             await self._has_room.wait()
 
     def end_of_input(self) -> None:
-        """The client sends no more: `take` returns None once all is answered that does not wait."""
+        """Note that the client sends no more. The stream `has_ended` once all calls but waiting reads are
+        answered.
+        """
         self._input_ended = True
         self.wake()
 
@@ -245,7 +266,9 @@ class KeySession:
 
     @property
     def has_response(self) -> bool:
-        """Whether `take` is due. Raises the error that ended the stream."""
+        """Whether there is a response to send, whose results `take` returns. Raises the error that ended the
+        stream.
+        """
         if self._error is not None:
             raise self._error
         return len(self._results) > len(self._cold) or self._is_pinged
@@ -260,6 +283,7 @@ class KeySession:
         taken: list[KeyResult] = []
         left_bytes = _MESSAGE_COST_BYTES
         while len(self._results) > len(self._cold) and left_bytes > 0 and len(taken) < _MESSAGE_RESULTS_MAX:
+            # Take the first queue that is not waiting for the disk. What is left of it goes to the back.
             keys = next(filterfalse(self._cold.__contains__, self._results))
             results = self._results.pop(keys)
             reader = None if keys is None else RecordReader(keys.read_log)
@@ -315,4 +339,5 @@ def _with_value(result: KeyResult, reader: RecordReader) -> KeyResult:
 
 
 def _compared_keys(writes: Sequence[KeyWrite]) -> Iterable[bytes]:
+    """Return the keys of the conditional writes."""
     return (write.key for write in writes if write.if_version is not None)

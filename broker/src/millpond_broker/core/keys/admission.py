@@ -1,4 +1,7 @@
-"""What a partition with a key index refuses, whoever writes to it (rule K6)."""
+"""Decides which batches a partition with a key index refuses, whoever writes to it (rule K6).
+
+`replication.partition` checks the batches of producers, and `keys.leader` the reads and writes of keys.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from millpond_broker.core.keys.index import KeyIndex, digest_of
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
 BATCH_RECORDS_MAX: Final = 1 << 15
-"""The most records of one batch, since the event loop indexes it at once."""
+"""The most records in one batch, since the event loop indexes a whole batch without a pause."""
 _POSITIONS_CHARACTERS_MAX: Final = 500
 
 
@@ -37,7 +40,8 @@ class KeyRules(NamedTuple):
         self, keys: Sequence[bytes], name: TopicPartition, is_exempt: Callable[[int], bool] = lambda _: False
     ) -> None:
         """Raise InvalidRecord if a key belongs to another partition, where readers would look for it.
-        `is_exempt` is asked about the position of each such key.
+
+        `is_exempt` gets the position of each such key in `keys`, and may allow it.
         """
         place = KEY_HASHES[self.key_hash]
         partitions = self.partitions
@@ -52,7 +56,7 @@ class KeyRules(NamedTuple):
             )
 
     def too_many(self, name: TopicPartition) -> TooManyKeys:
-        """Return the error for a key that has no room."""
+        """Return the error for a new key that would exceed `keys_max`."""
         return TooManyKeys(topic=name.topic, partition=name.partition, limit=self.keys_max)
 
     def check(self, batch: Batch, index: KeyIndex, name: TopicPartition) -> None:
@@ -68,10 +72,11 @@ class KeyRules(NamedTuple):
             index.jobs.is_protected(index.entries.get(digest_of(key))[0]) for key in keys
         ):
             raise owned_job_error()
-        # A key that came here before the topic had an index can still be deleted.
+        # A key that was written to the wrong partition before the topic had an index can still be deleted.
         self.check_placed(
             keys, name, lambda at: at in records.valueless and index.entries.get(digest_of(keys[at]))[0] > 0
         )
+        # The new keys are counted only if the batch could exceed the limit.
         if (room := self.keys_max - index.weight) < count:
             digests = {digest_of(key) for at, key in enumerate(keys) if at not in records.valueless}
             if sum(not index.entries.get(digest)[0] for digest in digests) > max(0, room):

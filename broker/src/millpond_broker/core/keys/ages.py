@@ -1,7 +1,10 @@
-"""How old the records of a log are at least, by a clock that never jumps (rule K5).
+"""A lower bound on the age of a log's records, by a clock that never jumps (rule K5).
 
-A record's expiry is a time of day on the clock that wrote it. Another broker's clock, or the same one after a
-jump, may reach that time too soon. But a record was written before this broker had it.
+A record's expiry is a wall-clock time, taken from the clock that wrote the record. Another broker's clock, or
+the same clock after a jump, may reach that time too soon. But a record is at least as old as the time for
+which this broker has had it, and that time can be measured on the *steady* clock, which never jumps.
+
+`keys.service` notes the `Arrivals`, and `keys.leader` asks `Ages` before it lets a key expire.
 """
 
 from __future__ import annotations
@@ -12,24 +15,35 @@ from typing import Final
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX
 
 DOUBT_MS: Final = 2 * SKEW_MS_MAX
-"""How far apart the times of two brokers can be (rule 45). So long after its expiry, a key has expired."""
+"""How far apart the times of two brokers can be (rule 45). This long after its expiry time, a key has expired
+by every broker's clock.
+"""
 JUMP_MS: Final = 5
-"""A wall clock that gains more than this on the steady one has jumped. Less may come from rounding."""
+"""A wall clock that gains more than this on the steady clock has jumped. A smaller gain may come from
+rounding.
+"""
 MARKS_MAX: Final = 512
-"""The most marks of a log. They reach back for hours, beyond which `DOUBT_MS` is the closer bound."""
+"""The most marks in one `Arrivals`. They reach back for hours. For older records, `DOUBT_MS` is the closer
+bound.
+"""
 _PRECISION: Final = 64
-"""A mark is dropped if the next is closer than this part of its age. Records seem up to 5 % younger."""
+"""When the marks are thinned out, a mark is dropped if the next one follows within 1/64 of its age. Records
+then seem up to 5 % younger than they are.
+"""
 
 
 class Arrivals:
-    """When a replica had which records. All times are of the steady clock."""
+    """Remembers since when a replica has had each record. All times are of the steady clock."""
 
     def __init__(self) -> None:
-        # An end of the log, and a time at which it was committed. Both increase.
+        # Each mark is a high watermark, and the time at which it was first noted. Both increase.
         self._marks: list[tuple[int, int]] = []
 
     def note(self, end: int, now_ms: int) -> None:
-        """Note the high watermark. If it has gone back, other records may get the offsets from there on."""
+        """Note the current high watermark.
+
+        If it has gone back, the marks beyond it are dropped: other records may get those offsets.
+        """
         marks = self._marks
         while marks and marks[-1][0] > end:
             marks.pop()
@@ -43,25 +57,36 @@ class Arrivals:
             self._marks = kept[: MARKS_MAX * 7 // 8][::-1]
 
     def had_at(self, version: int, latest_ms: int) -> int:
-        """Return the earliest known time at which this version existed, which it did at `latest_ms`."""
+        """Return the earliest time at which this version is known to have existed. The caller knows that it
+        existed at `latest_ms`.
+        """
         at = bisect_left(self._marks, (version,))
         return min(latest_ms, self._marks[at][1]) if at < len(self._marks) else latest_ms
 
 
 class Ages:
-    """Decides for one leadership whether keys whose time of day has come have also lived their time."""
+    """Decides whether a key whose expiry time has come has also lived for its time to live. One for each
+    leadership.
+
+    Only *foreign* records need that check: those that may have been stamped by another clock than this
+    leader's present one.
+    """
 
     def __init__(self, arrivals: Arrivals, foreign_end: int, steady_ms: int) -> None:
-        """`foreign_end`: the records before this offset may be stamped by other clocks."""
+        """`foreign_end`: the records before this offset are foreign. `steady_ms`: the present time."""
         self._arrivals = arrivals
         self._foreign_end = foreign_end
         self._since_ms = steady_ms
-        # The least that the wall clock has been ahead of the steady one since then.
+        """A steady time at which all foreign records existed."""
+        # The least that the wall clock has been ahead of the steady clock since the last jump.
         self._lead_ms: int | None = None
 
     def read_clocks(self, before_ms: int, now_ms: int, after_ms: int, log_end: int) -> None:
-        """Take the time of day between two steady times, so that a pause is not taken for a jump. After a
-        jump ahead, it is another clock than the one that has stamped the log.
+        """Notice a jump of the wall clock. `now_ms` was read from it between the steady times `before_ms` and
+        `after_ms`, so that a pause of the process is not taken for a jump.
+
+        After a jump ahead, all records up to `log_end` are foreign: the clock is no longer the one that has
+        stamped them.
         """
         if self._lead_ms is not None and now_ms - after_ms > self._lead_ms + JUMP_MS:
             self._foreign_end = log_end
@@ -71,16 +96,21 @@ class Ages:
             self._lead_ms = now_ms - before_ms
 
     def note_foreign(self, end: int, steady_ms: int) -> None:
-        """Note that other clocks have stamped the records before this offset, which existed at this time."""
+        """Note that the records before `end` are foreign, and existed at `steady_ms`."""
         if end > self._foreign_end:
             self._foreign_end = end
             self._since_ms = steady_ms
 
     def is_in_doubt(self, version: int, expires_ms: int, now_ms: int) -> bool:
-        """Whether the time of day alone does not show that this version has expired."""
+        """Whether this version may not have expired although its time has come: it is foreign, and its expiry
+        is less than DOUBT_MS ago.
+        """
         return version <= self._foreign_end and now_ms < expires_ms + DOUBT_MS
 
     def left_ms(self, version: int, written_ms: int, expires_ms: int, now_ms: int, steady_ms: int) -> int:
-        """Return how much longer a version in doubt has to stay, given the two times in its record."""
+        """Return how much longer a version that `is_in_doubt` has to stay; 0 or less if it has expired.
+
+        `written_ms` and `expires_ms` are from its record. Their difference is the time to live.
+        """
         age_ms = steady_ms - self._arrivals.had_at(version, self._since_ms)
         return min(expires_ms - written_ms - age_ms, expires_ms + DOUBT_MS - now_ms)

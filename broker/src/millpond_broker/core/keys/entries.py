@@ -1,8 +1,10 @@
 """The hash table of a key index: 32 bytes for each key, however long the key is.
 
-A bucket is a `bytearray` of entries, which `find` searches in C. The table grows by splitting one bucket at a
-time (linear hashing), so no insertion waits for the whole table to be copied. Python's own hash chooses the
-bucket. Its secret differs in each process, so nobody can choose keys that crowd into one.
+A bucket is a `bytearray` of entries, which `bytearray.find` searches in C. The table grows by splitting one
+bucket at a time (linear hashing), so no insertion waits for the whole table to be copied. Python's own hash
+chooses the bucket. Its secret differs in each process, so nobody can choose keys that crowd into one bucket.
+
+`core.keys.index` owns the table.
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ class KeyEntries:
         """Return the number of a digest's bucket, and the position of its entry there, or -1."""
         number = hash(digest) & self._mask
         if number >= len(self._buckets):
+            # That bucket has not been split off yet.
             number &= self._mask >> 1
         bucket = self._buckets[number]
         at = bucket.find(digest)
@@ -74,6 +77,7 @@ class KeyEntries:
             self.count -= 1
 
     def _split(self) -> None:
+        """Add one bucket, and move into it the entries of an older bucket that now belong there."""
         new = len(self._buckets)
         if new > self._mask:
             self._mask = 2 * self._mask + 1

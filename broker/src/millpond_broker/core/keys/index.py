@@ -1,9 +1,10 @@
 """The key index of one log: the version and the expiry of each key, as of the end of the log (rule K1).
 
-It is derived from the batches in order, and never stored. Values stay in the log. Records of open
+The index is derived from the batches in order, and never stored. Values stay in the log. Records of open
 transactions wait beside the index until their markers come, and *lock* their keys meanwhile.
 
-Applying batches is work in steps, so that the owner decides how long it does nothing else.
+Batches are applied in short steps, so that the caller decides when to yield to other work. `storage.keys`
+feeds the index from the log. `keys.leader` and `millpond.embedded.keys` answer requests from it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from millpond_broker.core.transactions.log import LogTransactions, Transaction, 
 STEP_RECORDS: Final = 256
 """The records of one step, which takes about a millisecond."""
 _BATCH_RECORDS: Final = 8
-"""A batch takes as long as this many records, besides its own."""
+"""The fixed cost of applying a batch, counted in records."""
 _LOCKED_WEIGHT: Final = 8
 """A key in an open transaction takes the memory of this many others."""
 _DELETED: Final = -1
@@ -36,7 +37,9 @@ _MARK: Final = MARK.encode()
 _EXPIRY_DIGITS_MAX: Final = 18
 
 _Change = tuple[bytes, int, int, bytes | None]
-"""The digest of a record's key, its version, its expiry, and its mark if the owner of jobs has written it."""
+"""What one record changes: the digest of its key, its version, its expiry, and its `MARK` header. Only
+records that the owner of jobs has written have that header.
+"""
 
 
 Changes = Sequence[tuple[bytes, int | None]]
@@ -44,32 +47,40 @@ Changes = Sequence[tuple[bytes, int | None]]
 
 
 def digest_of(key: bytes) -> bytes:
-    """Return what stands for a key in the index. No two keys with the same digest are known."""
+    """Return the hash that stands for a key in the index. It is long enough that collisions are not
+    handled.
+    """
     return blake2b(key, digest_size=DIGEST_BYTES).digest()
 
 
 class KeyIndex:
-    """The index of the log up to `end`. It says nothing valid while it `is_busy`."""
+    """The index of a log up to `end`. Its answers are not valid while it `is_busy`."""
 
     def __init__(self, log_start: int) -> None:
         self.end = log_start
         """All batches below this offset are applied."""
         self.deleted_end = 0
-        """The end of the latest tombstone. That a key is absent is certain once this is committed."""
+        """The offset after the latest tombstone. That a key is absent is certain once the log is committed up
+        to here.
+        """
         self.entries: Final = KeyEntries()
         self.jobs: Final = JobIndex()
         """The marks of the current records, in an app's state topic (rule J1)."""
         self.watched: Collection[bytes] = ()
         """The digests whose changes are noted in `changed`."""
         self.changed: dict[bytes, None] = {}
-        """Watched keys that were written, locked or unlocked. The owner empties it."""
-        # The records of each open transaction that no later record has replaced: version and expiry.
+        """The digests of watched keys that were written, or unlocked by an abort. The watcher empties it."""
+        # For each open transaction, the version and expiry of its records, by digest. A record that a later
+        # one has replaced is left out.
         self._undecided: dict[Transaction, dict[bytes, tuple[int, int]]] = {}
         self._steps: Iterator[None] | None = None
+        """The unfinished work on the batches that `feed` got, or None."""
 
     @property
     def weight(self) -> int:
-        """What counts against `keys_max`."""
+        """The size of the index as it counts against `keys_max`. Keys in open transactions count several
+        times.
+        """
         return self.entries.count + _LOCKED_WEIGHT * sum(map(len, self._undecided.values()))
 
     def is_locked(self, digest: bytes) -> bool:
@@ -77,8 +88,9 @@ class KeyIndex:
         return bool(self._undecided) and any(digest in records for records in self._undecided.values())
 
     def expired_among(self, keys: Iterable[bytes], now_ms: int) -> list[bytes]:
-        """Return the keys that are due for a tombstone (rule K5). Locked ones are not: it would replace the
-        record of their transaction.
+        """Return those of the keys that are due for a tombstone (rule K5).
+
+        A locked key is never due, because the tombstone would replace the record of its transaction.
         """
         if now_ms < self.entries.next_expiry_ms:
             return []
@@ -90,7 +102,7 @@ class KeyIndex:
 
     @property
     def is_busy(self) -> bool:
-        """Whether batches that it was fed are not fully applied."""
+        """Whether `work` has yet to apply some of the batches that `feed` got."""
         return self._steps is not None
 
     def feed(self, batches: Sequence[Batch], transactions: LogTransactions) -> None:
@@ -99,7 +111,10 @@ class KeyIndex:
         self._steps = self._apply(batches, transactions)
 
     def apply_known(self, changes: Changes, offset: int, timestamp_ms: int) -> None:
-        """Apply the batch at `offset`, which follows `end`. It has no marks, and is in no transaction."""
+        """Apply the batch at `offset` from its known `changes`, without decoding it.
+
+        The batch must follow `end`, have no `MARK` header, and be in no transaction.
+        """
         assert self._steps is None, "batches are applied in order"
         for version, (key, expires_ms) in enumerate(changes, offset + 1):
             self._change(digest_of(key), version, _DELETED if expires_ms is None else expires_ms, None)
@@ -112,6 +127,7 @@ class KeyIndex:
             self._steps = None
 
     def _apply(self, batches: Sequence[Batch], transactions: LogTransactions) -> Iterator[None]:
+        """Apply batches, and yield after each step."""
         done = 0
         for batch in batches:
             header = batch.header
@@ -138,6 +154,9 @@ class KeyIndex:
             self.jobs.latest_ms = max(self.jobs.latest_ms, header.max_timestamp)
 
     def _changes_at_marker(self, header: BatchHeader) -> Iterator[_Change]:
+        """End a transaction, and return the changes that take effect: its records at a commit, none at an
+        abort.
+        """
         records = self._undecided.pop(Transaction(header.producer_id, header.producer_epoch), {})
         if is_commit_marker(header):
             return ((digest, *record, None) for digest, record in records.items())
@@ -145,6 +164,9 @@ class KeyIndex:
         return iter(())
 
     def _change(self, digest: bytes, version: int, expires_ms: int, header: bytes | None) -> None:
+        """Apply one record that counts: it is in no transaction, or in a committed one. `header` is its
+        `MARK`.
+        """
         if self.jobs.is_used and (replaced := self.entries.get(digest)[0]):
             self.jobs.remove(replaced)
         if header is not None and expires_ms != _DELETED and (mark := mark_in(header)) is not None:
@@ -156,14 +178,16 @@ class KeyIndex:
             self.entries.put(digest, version, expires_ms)
         for records in self._undecided.values():
             if digest in records and records[digest][0] < version:
-                del records[digest]  # it is replaced, whatever becomes of its transaction
+                del records[digest]  # this record replaces it, whether or not its transaction commits
         if digest in self.watched:
             self.changed[digest] = None
 
 
 def _changes_of(batch: Batch) -> Iterator[_Change]:
-    """Yield the changes in a batch. What was written before the topic had an index may be unreadable or
-    without a key; no table has such records.
+    """Yield the changes in a batch.
+
+    Unreadable batches and records without a key are skipped. They can only have been written before the topic
+    had an index, and no table has such records.
     """
     try:
         records = Slices(batch)

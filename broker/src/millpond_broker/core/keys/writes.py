@@ -1,8 +1,11 @@
 """Decides conditional writes against the index, and makes their batches (rules K3 to K5).
 
-The writes of a round that succeed are appended as *runs*: batches of writes that were next to each other in
-the round. The sequence number of a batch is its round and its position there. So the producer state of any
-replica tells which writes of a writer's latest round are in the log, even after compaction has removed them.
+A client sends its writes for a partition in numbered *rounds*. The writes of a round that succeed are
+appended as *runs*: batches of writes that were next to each other in the round. The sequence number of a
+batch encodes its round, and the position of its first write there. So the producer state of any replica tells
+which writes of a writer's latest round are in the log, even after compaction has removed them.
+
+`keys.leader` and `millpond.embedded.keys` call this module.
 """
 
 from __future__ import annotations
@@ -24,10 +27,13 @@ from millpond_broker.core.keys.index import Changes, KeyIndex, digest_of
 from millpond_broker.core.storage.producer_state import BATCHES_REMEMBERED, Producers
 
 RUNS_MAX: Final = BATCHES_REMEMBERED - 1
-"""The runs of one round. A partition remembers these and the fence."""
+"""The most runs in one round. A partition's producer state must remember all of them, and the fence."""
 _ROUND_SEQUENCES: Final = 1024
+"""How many sequence numbers each round has."""
 _FENCE: Final = _ROUND_SEQUENCES - 1
-"""The position of the empty batch that ends a round whose results were lost."""
+"""The position in a round of its *fence*: the empty batch that ends a round whose results were lost
+(rule K4).
+"""
 _ROW_BYTES: Final = 64
 """The most that a write takes in a batch besides its key and value: lengths, and the header of its expiry."""
 _TOMBSTONES_BYTES_MAX: Final = 256 << 10
@@ -40,13 +46,13 @@ class Decision(NamedTuple):
     """What becomes of some writes."""
 
     runs: list[range]
-    """The positions of the writes to append."""
+    """The runs to append, each as a range of positions among the writes."""
     others: list[KeyResult]
     """The results of all other writes, without values. Their ids are their positions plus `first_id`."""
 
 
 def current(result_id: int, outcome: KeyOutcome, entry: tuple[int, int]) -> KeyResult:
-    """Return the result that describes a key by its entry, still without the value."""
+    """Return a result with the version and the expiry in a key's `entry`, still without the value."""
     version, expires_ms = entry
     return KeyResult(result_id, outcome, version, 0 if expires_ms == NEVER else max(1, expires_ms))
 
@@ -61,15 +67,17 @@ def decide(
     record_bytes_max: int = BODY_BYTES_MAX,
     bytes_max: int = BODY_BYTES_MAX,
 ) -> Decision:
-    """Decide writes in order, as if each accepted one were appended at once. Expired keys among them must
-    have their tombstones already. At least the first write is decided. The accepted ones take up to
-    `bytes_max` together, unless there is only one.
+    """Decide writes in order, as if each accepted one were appended at once.
+
+    The caller must have appended the tombstones of the expired keys among them. The accepted writes take up
+    to `bytes_max` together, unless there is only one. A write that does not fit gets the outcome AGAIN, and
+    goes into the next round. The first write never does.
     """
     runs: list[range] = []
     others: list[KeyResult] = []
-    # Whether each key that an accepted write names exists afterwards.
+    # For each key that an accepted write names: whether the key exists afterwards.
     accepted: dict[bytes, bool] = {}
-    # The keys with a write that goes into the next round. Their later writes must not pass it.
+    # The keys with a write that goes into the next round. Their later writes must not overtake it.
     deferred: set[bytes] = set()
     room = keys_max - index.weight
     for position, (key, value, if_version_alone, _, after_write) in enumerate(writes):
@@ -77,6 +85,7 @@ def decide(
         result_id = first_id + position
         entry = index.entries.get(digest)
         is_repeated = digest in accepted
+        # How the write changes the number of keys: 1, 0 or -1.
         added = (value is not None) - accepted.get(digest, entry[0] > 0)
         continues = bool(runs) and runs[-1].stop == position
         if_version = after_write if continues and after_write is not None else if_version_alone
@@ -84,11 +93,14 @@ def decide(
         if size_bytes > record_bytes_max:
             too_large = RecordTooLarge(size_bytes=size_bytes, limit_bytes=record_bytes_max)
             others.append(KeyResult(result_id, KeyOutcome.FAILED, error=too_large))
+        # Only the owner of jobs may replace a protected record (rule J9).
         elif if_version == OWNED_VERSION or (
             if_version in (None, entry[0]) and index.jobs.is_protected(entry[0])
         ):
             others.append(KeyResult(result_id, KeyOutcome.FAILED, error=owned_job_error()))
-        elif digest in deferred or (if_version is not None and is_repeated):  # the version is not known yet
+        # The write waits behind a deferred write of its key, or its condition needs the version of a write
+        # that has no offset yet.
+        elif digest in deferred or (if_version is not None and is_repeated):
             deferred.add(digest)
             others.append(KeyResult(result_id, KeyOutcome.AGAIN))
         elif if_version is not None and index.is_locked(digest):
@@ -119,7 +131,7 @@ def batch_of(writes: Sequence[KeyWrite], now_ms: int, producer: Producer = ANONY
 
 
 def changes_of(writes: Sequence[KeyWrite], now_ms: int) -> Changes:
-    """Return what the index would find in their `batch_of`."""
+    """Return the changes that the index would read from `batch_of(writes, now_ms)`."""
     changes: list[tuple[bytes, int | None]] = []
     for write in writes:
         expires_ms = now_ms + write.ttl_ms if write.ttl_ms else NEVER
@@ -128,7 +140,9 @@ def changes_of(writes: Sequence[KeyWrite], now_ms: int) -> Changes:
 
 
 def tombstones(keys: Sequence[bytes], now_ms: int, bytes_max: int = BODY_BYTES_MAX) -> Iterator[Batch]:
-    """Yield the batches that delete these keys. One with several keys takes up to `bytes_max`."""
+    """Yield the batches that delete these keys. A batch takes up to `bytes_max`, unless it has only one
+    key.
+    """
     taken: list[bytes] = []
     size_bytes = 0
     bytes_max = min(bytes_max, _TOMBSTONES_BYTES_MAX)
@@ -154,23 +168,31 @@ class Round(NamedTuple):
         return Producer(self.writer_id, 0, self.number * _ROUND_SEQUENCES + position)
 
     def _latest_sequence(self, producers: Producers) -> int:
-        """The writer's latest sequence number in the log, counted from the beginning of this round."""
+        """Return the writer's latest sequence number in the log, counted from the beginning of this round. It
+        is negative if the log has nothing of this round or a later one.
+        """
         state = producers.get(self.writer_id)
         return -1 if state is None else state.batches[-1].last_sequence - self.producer(0).base_sequence
 
     def has_begun(self, producers: Producers) -> bool:
-        """Whether the log has a batch of this round or a later one. The round's writes are too late then."""
+        """Whether the log has a batch of this round or a later one. If so, the round's writes must be
+        refused.
+        """
         return self._latest_sequence(producers) >= 0
 
     def fence(self, producers: Producers) -> Batch | None:
-        """Return the empty batch after which nothing of this round is written, unless the log has it."""
+        """Return the round's fence: the empty batch after which nothing of this round is written. None if the
+        log already has the fence, or a later round.
+        """
         if self._latest_sequence(producers) >= _FENCE:
             return None
         header = BatchHeader(0, 0, -1, 0, 0, 0, 0, 0, 0, *self.producer(_FENCE), 0)
         return rewritten(header, DecodedBatch([], None, None, [], []), Codec.NONE)
 
     def results(self, producers: Producers, first_id: int, count: int) -> Iterator[KeyResult]:
-        """Yield what became of the `count` writes of this round, which has its fence."""
+        """Yield what became of the `count` writes of this round: WRITTEN for those in the log, AGAIN for the
+        others. The log must have the round's fence.
+        """
         state = producers.get(self.writer_id)
         first = self.producer(0).base_sequence
         position = 0
