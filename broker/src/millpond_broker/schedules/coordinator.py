@@ -1,4 +1,10 @@
-"""The coordinators of scheduled messages, and the broker's entry point to them (rules S1 and S2)."""
+"""The coordinators of scheduled messages, and the broker's entry point to them (rules S1 and S2).
+
+A `ScheduleCoordinator` serves the requests for one partition of `__scheduled`. It stores the messages with
+`schedules.log`, and `schedules.dispatcher` produces them when they are due.
+
+`features` runs `Schedules`, and `rpc.schedules` passes clients' requests to it.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +78,9 @@ SCAN_BYTES_MAX: Final = 8 << 20
 """The most messages, and bytes of them, that one step of a scan reads."""
 
 Position = tuple[int, ...]
-"""Orders all scheduled messages: due time, partition of `__scheduled`, target and number."""
+"""A place in the order of all scheduled messages, at which a scan goes on: due time, partition of
+`__scheduled`, target and number.
+"""
 
 CLOCK_POLL_SECONDS: Final = 1.0
 
@@ -136,6 +144,7 @@ class ScheduleCoordinator:
             self.host.produced = produced
         self._number = partition.name.partition
         self._released_to = 0
+        """The log end after the latest release of a committed transaction's batch."""
         self._metadata = metadata
         self._clock = clock
         self._dispatcher = Dispatcher(
@@ -169,12 +178,14 @@ class ScheduleCoordinator:
                 await self.host.wait_for_change()
 
     async def _apply_committed_batches(self) -> None:
-        """Apply what committed transactions have staged (rule S4). Every request waits for this, so that it
-        sees earlier commits. Raises as `MachineHost.serve`.
+        """Release the batches that committed transactions have staged (rule S4). Raises as
+        `MachineHost.serve`.
+
+        Every request calls this first, so that it sees the effects of earlier commits.
         """
         while self._machine.staged and (found := self.host.next_committed()) is not None:
             transaction, offset = found
-            # During a wait, another request may release the batch.
+            # While this task waits for the disk, another request may release the batch.
             if await self.host.preload_for_release([offset]) and self.host.next_committed() != found:
                 continue
             records = self.host.staged_records(offset)
@@ -209,9 +220,13 @@ class ScheduleCoordinator:
         return Schedule([self._merge_declaration(each, now_ms) if each.cron else each for each in messages])
 
     async def _watch_clock(self) -> None:
-        """Correct cron schedules after the clock is set back. A clock that was ahead, maybe the previous
-        leader's, has chosen next runs that are too late by as much.
+        """Correct cron schedules at the start of the leadership, and whenever the clock is set back, until
+        cancelled.
+
+        A clock that was ahead, perhaps the previous leader's, has chosen next runs that are too late by as
+        much.
         """
+        # Infinite, so that the first round checks all schedules.
         latest_ms = math.inf
         while True:
             now_ms = self._clock.now_ms()
@@ -282,12 +297,19 @@ class ScheduleCoordinator:
         return self._scheduled_ids(messages, found)
 
     def _check_space(self, messages: Sequence[NewMessage]) -> None:
-        """A worker declares its periodic tasks at its start, and has to start on a full disk too."""
+        """Raise StorageFull if the disk has no room for these messages (rule 73).
+
+        Cron schedules count as follow-ups, and not as new work: a worker declares its periodic tasks at its
+        start, and has to start on a full disk too.
+        """
         continues_work = any(each.cron or is_follow_up(each.value) for each in messages)
         size_bytes = sum(len(each.value or b"") for each in messages)
         self.host.partition.check_space(size_bytes, "follow-ups" if continues_work else "new work")
 
     async def _stage_cancellation(self, producer: Producer, named: NewMessage, guard: Guard) -> ScheduledId:
+        """Stage the cancellation of a message. The result's `replaced` says whether the message exists
+        now.
+        """
         is_there = self._find_by_id(named.topic_id, named.id) is not None
         if await self.host.find_earlier_attempt(producer, 1) is None:
             owner = self._checked_owner(self._find_by_id(named.topic_id, named.id), guard) or named.owner
@@ -307,6 +329,9 @@ class ScheduleCoordinator:
         ]
 
     def _accept_messages(self, messages: Sequence[NewMessage], guard: Guard) -> list[Message]:
+        """Validate new messages, and return them as they are to be stored. Raises RefusedMessage and
+        BrokerNotReady.
+        """
         if not self._machine.has_room:
             raise BrokerNotReady(reason="this broker has seen too many topics since it became the leader")
         now_ms = self._clock.now_ms()
@@ -368,7 +393,8 @@ class ScheduleCoordinator:
             message = message.after(before.last_run_ms)
         if before.due_ms <= now_ms:
             return message._replace(due_ms=before.due_ms)
-        # That run was produced while this was staged, or by a leader whose clock was ahead.
+        # The declared run has already been produced: while this declaration was staged, or by a leader whose
+        # clock was ahead.
         if message.due_ms <= before.last_run_ms:
             with suppress(InvalidRequest):  # this broker does not know the message's time zone
                 return message._replace(
@@ -377,8 +403,10 @@ class ScheduleCoordinator:
         return message
 
     async def cancel(self, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None) -> bool:
-        """Cancel a message, and return whether there was one. For a `repeated` request, an earlier
-        cancellation counts too. Raises Forbidden, and as `MachineHost.ask`.
+        """Cancel a message, and return whether there was one. Raises Forbidden, and as `MachineHost.ask`.
+
+        `repeated`: the client retries after a lost response. A recent cancellation of the message then counts
+        too.
         """
         await self._preload(topic_id, message_id)
         await self._apply_committed_batches()
@@ -396,7 +424,9 @@ class ScheduleCoordinator:
         return False
 
     async def _preload_replaced(self, messages: Sequence[NewMessage], guard: Guard) -> None:
-        """As `_preload`, for the messages that are read before these take their place."""
+        """As `_preload`, for the stored messages that these replace or cancel, where those will have to be
+        read.
+        """
         for new in messages:
             if new.id and (new.cron or new.is_cancellation or guard is not None):
                 await self._preload(new.topic_id, new.id)
@@ -416,7 +446,11 @@ class ScheduleCoordinator:
         return self._machine.find_by_number(topic_id, made.due_ms, made.number)
 
     async def find(self, topic_id: bytes, message_id: str) -> Listed | None:
-        """Return a message; None only if it was cancelled, is in its topic, or never was (rule Q14)."""
+        """Return the waiting message with this id (rule Q14).
+
+        None means that it was cancelled, is in its topic, or never existed. If an open batch may have the
+        message, this waits until that batch is closed.
+        """
         await self._preload(topic_id, message_id)
         await self.host.partition.confirm_leadership()
         await self._apply_committed_batches()
@@ -454,7 +488,9 @@ class ScheduleCoordinator:
         return found
 
     async def listed(self, entry: Entry) -> Listed | None:
-        """Read a message. None: it was produced or cancelled meanwhile, or is not durable yet."""
+        """Read a message for a listing. Return None if it was produced or cancelled meanwhile, or is not
+        durable yet.
+        """
         await self.host.partition.preloader.wait(entry.offset)
         self.host.check_serving()
         offset = self._machine.pending.find(entry.when, entry.number)
@@ -474,6 +510,8 @@ class ScheduleCoordinator:
         if partition == self._number:
             start = instant(due_ms, target), number + 1
         else:
+            # At the position's due time, the messages of lower partitions come before it, and those of higher
+            # ones after it.
             start = instant(due_ms + (self._number < partition), 0), 0
         pending = self._machine.pending
         targets = self._machine.targets
@@ -591,7 +629,8 @@ class Schedules:
             )
         found: dict[Position, Listed] = {}
         room = SCAN_BYTES_MAX
-        while True:  # until a message is found, since a position is all that tells where to go on
+        # Go on until a message is found: the client can only continue from the position of a message.
+        while True:
             entries = {
                 position: (coordinator, entry)
                 for coordinator in self._coordinators.here(partitions)

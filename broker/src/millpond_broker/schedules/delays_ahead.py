@@ -1,4 +1,10 @@
-"""Produces delayed messages that a clock has stored while it was ahead, once they have waited (rule S5)."""
+"""Ends delays that began while the clock was ahead, once they have lasted their own length (rule S5).
+
+Such a message has a due time that is too late by as much as the clock was ahead. This module finds these
+messages in the log, and replaces each by one that is due at once when its delay has really passed.
+
+Each coordinator in `schedules.coordinator` runs one `DelaysAhead`.
+"""
 
 from __future__ import annotations
 
@@ -25,29 +31,36 @@ SEARCH_MS: Final = 3_600_000
 
 class _Delayed(NamedTuple):
     ends_after_ms: int
-    """When its wait ends, counted from the correction of the clock."""
+    """When the message's delay ends, counted from the correction of the clock."""
     due_ms: int
     number: int
     topic_id: bytes
 
 
 class DelaysAhead:
-    """`run` is its task. `on_due` is told the time at which it has made messages due."""
+    """Ends the delays of one coordinator. `run` is its task.
+
+    `on_due` is called with the due time of each message that it makes due.
+    """
 
     def __init__(self, log: ScheduledLog, clock: Clock, on_due: Callable[[int], None]) -> None:
         self._log = log
         self._clock = clock
         self._on_due = on_due
         self._found: list[_Delayed] = []
-        """The first that is due is the last."""
+        """The messages that the last search has found, the latest first, so that the next one is popped from
+        the end.
+        """
         self._searched_to_ms = 0
+        """Up to when `_found` is complete, counted from the correction of the clock."""
 
     async def run(self) -> None:
         correction = LastCorrection()
         restored_ahead = 0
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            if restored_ahead != self._log.restored_ahead:  # their waits may have begun only now
+            # The delays of restored messages may have begun only now, so the count begins anew.
+            if restored_ahead != self._log.restored_ahead:
                 restored_ahead = self._log.restored_ahead
                 correction = LastCorrection()
                 self._found = []
@@ -56,6 +69,7 @@ class DelaysAhead:
                 self._log.latest_ms, self._clock.now_ms(), self._clock.monotonic()
             )
             if waited_ms is None:
+                # No stored time is ahead of the clock, or the clock has just been set back again.
                 self._found = []
                 self._searched_to_ms = 0
                 continue
@@ -67,6 +81,7 @@ class DelaysAhead:
                     self._found.pop()
 
     async def _search(self, waited_ms: int) -> None:
+        """Read the whole log, and fill `_found` with the delays that end within SEARCH_MS."""
         found: list[_Delayed] = []
         offset: int | None = 0
         now_ms = self._clock.now_ms()
@@ -110,6 +125,7 @@ def with_start_of_delay(message: Message, new: NewMessage, now_ms: int) -> Messa
 
 
 def _wait_left_ms(message: Message, now_ms: int, waited_ms: int) -> int | None:
+    """Return how much longer a message has to wait, or None if its stored due time is right."""
     may_have_delay = not message.cron and bool(message.id or message.delayed_at_ms)
     if not may_have_delay or message.due_ms <= now_ms:
         return None

@@ -1,6 +1,8 @@
 """Finds the scheduled messages that are due, and starts the writers that produce them.
 
 Each target has its own `TargetWriter`, so that a target that cannot accept its messages blocks no other.
+
+Each coordinator in `schedules.coordinator` runs one `Dispatcher`.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from millpond_broker.schedules.throttle import BacklogThrottle
 from millpond_broker.system import Clock
 
 TICK_MS: Final = 100
-"""Messages are produced at multiples of this, so that all coordinators send theirs together."""
+"""Messages are produced at multiples of this time, so that all coordinators send theirs together."""
 POLL_SECONDS_MAX: Final = 1.0
 """The longest time between two readings of the clock, which may jump."""
 MARK_DUE_MESSAGES: Final = 2000
@@ -80,6 +82,8 @@ class Dispatcher:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await self._collect_due()
+                # Once in POLL_SECONDS_MAX, writers also do what can wait: they close the batches that have
+                # arrived, and retry the keys that had no room.
                 is_idle = self._clock.monotonic() - tidied_at >= POLL_SECONDS_MAX
                 tidied_at = self._clock.monotonic() if is_idle else tidied_at
                 for each in self._writers.values() if is_idle else ():
@@ -95,7 +99,9 @@ class Dispatcher:
                 await self._wait_for_next_check()
 
     async def _collect_due(self) -> None:
-        """Find all messages that are due. For a few messages the throttle's lock is not needed."""
+        """Mark all messages whose time has come as due. Beyond the first few, this takes the throttle's lock
+        for each step.
+        """
         pending = self._log.messages.pending
         total = 0
         while found := pending.mark_due(self._clock.now_ms(), TOGETHER_MESSAGES):
@@ -119,7 +125,7 @@ class Dispatcher:
         )
 
     async def _wait_for_next_check(self) -> None:
-        """Wait for the next tick at which a message is due, or for a second."""
+        """Wait for the next tick at which a message is due, but only about POLL_SECONDS_MAX at most."""
         while True:
             now_ms = self._clock.now_ms()
             first = self._log.messages.pending.later.first()

@@ -2,6 +2,9 @@
 
 The log is read once when this broker takes over; after that, a message is read when it is produced. To trim
 the start of the log, its live records are first appended again (rules H7 and S2).
+
+`schedules.coordinator` makes a `ScheduledLog` for each leadership, and shares it with its dispatcher and
+writers.
 """
 
 from __future__ import annotations
@@ -49,7 +52,9 @@ DEAD_BYTES: Final = 1 << 20
 TRIM_BYTES: Final = 1 << 20
 """How much of the log is processed before each trim, because a trim waits for the disk."""
 RELEASE_BYTES: Final = 3072
-"""How much a staged batch may grow when it is released. A committed batch must have room for that."""
+"""How much a staged batch may grow when it is released. `stage` keeps this much room, since the release of a
+committed batch must not be refused.
+"""
 BACKLOG_MESSAGES: Final = 1000
 TRIM_POLL_SECONDS: Final = 1.0
 """The time between two checks of whether the log can be trimmed."""
@@ -58,8 +63,9 @@ TRIM_DELAY_SECONDS_MAX: Final = 60.0
 messages that it would rewrite are about to be produced.
 """
 SPREAD_SECONDS: Final = 0.5
-"""The delay between trims of two partitions after such a backlog. All partitions finish their share of it at
-the same time, and removing some megabytes stalls every broker that has a replica.
+"""After such a backlog, each partition waits this much longer than the one before it until it trims. All
+partitions finish their share of a backlog at the same time, and removing some megabytes stalls every broker
+that has a replica.
 """
 
 
@@ -88,21 +94,25 @@ class ScheduledLog(MachineHost):
         self.produced: Counter[bytes] = Counter()
         """Messages that were produced, by topic id."""
         self.is_release_late = False
-        """Whether committed batches have had to wait for the disk, and some are still staged. They may cancel
-        or replace messages, so none is chosen to be produced meanwhile (rule S4).
+        """Whether the release of committed batches has had to wait for the disk, and is not finished. Those
+        batches may cancel or replace messages, so no message is chosen to be produced meanwhile (rule S4).
         """
         self.latest_ms = 0
-        """The latest timestamp of a batch that was written or read, or start of a delay."""
+        """The latest time in the log: a batch's timestamp, or the start of a delay. If it is ahead of the
+        clock, `DelaysAhead` has work (rule S5).
+        """
         self.restored_ahead = 0
-        """How many requests had messages whose delays began at a time that is ahead."""
+        """How many requests had messages whose delays began in the future, as those from a backup may."""
         self._restored_to = 0
+        """The offset up to which the log is loaded. A load that has failed goes on from here."""
         # The size of the records written or read so far: uncompressed, and in their compressed batches.
         self._record_bytes = self._stored_bytes = 1
         # The producer of the messages that are being appended right now.
         self._producer = ANONYMOUS
-        # The owners of the messages with ids that transactions have staged, by topic id and id.
+        # For each staged transaction: the owners of its messages with ids, by topic id and id.
         self._claims: dict[Transaction, dict[tuple[bytes, str], str]] = {}
-        # The offsets of those transactions' markers, or 0.
+        # For each staged transaction: the offset of its marker, or 0 while it has none. The log fills these
+        # in through `LogTransactions.watched`.
         self._markers: dict[Transaction, int] = {}
 
     # --- writing --------------------------------------------------------------------------------------
@@ -141,13 +151,16 @@ class ScheduledLog(MachineHost):
         batch = encode_batch(records, now_ms, producer=producer, codec=Codec.LZ4, is_transactional=True)
         appended = self.partition.produce(bytes(batch.data), Acks.ALL, None)
         self._track_staged_batch(batch.header._replace(base_offset=appended.base_offset), records)
+        # Wait until the batch is committed.
         await self.ask(Produce())
         return appended.base_offset
 
     def _track_staged_batch(self, header: BatchHeader, records: Sequence[bytes]) -> None:
+        """Remember a transaction's batch until it is released, with the owners of the ids in it."""
         transaction = Transaction(header.producer_id, header.producer_epoch)
         staged = self.messages.staged
         if transaction not in staged:
+            # Forget the transactions that are no longer staged.
             self._claims = {each: self._claims[each] for each in staged} | {transaction: {}}
             self._markers = {each: self._markers[each] for each in staged} | {transaction: 0}
             if self.is_leading:
@@ -169,6 +182,7 @@ class ScheduledLog(MachineHost):
         transactions = self.partition.leading()[0].producers.transactions
         staged = self.messages.staged
         while ended := self.messages.ended_transactions(transactions.open):
+            # Transactions are released in the order of their markers (rule S4).
             transaction = min(ended, key=self._markers.__getitem__)
             offset = staged[transaction][0]
             if offset not in transactions.aborted:
@@ -181,7 +195,9 @@ class ScheduledLog(MachineHost):
         return _values(self._batch_at(offset))
 
     async def preload_for_release(self, offsets: Iterable[int]) -> bool:
-        """As `Preloader.wait`, for records that the release of a committed batch reads."""
+        """Load into the page cache the records that the release of a committed batch reads. Return whether
+        that took a wait, during which other tasks have run.
+        """
         if cold := [offset for offset in offsets if not self.partition.is_cached(offset)]:
             self.is_release_late = True
             await self.partition.preloader.wait_for_each(cold)
@@ -196,6 +212,7 @@ class ScheduledLog(MachineHost):
         for seen in () if known is None or known.epoch != producer.epoch else known.batches:
             size = (seen.last_sequence - seen.first_sequence) % (1 << 31) + 1
             if seen.first_sequence == producer.base_sequence and size == count:
+                # The earlier attempt may not be committed yet.
                 await self.ask(Produce())
                 try:
                     await self.partition.preloader.wait(seen.base_offset)
@@ -285,8 +302,10 @@ class ScheduledLog(MachineHost):
         return found, offset if stored else None
 
     async def _preload_for_chunk(self, offset: int) -> None:
-        """As `Preloader.wait`, for a chunk of the log. A message in it that is being produced is rewritten
-        with the others of its batch, wherever they are.
+        """Load a chunk of the log into the page cache, as `Preloader.wait` does.
+
+        A message of an open batch is rewritten with all others of that batch. So those are loaded too,
+        wherever they are in the log.
         """
         await self.partition.preloader.wait(offset, READ_BYTES)
         offset = max(offset, self.partition.bounds().log_start)
@@ -298,6 +317,7 @@ class ScheduledLog(MachineHost):
         await self.partition.preloader.wait_for_each(chain.from_iterable(touched))
 
     async def _restore(self) -> bool:
+        """Load the machine from the whole log. Return False if the leadership ended first."""
         while self.is_leading and not self.leader.can_report_offsets:
             await self._wait_for_partition_change()
         if not self.is_leading:
@@ -323,7 +343,8 @@ class ScheduledLog(MachineHost):
                     records = _values(found.batch)
                     machine.load(records)
                     self._note_batch(records, found.batch)
-                    # A rewritten message has left the batch that was dated by its clock.
+                    # A rewritten message is in a newer batch, whose timestamp does not show the clock that
+                    # stored the message.
                     self.latest_ms = max(self.latest_ms, latest_delay_start_ms(records))
                 elif header.record_count:
                     self._track_staged_batch(header, _values(found.batch))
@@ -336,7 +357,9 @@ class ScheduledLog(MachineHost):
         return self.is_leading
 
     def _store_accepted_loss(self) -> None:
-        """Tell later leaders that the gaps are accepted. Raises CorruptBatch if they are not (rule H6)."""
+        """Store that an administrator has accepted the gaps, so that later leaders know. Raises CorruptBatch
+        if nobody has accepted them (rule H6).
+        """
         accepted = LossAccepted(tuple(sorted(self.messages.unaccepted_gaps)))
         if not self._is_loss_accepted:
             (topic, number), start = self.partition.name, self.partition.bounds().log_start
@@ -351,6 +374,9 @@ class ScheduledLog(MachineHost):
     # --- trimming -------------------------------------------------------------------------------------
 
     async def _write_snapshots_when_due(self) -> None:
+        """Trim the log whenever that is due, until cancelled. This log has no snapshots, and is trimmed
+        instead.
+        """
         backlog_since = self._clock.monotonic()
         has_waited = False
         while True:
@@ -378,6 +404,7 @@ class ScheduledLog(MachineHost):
             return False
         if self._has_outlived_segment():
             return True
+        # The size that the live records take in the log, estimated by the average compression.
         live_bytes = self.messages.live_bytes * self._stored_bytes / self._record_bytes
         if not live_bytes and not self.messages.batches:
             return log.size_bytes > TRIM_BYTES // 16

@@ -2,8 +2,12 @@
 
 A writer commits which messages form the next batches, sends the batches, and then commits their arrival
 together with the choice of the next ones. After a fail-over the new leader finds the open batches, and sends
-them again unchanged. A partition that does not take its batch soon is left behind: its messages are held back
-in their order, and the others go on.
+them again unchanged.
+
+A partition that has not taken its batch within BEHIND_SECONDS is *behind*. Its later messages are held back
+in their order, and those for other partitions go on.
+
+`schedules.dispatcher` makes the writers, and runs each while it has work.
 """
 
 from __future__ import annotations
@@ -64,9 +68,9 @@ WRITE_BACKOFF: Final = Backoff((0.05, 0.1, 0.2, 0.5, 1.0))
 RELEASE_POLL_SECONDS: Final = 0.05
 """The time between two checks of `is_release_late`, which keeps a writer from opening further batches."""
 BEHIND_SECONDS: Final = 0.5
-"""How long the next batches wait for one that has not arrived."""
+"""How long the next batches wait for a batch that has not arrived. After that, its partition is behind."""
 POLL_SECONDS: Final = 0.1
-"""How often a writer that only waits for such batches looks for other messages."""
+"""How often a writer that only waits for partitions that are behind checks for other due messages."""
 NO_ROOM_BACKOFF: Final = Backoff.fixed(5.0)
 """How long after the last refusal the messages for which a key index had no room are tried again."""
 
@@ -102,12 +106,16 @@ class TargetWriter:
         throttle: BacklogThrottle,
         wake: Callable[[int], None],
     ) -> None:
-        """`number`: the target's number in the coordinator's memory. `throttle`: shared within this broker.
-        `wake` is told when the next run of a message is due.
+        """`number`: the target's index in `ScheduleMachine.targets`. `throttle`: shared within this broker.
+        `wake` is called with the due time of the earliest next run that the writer has scheduled.
         """
         self._wake = wake
         self.is_running = self._is_waiting = False
+        """`is_running`: `run` has a task. `_is_waiting`: that task only waits for batches that are on their
+        way.
+        """
         self._reason = ""
+        """Why the last attempt to write has failed; empty once all batches have arrived."""
         self._log = log
         self._target = target
         self._number = number
@@ -118,7 +126,10 @@ class TargetWriter:
         self._throttle = throttle
         # None if the next batches need a new producer id.
         self._producer_id: int | None = None
+        # The next sequence number, by topic id and partition.
         self._sequences: dict[tuple[bytes, int], int] = {}
+        # How many rounds had many messages. Each such round moves messages without a key on to the next
+        # partition.
         self._rounds = 0
         # The partitions whose open batches have arrived. This is committed with the choice of the next ones.
         self._sent: dict[Place, None] = {}
@@ -126,16 +137,19 @@ class TargetWriter:
         self._sending: dict[Place, asyncio.Task[None]] = {}
         # The messages of the batches that were chosen last, by partition, so that they are read once.
         self._chosen: dict[int, list[Message]] = {}
-        # Records of the next messages, by offset.
+        # The records that `_read_ahead` has read for the next messages, by offset.
         self._read: dict[int, bytes] = {}
         # What the topic allows. Messages that were set aside are tried again when it changes.
         self._record_bytes_max = 0
         self._needs_keys = False
+        # Whether the last choice has set messages aside or held them back. Further due messages may then
+        # follow.
         self._has_set_aside = False
         # Keys for which the topic's index had no room, and when they are tried again.
         self._without_room: set[bytes | None] = set()
         self._room_check_at = 0.0
-        # This many of the next messages are produced one by one, to find those for which there is no room.
+        # This many of the next messages are produced one by one, to find those for which the key index has no
+        # room.
         self._singles = 0
 
     def retry_keys_without_room(self) -> None:
@@ -238,7 +252,11 @@ class TargetWriter:
         return topic is not None and len(self._sending) >= len(topic.partitions)
 
     def _note_arrivals(self, begun: Container[Place]) -> None:
-        """Note which batches have arrived. Those not `begun` in this round may have messages behind them."""
+        """Note which batches have arrived.
+
+        A batch that was not `begun` in this round was late, so messages may have been held back for its
+        partition.
+        """
         for place in [place for place, task in self._sending.items() if task.done()]:
             self._sending.pop(place).result()
             self._sent[place] = None
@@ -268,8 +286,10 @@ class TargetWriter:
             await asyncio.sleep(rest)
 
     async def _read_ahead(self) -> None:
-        """Prefetch the records if many messages are due. They may be anywhere in the log, and one batch there
-        holds messages with many due times, so it would otherwise be read once for each.
+        """Read the next due messages' records in one pass, if there are many.
+
+        They may be anywhere in the log, and one batch of the log holds messages with many due times. Without
+        this, that batch would be read again in each round.
         """
         pending = self._log.messages.pending
         end = self._log.leader.high_watermark
@@ -295,7 +315,9 @@ class TargetWriter:
 
     def _open_next_batches(self, *, is_idle: bool) -> Reply | None:
         """Append the arrival of the sent batches and the choice of the next ones in one step, so that no
-        message is cancelled in between. Return None if there is nothing to append.
+        message is cancelled in between.
+
+        Return the reply that comes once that is committed, or None if there is nothing to append.
         """
         topic = self._destination_topic()
         if self._are_all_behind(topic):
@@ -319,7 +341,11 @@ class TargetWriter:
         return reply
 
     def _next_due_messages(self, topic: TopicImage | None) -> list[DueMessage]:
-        """Return the next messages to produce. Messages that the topic does not accept are set aside."""
+        """Return the next messages to produce.
+
+        Messages that the topic does not accept are set aside, and those for a partition that is behind are
+        held back.
+        """
         pending = self._log.messages.pending
         limit = 0
         needs_keys = False
@@ -391,7 +417,9 @@ class TargetWriter:
         return run_after(message.cron, message.timezone, message.due_ms, self._clock.now_ms())
 
     def _free_partition(self, topic: TopicImage, turn: int) -> int:
-        """Return a partition for messages without a key that is not behind, with a leader if any has."""
+        """Return the partition for messages without a key: the first from `turn` on that is not behind and
+        has a leader. If none of them has a leader, return the first that is not behind.
+        """
         count = len(topic.partitions)
         behind = {place.partition for place in self._sending}
         free = (at % count for at in range(turn, turn + count) if at % count not in behind)
@@ -437,8 +465,11 @@ class TargetWriter:
         topic_id = bytes.fromhex(batch.opened.produced_to)
         partition = batch.opened.partition
         failures = 0
+        # False once the partition has refused the sequence number: the batch then needs a new producer id.
         is_known = True
+        # The latest timestamp that the topic is known to accept.
         latest_ms = batch.opened.produced_ms
+        # True once the topic has refused the batch's messages: they then return to the pending ones.
         is_refused = False
         while (stored := self._log.messages.batches.get(batch.place)) is not None:
             batch = Batch(batch.opened, stored.offsets)  # its messages may have been rewritten meanwhile
@@ -481,7 +512,11 @@ class TargetWriter:
                 return
 
     def _note_no_room(self, batch: Batch) -> None:
-        """Note that a full key index has refused a batch. It does not say for which of several messages."""
+        """Note that a full key index has refused a batch.
+
+        The error does not say which keys had no room. So the messages of a larger batch are tried one by one,
+        and only a batch of one message identifies a key.
+        """
         if len(batch.offsets) > 1:
             self._singles += len(batch.offsets)
             return

@@ -2,6 +2,8 @@
 
 At full speed, a million messages would occupy the cores and disks of all brokers for ten seconds, and other
 queues would stall. Spreading the backlog over a longer time leaves room for them.
+
+The dispatchers and writers of all coordinators on a broker share one `BacklogThrottle`.
 """
 
 from __future__ import annotations

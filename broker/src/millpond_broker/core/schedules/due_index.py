@@ -1,7 +1,12 @@
 """An index of messages by due time that scales to millions: 16 bytes each, in arrays (rule S2).
 
 A message is identified by an *instant*, an integer that packs its due time and its target, and by a *number*,
-the offset at which it was first written. Its bytes stay in the log; the index holds their current offset.
+the offset at which it was first written. Variables that hold an instant are called `when`. A *target* is a
+topic with a priority, which this module knows only by its index in `ScheduleMachine.targets`. A message's
+bytes stay in the log; the index holds their current offset.
+
+`core.schedules.machine` owns a `Pending`, from which `schedules.dispatcher` and `schedules.target_writer`
+take the due messages.
 """
 
 from __future__ import annotations
@@ -22,6 +27,7 @@ LEAF_MAX: Final = 1024
 """The maximum number of messages in one leaf. An insertion moves half of them on average, in a microsecond.
 """
 _SHIFT_MAX: Final = (1 << 32) - 1
+"""The largest shift that fits into four bytes. A leaf with a larger one uses eight bytes for each."""
 
 
 def instant(due_ms: int, target: int) -> int:
@@ -48,7 +54,10 @@ class Entry(NamedTuple):
 
 
 class _Leaf:
-    """A sorted run of messages. `shifts` holds each one's offset minus its number; None if all are 0."""
+    """A sorted run of messages, in parallel arrays.
+
+    `shifts` holds how far rewriting has moved each message: its offset minus its number. None if all are 0.
+    """
 
     __slots__ = ("numbers", "shifts", "whens")
 
@@ -114,6 +123,7 @@ class _Leaf:
 
 
 _FIRST: Final = (-1, -1)
+"""The start of the first leaf, which sorts before every message."""
 
 
 class DueIndex:
@@ -208,7 +218,9 @@ class DueIndex:
         return list(islice(matches, count))
 
     def entries_from(self, when: int, number: int, targets: Container[int]) -> Iterator[Entry]:
-        """Yield the messages for these targets from a place on. The index must not change meanwhile."""
+        """Yield, in order, the messages for these targets from (`when`, `number`) on. The index must not
+        change meanwhile.
+        """
         index = bisect_right(self._starts, (when, number)) - 1
         start = self._leaves[index].position(when, number)
         for leaf in self._leaves[index:]:
@@ -247,7 +259,9 @@ class DueIndex:
                 self.add(*leaf.entry(at))
 
     def pop_head(self, keys: Sequence[tuple[int, int]]) -> list[int] | None:
-        """Remove these messages and return their offsets, if they are the first ones. Else return None."""
+        """If `keys`, as pairs of instant and number, are exactly the first messages, remove them and return
+        their offsets. Otherwise change nothing, and return None.
+        """
         head = self.head(len(keys))
         if [entry[:2] for entry in head] != keys:
             return None
@@ -276,10 +290,17 @@ class TargetBacklog(NamedTuple):
 
 
 class Pending:
-    """All scheduled messages: future ones by time, and due ones by target.
+    """All scheduled messages of a coordinator that wait to be produced.
 
-    A target that cannot accept its messages therefore blocks no other target. A message that its target
-    rejects is set aside, and blocks nothing. One whose partition takes nothing for now is held back.
+    Each message is in exactly one index:
+
+        later   it is not marked as due yet
+        due     its time has come
+        held    it is due, but held back because its partition is slow to take an earlier batch
+        aside   it is due, but set aside because its topic rejects it
+
+    All but `later` exist once for each target. So a target that cannot accept its messages blocks no other
+    target, and a message that is held back or set aside does not block the due ones.
     """
 
     def __init__(self) -> None:
@@ -372,7 +393,7 @@ class Pending:
         return len(ripe.whens)
 
     def targets(self) -> list[int]:
-        """Return the targets that have messages due or set aside."""
+        """Return the targets that have messages due, held back or set aside."""
         return list(self._due | self._held | self._aside)
 
     def due(self, target: int, count: int) -> list[Entry]:
@@ -409,7 +430,7 @@ class Pending:
         return found
 
     def entries_from(self, when: int, number: int, targets: Collection[int], count: int) -> list[Entry]:
-        """Return up to `count` messages for any of these targets, in order, from a place on."""
+        """Return up to `count` messages for any of these targets, in order, from (`when`, `number`) on."""
         count = min(count, sum(self.counts[target] for target in targets))
         due = [
             its[target] for its in (self._due, self._held, self._aside) for target in its if target in targets
@@ -428,7 +449,10 @@ class Pending:
         self._move_due(entry, self._held)
 
     def release_held(self, target: int) -> None:
-        """Make the target's messages that were held back due again. Whole leaves move, if they are later."""
+        """Make the target's messages that were held back due again.
+
+        The due messages are added to the held ones. They are usually later, and then move as whole leaves.
+        """
         if (held := self._held.pop(target, None)) is not None:
             due, self._due[target] = self._due.get(target), held
             while due and (leaf := due.take(LEAF_MAX, 1 << 64)) is not None:

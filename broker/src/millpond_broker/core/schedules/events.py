@@ -1,7 +1,7 @@
 """The events that a coordinator of scheduled messages stores in its log.
 
-Topics are named by their ids in hexadecimal. Fields are only added at the end, with a default that means what
-their absence did.
+Topics are named by their ids in hexadecimal. A new field is only added at the end, with a default that keeps
+the meaning of the events stored without it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ class Scheduled(NamedTuple):
 
 
 class Removed(NamedTuple):
-    """Messages that will not be produced: they were cancelled, or their topic was deleted."""
+    """Messages that will not be produced: they were cancelled, or their topic was deleted. The tuples are
+    parallel.
+    """
 
     topic_id: str
     priority: int
@@ -31,8 +33,10 @@ class Removed(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """A batch of due messages is about to be written to their topic. They can no longer be cancelled (rule
-    S1).
+    """A batch of due messages is about to be written to their topic. They can no longer be cancelled
+    (rule S1).
+
+    The tuples are parallel, as in `Removed`.
     """
 
     topic_id: str
@@ -41,7 +45,7 @@ class Opened(NamedTuple):
     numbers: tuple[int, ...]
     sizes: tuple[int, ...]
     produced_to: str
-    """The topic that holds messages of this priority."""
+    """The id of the topic that gets the batch: the priority topic if there is one, else `topic_id`."""
     partition: int
     producer_id: int
     sequence: int
@@ -75,7 +79,9 @@ class Released(NamedTuple):
 
 
 class LossAccepted(NamedTuple):
-    """An administrator lets the coordinator go on without the records that end at these offsets (rule H6)."""
+    """An administrator lets the coordinator go on although its log has gaps, which end at these offsets
+    (rule H6).
+    """
 
     ends: tuple[int, ...]
 

@@ -3,6 +3,8 @@
 The log holds the only copy of the messages, so there are no snapshots. Instead, whatever is still needed from
 the oldest part of the log is rewritten at its end, and the log is trimmed (rule H7). An event that removes a
 message is stored after all copies of that message, so the log yields the same state wherever it begins.
+
+`schedules.log` hosts the machine.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class Target(NamedTuple):
 
 
 class Place(NamedTuple):
-    """One partition of a destination topic. At most one batch is being produced to it at a time."""
+    """One partition of a target. At most one batch is being produced to it at a time."""
 
     topic_id: str
     priority: int
@@ -58,7 +60,9 @@ class Place(NamedTuple):
 
 
 Name = bytes | tuple[int, int]
-"""Identifies a message: its topic id followed by its user-chosen id, or its due time (ms) and its number."""
+"""Identifies a message: by its topic id followed by its user-chosen id, or else by its due time (ms) and its
+number.
+"""
 Read = Callable[[Iterable[int]], Mapping[int, bytes]]
 """Reads the records at some offsets."""
 
@@ -85,8 +89,10 @@ class Replace(NamedTuple):
 
 
 class Produce(NamedTuple):
-    """Close the batches that have reached their topics, and open new ones. `again`: messages to schedule
-    anew, such as the next runs of recurring ones.
+    """Close the batches that have reached their topics, and open new ones.
+
+    `again`: messages to schedule anew, such as the next runs of recurring ones. An empty `Produce()` stores
+    nothing. It is asked in order to wait until the log is committed up to its present end.
     """
 
     closed: Sequence[Place] = ()
@@ -105,7 +111,10 @@ class Rewrite(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Apply the request that a committed transaction staged (rule S4). Its messages have numbers."""
+    """Apply the request that a committed transaction has staged in the batch at `offset` (rule S4).
+
+    The messages of a `Schedule` already have their numbers: their offsets in that batch.
+    """
 
     transaction: Transaction
     offset: int
@@ -119,7 +128,9 @@ class Batch:
     opened: e.Opened
     offsets: dict[int, int]
     names: frozenset[bytes] | None = None
-    """Its messages' topic ids with their chosen ids. None if rewriting may have dropped one."""
+    """For each message with a user-chosen id: its topic id followed by that id. None if these are not all
+    known, because rewriting an open batch drops the ids.
+    """
 
     @property
     def place(self) -> Place:
@@ -136,6 +147,8 @@ class Batch:
 
 
 class _NamedMessage(NamedTuple):
+    """A pending message with a user-chosen id: its key in the index, and the size of its record."""
+
     when: int
     number: int
     size: int
@@ -152,7 +165,9 @@ class ScheduleMachine:
     def __init__(self) -> None:
         self.pending: Final = Pending()
         self.targets: Final[list[Target]] = []
+        """Every target that this machine has seen. A target's number is its index here."""
         self.batches: Final[dict[Place, Batch]] = {}
+        """The open batch of each partition (rule S1). Its messages are no longer in `pending`."""
         self.staged: Final[dict[Transaction, list[int]]] = {}
         """By transaction, the offsets of its batches that have not taken effect yet, in order. The host adds
         them, and drops those of aborted transactions.
@@ -166,12 +181,14 @@ class ScheduleMachine:
         """The size of the records of pending messages."""
         self._target_numbers: dict[tuple[bytes, int], int] = {}
         self._producing: dict[int, Batch] = {}
+        """The open batch of each message that is in one, by the message's number."""
         # Messages with user-chosen ids, by topic id and id; and the reverse mapping, from their numbers.
         self._named: dict[bytes, _NamedMessage] = {}
         self._names: dict[int, bytes] = {}
         # The numbers of the named messages that recur.
         self._recurring: dict[int, None] = {}
         self._recently_removed: dict[Name, None] = {}
+        """The last REMOVED_MAX messages that were removed, oldest first."""
 
     def decide(self, request: Any, _now_ms: int) -> Decision:
         """Return the events and the reply for a request, without changing the state."""
@@ -230,7 +247,10 @@ class ScheduleMachine:
         return None if offset is None else Entry(when, number, offset)
 
     def ended_transactions(self, still_open: Container[Transaction]) -> list[Transaction]:
-        """Return each producer's first staged transaction, if it has ended."""
+        """Return each producer's oldest transaction with staged batches, if that transaction has ended.
+
+        A producer's later transactions wait for it, so that they take effect in order (rule S4).
+        """
         first: dict[int, Transaction] = {}
         for transaction in self.staged:
             first.setdefault(transaction.producer_id, transaction)
@@ -252,7 +272,8 @@ class ScheduleMachine:
         """Return the request that copies the live records among `values`, which begin at `offset`, to the
         log's end.
 
-        These are the messages that are still to be produced and have no later copy.
+        A record is live if its message is still to be produced, and has no later copy. A message in an open
+        batch is copied with the whole batch, whose records `read` fetches.
         """
         needed: list[tuple[int, bytes]] = []
         batches: dict[Place, Sequence[tuple[int, bytes]]] = {}
@@ -341,13 +362,14 @@ class ScheduleMachine:
     # --- applying -------------------------------------------------------------------------------------
 
     def _apply_scheduled(self, event: e.Scheduled) -> None:
+        """Add a new message, or note the new offset of a rewritten one."""
         head = decode_head(event.data)
         offset = self.next_offset
         size = len(event.data)
         number = offset if head.number == NEW else head.number
-        target = self._register_target(
-            head
-        )  # also for an open batch: its first records may have been trimmed away
+        # The target is registered for a message of an open batch too, whose first records may have been
+        # trimmed away.
+        target = self._register_target(head)
         if (batch := self._producing.get(number)) is not None:
             batch.offsets[number] = offset
             return
@@ -375,6 +397,7 @@ class ScheduleMachine:
         return number
 
     def _bind_id(self, name: bytes, named: _NamedMessage) -> None:
+        """Give a user-chosen id to a message, and remove the pending message that had it."""
         if (before := self._named.get(name)) is not None:
             self.pending.pop(before.when, before.number)
             self._forget_message(before.number, before.size)
@@ -418,10 +441,12 @@ class ScheduleMachine:
     def _apply_opened(self, event: e.Opened) -> None:
         names = {number: self._names[number] for number in event.numbers if number in self._names}
         offsets = self._pop_messages(event)
+        # A rewritten message without an id may have had one, so the names are known only without such
+        # messages.
         is_known = all(number in names or offsets.get(number) == number for number in event.numbers)
         batch = Batch(event, offsets, frozenset(names.values()) if is_known else None)
         before = self.batches.get(batch.place)
-        if self.has_gap:  # the end of the batch before may be missing, and so may some messages
+        if self.has_gap:  # the `Closed` of the previous batch may be lost, and so may some messages
             self._apply_closed(e.Closed(*batch.place))
             known = batch.offsets | ({} if before is None else before.offsets)
             rows = [

@@ -1,6 +1,6 @@
-"""The stored format of a scheduled message: a fixed header, optional fields marked by flags, and the value.
+"""The stored format of a scheduled message: a fixed head, optional fields marked by flags, and the value.
 
-Loading reads only the head, and the id if there is one.
+A coordinator that loads its log reads only each message's head, and its id if it has one.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from millpond.wire.companions import DUE, EXPIRES, LAST_RUN, PRIORITIES
 MESSAGE: Final = 1
 """The first byte of a message. Other events begin with `[`."""
 _HEAD: Final = struct.Struct(">BBQ16s")
+"""The fixed head: MESSAGE, the flags, the due time in ms, and the topic id."""
 _NUMBER: Final = struct.Struct(">Q")
 NUMBER_BYTES: Final = _NUMBER.size
 _SHORT: Final = struct.Struct(">H")
@@ -33,13 +34,17 @@ _UNUSUAL: Final = _HAS_NUMBER | _HAS_ID | _HAS_PRIORITY
 NORMAL: Final = PRIORITIES.index("normal")
 """The index of the default priority, whose messages go to the topic itself."""
 NEW: Final = -1
+"""The `number` of a message whose record is its first copy. Its number is then the offset of that record."""
 TIME_DIGITS_MAX: Final = 16
+"""A time in a header is ignored unless it has fewer digits than this."""
 RUN_TTL: Final = "millpond-run-ttl"
 """A header of a stored cron schedule: each run's time to live, in ms. A produced run has `EXPIRES`
 instead.
 """
 _DELAYED_AT: Final = b"\xff"
-"""The name under which `delayed_at_ms` is stored as the first header. It is no UTF-8, so no user's has it."""
+"""The name of the first header, if that stores `delayed_at_ms`. It is not valid UTF-8, so no user's header
+has this name.
+"""
 _DELAY_HEAD: Final = _LONG.pack(len(_DELAYED_AT)) + _DELAYED_AT + _LONG.pack(_NUMBER.size)
 _ONLY_DELAY: Final = _LONG.pack(1) + _DELAY_HEAD
 """How the headers of a delayed message begin if it has no others."""
@@ -63,7 +68,7 @@ class Message(NamedTuple):
     owner: str = ""
     """The principal that scheduled the message. Empty if unknown, and then any writer may cancel it."""
     delayed_at_ms: int = 0
-    """When a message with a delay has begun to wait; otherwise 0. It needs `WAITS_LEVEL` (rule S5)."""
+    """When the delay of a delayed message began; 0 for other messages. It needs `WAITS_LEVEL` (rule S5)."""
 
     @property
     def size_bytes(self) -> int:
@@ -180,7 +185,9 @@ def plain_head(data: bytes) -> tuple[int, bytes] | None:
 
 
 def latest_delay_start_ms(records: Iterable[bytes]) -> int:
-    """Return a time that no `delayed_at_ms` of these records exceeds, without decoding them."""
+    """Return an upper bound on the `delayed_at_ms` of these records. It searches their bytes, and does not
+    decode them.
+    """
     latest_ms = 0
     for data in records:
         start = data.find(_DELAY_HEAD) + len(_DELAY_HEAD)
@@ -204,7 +211,7 @@ def decode_head(data: bytes) -> Head:
 def decode_message(data: bytes) -> Message:
     """Decode the result of `encode_message`."""
     _, flags, due_ms, topic_id = _HEAD.unpack_from(data)
-    if flags == _HAS_VALUE:  # this and the next are the common cases
+    if flags == _HAS_VALUE:  # this case and the next are the common ones
         return Message(due_ms, topic_id, data[_HEAD.size :])
     if flags == _HAS_VALUE | _HAS_HEADERS and data.startswith(_ONLY_DELAY, _HEAD.size):
         at = _HEAD.size + len(_ONLY_DELAY)

@@ -1,4 +1,4 @@
-"""Validates the messages that clients ask to schedule."""
+"""Validates the messages that clients ask to schedule, for `schedules.coordinator`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ MILLISECONDS_FROM: Final = 10**11
 """The lowest plausible time in ms, in 1973. A smaller one was probably given in seconds by mistake."""
 TTL_MS_MAX: Final = 100 * YEAR_MS
 BESIDE_MESSAGE_BYTES: Final = 4096
-"""Bytes of a batch reserved for all but a message's key, value and headers, even after a rewrite."""
+"""The bytes of a batch that are reserved for everything but a message's key, value and headers. They suffice
+after a rewrite too.
+"""
 
 
 class NewMessage(NamedTuple):
@@ -48,7 +50,7 @@ class NewMessage(NamedTuple):
     owner: str = ""
     """The principal that schedules the message; empty without security."""
     delayed_at_ms: int = 0
-    """For a restored message: when the delay began that ends at `at_ms`."""
+    """For a message that is restored from a backup: when its delay began. The delay ends at `at_ms`."""
 
 
 def validated_message(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:
@@ -85,6 +87,7 @@ def validated_message(new: NewMessage, topic: TopicImage, now_ms: int, batch_byt
         owner=new.owner,
     )
     limit = min(topic.config.record_bytes_max, batch_bytes_max - BESIDE_MESSAGE_BYTES)
+    # The later runs of a cron schedule have one more header.
     largest = message.after(message.due_ms) if message.cron else message
     if largest.size_bytes > limit:
         raise RecordTooLarge(size_bytes=largest.size_bytes, limit_bytes=limit)

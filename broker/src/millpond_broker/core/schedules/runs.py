@@ -1,4 +1,7 @@
-"""When a cron schedule runs next, although a wrong clock may have produced its last run (rule S3)."""
+"""Computes a cron schedule's next run, also if a wrong clock has produced its last run (rule S3).
+
+The modules in `schedules` and `millpond.embedded.scheduled` share these functions.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,10 @@ CLOCKS_DIFFER_MS: Final = FLOOR_STEP_MS + 2 * SKEW_MS_MAX
 
 
 def run_after(cron: str, timezone: str, last_run_ms: int, now_ms: int) -> int:
-    """Return the time of the run that follows the one of `last_run_ms`. Raises InvalidRequest.
+    """Return the time of the run that follows the one at `last_run_ms`. Raises InvalidRequest.
 
-    A last run that lies far ahead holds up no runs before it. If it is itself the next, it is not repeated.
+    If that last run lies far in the future, a wrong clock has produced it, and the runs before it still take
+    place. Only the last run itself is not repeated.
     """
     next_ms = next_run(cron, timezone, now_ms)
     is_far_ahead = last_run_ms > now_ms + CLOCKS_DIFFER_MS
@@ -24,8 +28,8 @@ def run_after(cron: str, timezone: str, last_run_ms: int, now_ms: int) -> int:
 
 
 def corrected_run(cron: str, timezone: str, last_run_ms: int, due_ms: int, now_ms: int) -> int | None:
-    """Return an earlier time for the next run, if `due_ms` is later than any clock within the tolerance would
-    have chosen. Raises InvalidRequest.
+    """Return an earlier time for the next run, if `due_ms` is later than any clock within CLOCKS_DIFFER_MS
+    would have chosen. Otherwise return None. Raises InvalidRequest.
     """
     next_ms = run_after(cron, timezone, last_run_ms, now_ms)
     return next_ms if due_ms > max(next_ms, next_run(cron, timezone, now_ms + CLOCKS_DIFFER_MS)) else None
