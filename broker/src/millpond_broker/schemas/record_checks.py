@@ -1,4 +1,7 @@
-"""Checks the values of batches for topics with the setting `schema`, in processes of their own."""
+"""Checks the values of batches for topics with the setting `schema`, in processes of their own (rule C2).
+
+`serving.produce`, `keys.stream` and `rpc.schedules` have values checked before they are stored.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +28,15 @@ FRESH_SECONDS: Final = 5.0
 CACHE_SECONDS: Final = 60.0
 """The time after which schemas are fetched again, because one may have been deleted."""
 POLL_SECONDS_MAX: Final = 3.0
+"""How long a query to the registry may take."""
 POSITIONS_CHARACTERS_MAX: Final = 500
-"""Limits the list of positions, because errors are small. Clients resend the records that it omits."""
+"""The longest list of refused positions in an error, which must stay small. Clients resend the records that
+the list omits.
+"""
 SCHEMAS_MAX: Final = 100
-"""How many schemas that are not cached a batch may name. Clients resend a batch with more in parts."""
+"""The most schemas that one batch may name and that are not cached. Clients resend a batch with more in
+parts.
+"""
 
 
 class _LatestSchemaId(NamedTuple):
@@ -67,14 +75,18 @@ class RecordChecks:
         subject = "" if only_ids else subject_of(owner_of(image, topic).name, "value")
         began = self._clock.monotonic()
         unregistered = set[int]()
+        # The number of the current period. Checkers ignore the schemas that were loaded in another one.
         since = int(began / CACHE_SECONDS)
         latest = await self._latest_schema_id(subject, began - FRESH_SECONDS)
         requested = set[int]()
         fetched: list[LoadSchema] = []
+        # Each round either decides the batch, or learns something for the next: schemas that the checker
+        # lacks, or a newer latest schema.
         while True:
             question = ValidateBatch(subject, since, latest, tuple(sorted(unregistered)), only_ids, batch)
             try:
-                async with self._checkers.lend(topic_id) as checker:  # perhaps another one each time
+                # Each round may get another checker, so all schemas fetched so far are loaded again.
+                async with self._checkers.lend(topic_id) as checker:
                     for each in fetched:
                         await checker.load_schema(each)
                     verdict = await checker.validate_batch(question)

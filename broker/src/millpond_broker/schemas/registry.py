@@ -1,4 +1,10 @@
-"""The schema registry, as a broker serves it. The leader of `__schemas-0` has all schemas."""
+"""The schema registry, as a broker serves it.
+
+The leader of `__schemas-0` has all schemas. It has each new schema validated and compared in the checker
+process, and then lets `core.schemas.machine` decide the registration (rule C1).
+
+`rpc.schemas` passes on clients' requests, and `schemas.record_checks` looks schemas up.
+"""
 
 from __future__ import annotations
 
@@ -142,6 +148,8 @@ class SchemaRegistry:
         """
         check_subject(subject)
         stored = await self._validate_for_storage(subject, schema, normalize=normalize, is_new=True)
+        # The first round only finds out whether the subject already has the schema. Each further round
+        # registers it on the basis with which it was just compared (rule C1).
         basis = UNCHECKED
         while True:
             found: Found | None = await self._ask_coordinator(
@@ -155,6 +163,7 @@ class SchemaRegistry:
 
     async def find(self, subject: str, schema: Schema, *, normalize: bool, deleted: bool) -> Found:
         """Return the version of a subject with this schema. Raises UnknownSchema and InvalidSchema."""
+        # This raises UnknownSchema for an unknown subject, before the schema is validated.
         await self.read(lambda schemas: schemas.version(subject, 0, deleted=deleted))
         stored = await self._validate_for_storage(subject, schema, normalize=normalize)
         return await self.read(lambda schemas: schemas.find(subject, stored, deleted=deleted))
@@ -238,7 +247,7 @@ class SchemaRegistry:
         try:
             text, descriptor = await self._checking.read(whole, normalize=normalize)
         except InvalidSchema:
-            if schema.kind == "PROTOBUF":  # it would be compiled again for the same verdict
+            if schema.kind == "PROTOBUF":  # protoc has no lenient mode, so a second try would fail too
                 raise
             text, descriptor = await self._checking.read(whole, normalize=normalize, strict=False)
             stored = schema._replace(text=text, descriptor=descriptor)

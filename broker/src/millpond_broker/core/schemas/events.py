@@ -1,6 +1,6 @@
 """The events that the schema registry stores in its log.
 
-Fields are only added at the end, with a default that means what their absence did.
+A new field is only added at the end, with a default that keeps the meaning of the events stored without it.
 """
 
 from __future__ import annotations

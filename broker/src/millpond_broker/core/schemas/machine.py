@@ -1,8 +1,8 @@
 """The state machine of the schema registry, which decides each request (rule H2).
 
-Checking that a schema is valid and compatible with others takes too long to do here. The caller checks it
-beforehand and states what the result is based on: if that has changed in the meantime, the request has no
-effect (rule C1).
+Checking that a schema is valid and compatible with others takes too long to do here. The caller,
+`schemas.registry`, checks it beforehand, and names the `Basis` of that check: the compatibility level and the
+versions that it has compared. If the basis has changed in the meantime, the request has no effect (rule C1).
 """
 
 from __future__ import annotations
@@ -25,19 +25,20 @@ TEXT_CHARACTERS_MAX: Final = 1 << 20
 EVENT_BYTES_MAX: Final = 3 << 20
 """The maximum size of one stored schema, which must fit, with others, in one batch of a snapshot."""
 TOTAL_BYTES_MAX: Final = 256 << 20
-"""The maximum size of all schemas together. Three brokers keep them in memory."""
+"""The maximum size of all schemas together, which the broker that has the registry keeps in memory."""
 VERSIONS_MAX: Final = 10_000
 """The maximum number of versions of one subject."""
 IDS_SKIPPED: Final = 100_000
-"""How many ids are skipped for each leader epoch up to a possible loss: more than a log can be expected
-to lose, and few enough for 10,000 epochs.
+"""How many ids are skipped after a possible loss, for each leader epoch since the previous skip (rule C3).
+That is more than a log can be expected to lose, and few enough for 10,000 epochs.
 """
 SKIPPED_ID_MAX: Final = ID_MAX // 2
 """No skip leads past this id, so that skips never use up the ids."""
 
 
 class Register(NamedTuple):
-    """Add a schema to a subject, unless the subject has it. Only mode IMPORT gives `id` and `version`.
+    """Add a schema to a subject, unless the subject has it. `id` and `version` may be chosen only in mode
+    IMPORT.
 
     The reply is the version, or None if `basis` has changed since the schema was checked.
     """
@@ -121,6 +122,7 @@ class SchemaMachine:
             raise SchemaProtected(by="mode", reason=reason)
         if self._is_outdated(request):
             return Decision(reply=None)
+        # This raises if a reference is not valid.
         state.used_by(schema, is_new=True)
         return self._decide_new_version(subject, max(state.subjects.get(subject, {0: None})) + 1, schema, 0)
 
@@ -138,6 +140,7 @@ class SchemaMachine:
         return None if is_other else found
 
     def _import(self, request: Register) -> Decision:
+        """Register a schema under the id that the request gives, without a check of its compatibility."""
         subject = request.subject
         schema = request.schema
         state = self.state
@@ -159,6 +162,7 @@ class SchemaMachine:
         return self._decide_new_version(subject, version, schema, request.id)
 
     def _decide_new_version(self, subject: str, version: int, schema: Schema, chosen: int) -> Decision:
+        """Decide to add a version, and its schema if that is new. `chosen` is the id of an import, or 0."""
         state = self.state
         if len(state.subjects.get(subject, ())) >= VERSIONS_MAX:
             raise InvalidSchema(reason=f"subject {subject!r} has {VERSIONS_MAX} versions, the most allowed")
@@ -178,12 +182,13 @@ class SchemaMachine:
             if (size := len(self.codec.encode(events[-1]))) > EVENT_BYTES_MAX:
                 raise InvalidSchema(reason=f"it takes {size} bytes, more than {EVENT_BYTES_MAX}")
         else:
-            schema = state.schema(schema_id)  # it may be spelled differently
+            schema = state.schema(schema_id)  # the stored schema, which may be spelled differently
         events.append(e.VersionAdded(subject, version, schema_id))
         return Decision(events, reply=Found(subject, version, schema_id, deleted=False, schema=schema))
 
     def _skip_of_lost_ids(self) -> e.IdReached | None:
-        """Return the event that passes over the ids which the log may have lost, if one is due (rule C3).
+        """Return the event that skips the ids which the log may have lost, or None if no skip is due
+        (rule C3).
 
         The skip grows with the epoch, so it also passes an earlier skip that was itself lost.
         """

@@ -1,7 +1,8 @@
-"""Reduces the spellings of one schema to one text, by which the registry recognises it.
+"""Reduces the spellings of one schema to one text, by which `core.schemas.state` recognises it.
 
-Libraries print a schema in their own way, so a serializer seldom sends the text that a build has registered.
-Documentation, defaults and other attributes still count: a version that changes them is a new one.
+Libraries print a schema in their own way, so a serializer seldom sends the same text that was registered
+beforehand. Documentation, defaults and other attributes still count: a schema that changes them is a new
+version.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from millpond.wire.avro.schema import MEMBER_KEYS, NAMED, PRIMITIVES, defined_na
 
 
 def common_spelling(kind: str, text: str) -> str:
-    """Return the text that all spellings of an Avro or JSON schema share."""
+    """Return the text that all spellings of an Avro or JSON schema share, or `text` if it cannot be read."""
     try:
         document = json.loads(text, parse_float=_number)
         return json.dumps(_avro_type(document, "") if kind == "AVRO" else document, sort_keys=True)
@@ -28,12 +29,13 @@ def common_spelling(kind: str, text: str) -> str:
 
 
 def _number(text: str) -> float:
+    """Parse a JSON number, so that `1.0` and `1` get the same spelling."""
     number = float(text)
     return int(number) if number.is_integer() and abs(number) < 1 << 53 else number
 
 
 def _avro_type(document: Any, namespace: str) -> Any:
-    """Spell a type with full names, and without attributes that say nothing."""
+    """Rewrite an Avro type with full names, and without attributes that have no meaning."""
     if isinstance(document, list):
         return [_avro_type(each, namespace) for each in document]
     found: dict[str, Any] = {"type": document} if isinstance(document, str) else _significant(document)
@@ -61,4 +63,5 @@ def _avro_field(document: dict[str, Any], namespace: str) -> dict[str, Any]:
 
 
 def _significant(document: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes without a `doc` that is null."""
     return {key: value for key, value in document.items() if (key, value) != ("doc", None)}

@@ -1,4 +1,8 @@
-"""The state of the schema registry, and queries on it."""
+"""The state of the schema registry, and queries on it.
+
+`core.schemas.machine` owns the state. `schemas.registry` and `rpc.schemas` run queries on it through that
+machine.
+"""
 
 from __future__ import annotations
 
@@ -68,9 +72,11 @@ class Basis(NamedTuple):
 
 
 class Fingerprints(NamedTuple):
-    """Hashes of a schema with its references. For Protobuf, both are of the descriptor.
+    """The two hashes of a schema with its references: of its exact text, and of its `common_spelling`. For
+    Protobuf, both are of the descriptor.
 
-    Two spellings of a schema may have been registered under two ids. Each keeps its own: `exact` goes first.
+    Two spellings of a schema may have been registered under two ids. A search tries `exact` first, so that
+    each spelling finds its own id.
     """
 
     exact: bytes
@@ -94,7 +100,9 @@ class Schemas:
 
     def __init__(self) -> None:
         self.subjects: dict[str, dict[int, Version]] = {}
+        """The versions of each subject, by their numbers."""
         self.settings: dict[str, Settings] = {}
+        """By subject. The empty subject has the defaults."""
         self.last_id = 0
         self.skipped_for_epoch = 0
         """The latest `Leadership.loss_epoch` whose lost ids lie below `last_id` (rule C3), or 0."""
@@ -104,7 +112,7 @@ class Schemas:
         self._ids: dict[bytes, set[int]] = {}
         """By fingerprint, the ids of the schemas that have it."""
         self._keys: dict[int, Fingerprints] = {}
-        """By schema id."""
+        """The fingerprints of each schema, by its id."""
         self._uses: dict[int, int] = {}
         """By schema id, how many versions have that schema."""
 
@@ -189,6 +197,9 @@ class Schemas:
         return self._effective_settings(subject).mode
 
     def _effective_settings(self, subject: str) -> Settings:
+        """Return each setting from the subject's own, else from the registry's defaults, else from
+        DEFAULTS.
+        """
         own = self.settings.get(subject, Settings())
         common = self.settings.get("", Settings())
         return Settings(
@@ -246,6 +257,7 @@ class Schemas:
 
     def find(self, subject: str, schema: Schema, *, deleted: bool = False) -> Found:
         """Return the latest version of a subject with this schema. Raises UnknownSchema."""
+        # This raises if there is no such subject.
         self.version(subject, 0, deleted=deleted)
         versions = self.versions(subject, deleted=deleted)
         for key in fingerprints_of(schema):
@@ -285,8 +297,11 @@ class Schemas:
         versions. Raises InvalidSchema.
         """
         found: dict[str, Schema] = {}
-        moved: dict[str, str] = {}  # a name may also be meant relative to the outermost schema
-        # A version references only older ones, so this loop ends.
+        # The key of each nested reference, by its name as written. That name may also be meant relative to
+        # the outermost schema, so the result has the schema under both.
+        moved: dict[str, str] = {}
+        # A depth-first search, which visits each reference twice: the second time, `is_ready`, after all that
+        # it references. A version references only older ones, so this loop ends.
         waiting = [(reference, False) for reference in reversed(schema.references)]
         while waiting:
             reference, is_ready = waiting.pop()

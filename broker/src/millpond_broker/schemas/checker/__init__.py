@@ -1,5 +1,7 @@
-"""Checks schemas of each kind: whether one is valid, and whether it can read data written with another.
+"""Checks schemas of each kind: whether one is valid, whether it can read data written with another, and
+whether values match it.
 
-All of it runs in a process of its own (`process.py`, `millpond_broker.schemas.checker`), since schemas may be
-large, and patterns slow. Only that process needs the libraries.
+The checks run in a child process (`__main__.py`), since schemas may be large, and their patterns slow. Only
+that process needs the libraries. `process.py` and `pool.py` are the broker's side, and `messages.py` has what
+the two sides exchange.
 """

@@ -1,9 +1,9 @@
 """The process that checks schemas: `python -m millpond_broker.schemas.checker`.
 
-A broker starts it when it first needs it.
+It reads requests from its standard input and writes the responses to its standard output (`messages.py`). It
+ends when its standard input is closed, which also happens when the broker dies.
 
-The process reads requests from its standard input and writes the responses to its standard output
-(`messages.py`). It ends when its standard input is closed, as it is when the broker ends in any way.
+`process.py` starts it at the first request.
 """
 
 from __future__ import annotations
@@ -24,12 +24,15 @@ CPU_SECONDS_MAX: Final = 10.0
 """The CPU time limit for one request."""
 VALUES_SECONDS: Final = 1.0
 VALUES_SECONDS_PER_MIB: Final = 4.0
-"""The lower limit for the values of a small batch, since the other batches of its producer wait for it."""
+"""The CPU time limit for the values of a batch is VALUES_SECONDS, plus this much for each MiB. A small batch
+gets less than CPU_SECONDS_MAX, since the other batches of its producer wait for it.
+"""
 NESTED_MAX: Final = 5000
 """The recursion limit. A schema that is nested deeper is refused."""
 
 
 def _limit_time(size_bytes: int) -> None:
+    """Set the CPU time limit for checking values of this size."""
     seconds = VALUES_SECONDS + VALUES_SECONDS_PER_MIB * size_bytes / (1 << 20)
     signal.setitimer(signal.ITIMER_PROF, min(seconds, CPU_SECONDS_MAX))
 
@@ -41,7 +44,8 @@ def main() -> None:
     output = sys.stdout.buffer
     validator = Validator(_limit_time)
     for line in sys.stdin.buffer:
-        signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX)  # libraries cannot be stopped in another way
+        # At the limit, SIGPROF ends the process. There is no other way to stop a library.
+        signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX)
         try:
             answer = encode_answer(kinds.answer(from_line(line, Question), validator))
         except InvalidSchema as error:

@@ -32,6 +32,7 @@ def read(schema: ResolvedSchema, *, normalize: bool, strict: bool) -> Stored:
 
 
 def _unfit_defaults(parsed: Parsed) -> Iterator[str]:
+    """Yield a reason for each field whose default does not match its type."""
     for record in parsed.named:
         for field in record.fields.values():
             try:

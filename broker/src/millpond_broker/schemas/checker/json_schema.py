@@ -81,7 +81,8 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     new = ours.root
     old = _with_explicit_properties(theirs.root, ours.root)
     shared = registry(ours)
-    # The library compares only schemas that agree on formats. It is safe to take the reader for stricter.
+    # The library compares only schemas that agree on whether formats are checked. It is safe to treat the
+    # reader as stricter than it is.
     is_stricter = given[0].checks_formats and not given[1].checks_formats
     sides = (
         _Side(shared, given[0].checks_formats or given[1].checks_formats),
@@ -154,7 +155,10 @@ def _inline_references(value: Any, used: Any) -> Any:
 def _narrowed_parts(
     new: Any, old: Any, sides: tuple[_Side, _Side], path: str, comparisons_left: list[int]
 ) -> Iterator[str]:
-    """Yield the paths of the innermost subschemas of `new` that reject values which `old` accepts."""
+    """Yield the paths of the innermost subschemas of `new` that reject values which `old` accepts.
+
+    `comparisons_left` holds one number: the budget that all recursive calls share.
+    """
     if not isinstance(new, dict) or not isinstance(old, dict):
         yield path
         return
@@ -177,7 +181,9 @@ def _narrowed_parts(
 
 
 def _changes(new: dict[str, Any], old: dict[str, Any]) -> Iterator[str]:
-    """Yield the differences between two subschemas themselves that may explain why one is narrower."""
+    """Yield the differences in the keywords of two subschemas, without their parts, that may explain why
+    `new` is narrower.
+    """
     if required := sorted(set(new.get("required", ())) - set(old.get("required", ()))):
         yield f"now required: {', '.join(required[:REASONS_MAX])}"
     removed = sorted(old.get("properties", {}).keys() - new.get("properties", {}).keys())

@@ -1,4 +1,7 @@
-"""Answers requests about schemas of any kind."""
+"""Passes each request in the checker process to the module for its kind of schema.
+
+That module is imported at its first use, so that a missing library affects only its own kind.
+"""
 
 from __future__ import annotations
 

@@ -44,8 +44,10 @@ class Compare(NamedTuple):
 
 
 class LoadSchema(NamedTuple):
-    """Caches a schema in the checker process, for values that carry its id. `place` is the subject for which
-    it is valid. `since` must match that of a `ValidateBatch`; otherwise the schema has to be loaded again.
+    """Caches a schema in the checker process, for values that carry its id.
+
+    `place` is the subject for which the schema is valid. `since` numbers the period in which it was fetched:
+    a `ValidateBatch` of another period needs the schema loaded again.
     """
 
     place: str
@@ -60,15 +62,20 @@ class ValidateBatch(NamedTuple):
     place: str
     since: int
     latest: int
-    """The id of the schema for JSON that names none; 0 if there is no such schema."""
+    """The id of the schema for JSON values that carry no schema id; 0 if there is no such schema."""
     unregistered: tuple[int, ...]
     """Ids that are not registered for the subject."""
     only_ids: bool
+    """Whether values only have to carry a registered id. Their contents are then not checked."""
     batch: bytes
 
 
 class Verdict(NamedTuple):
-    """The answer to `ValidateBatch`. If there are `unknown` schema ids, no value has been checked yet."""
+    """The answer to `ValidateBatch`.
+
+    `unknown` has the ids of schemas that must be loaded first. If there are any, no value has been checked
+    yet.
+    """
 
     unknown: tuple[int, ...]
     wrong: tuple[int, ...] = ()

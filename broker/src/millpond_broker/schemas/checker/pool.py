@@ -1,4 +1,7 @@
-"""Shares checker processes among topics, so that slow values of one topic do not hold up the others."""
+"""Shares checker processes among topics, so that slow values of one topic do not hold up the others.
+
+`schemas.record_checks` owns the pool.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +14,27 @@ from weakref import WeakValueDictionary
 from millpond_broker.schemas.checker.process import SchemaChecker
 
 PROCESSES_MAX: Final = 4
-"""Each takes some 40 MiB, and stays once it has started."""
+"""The most checker processes. Each takes some 40 MiB, and stays once it has started."""
 GROW_AFTER_SECONDS: Final = 0.5
-"""How long a batch waits for a running process before another starts, which takes about as long."""
+"""How long a batch waits for a busy process before another one is started. A start takes about as long."""
 
 
 class CheckerPool:
-    """Lends checkers. A topic has at most one at a time."""
+    """A pool of checkers, of which each topic uses at most one at a time."""
 
     def __init__(self, make: Callable[[], SchemaChecker], grow_after_s: float = GROW_AFTER_SECONDS) -> None:
         self._all = [make() for _ in range(PROCESSES_MAX)]
         self._unused = self._all[1:]
+        """The checkers that have never been used. Their processes have not started."""
         self._idle: asyncio.LifoQueue[SchemaChecker] = asyncio.LifoQueue(PROCESSES_MAX)
-        """The one that was used last goes first, since it has the most schemas loaded."""
+        """The checker that was used last is taken first, since it has the most schemas loaded."""
         self._idle.put_nowait(self._all[0])
         self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self._grow_after_s = grow_after_s
 
     @asynccontextmanager
     async def lend(self, topic_id: bytes) -> AsyncIterator[SchemaChecker]:
-        """Wait for the topic's turn, and for a checker."""
+        """Wait for the topic's turn and for a free checker, and yield that checker until the block ends."""
         turn = self._turns.setdefault(topic_id, asyncio.Lock())
         async with turn:
             checker = await self._take()

@@ -1,5 +1,7 @@
-"""Checks schemas in a child process, which is killed if it takes too long. The child runs
-`millpond_broker.schemas.checker`.
+"""The broker's side of the checker process, which is killed if a request takes too long.
+
+The child process runs `millpond_broker.schemas.checker`. `schemas.registry` has one for schemas, and
+`schemas.record_checks` a pool of them for values.
 """
 
 from __future__ import annotations
@@ -29,8 +31,8 @@ from millpond_broker.schemas.checker.messages import (
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.schemas.checker")
 SECONDS_MAX: Final = 25.0
-"""The wall-clock limit for one request. On a busy machine the process gets far less CPU time than this; it
-limits its CPU time itself.
+"""The wall-clock limit for one request. The process limits its CPU time itself. This limit is higher, because
+on a busy machine the process gets only a part of the time.
 """
 LINE_BYTES_MAX: Final = 64 << 20
 """The largest response."""
@@ -126,6 +128,9 @@ class ProcessChecker:
             raise BrokerNotReady(reason="the process that checks values has failed") from None
 
     async def _ask(self, question: Question) -> Answer:
+        """Send a request and return the response. If the process dies, a new one gets the request once
+        more.
+        """
         line = to_line(question)
         async with self._turn:
             for _ in range(2):  # something other than this request may have ended the process
@@ -140,7 +145,8 @@ class ProcessChecker:
                     answer = b""
                 if answer:
                     return decode_answer(answer)
-                # With more responses unread, the request of a cancelled caller may be to blame.
+                # SIGPROF means that the process has used up its CPU time. If several responses are unread,
+                # the request of a cancelled caller may be to blame, and not this one.
                 is_alone = self._unread_responses <= 1
                 if await self._stop_process() == -signal.SIGPROF and is_alone:
                     raise InvalidSchema(reason="it takes too long to check it: it is too complicated")
@@ -149,6 +155,9 @@ class ProcessChecker:
             raise _ProcessDied
 
     async def _exchange(self, line: bytes) -> bytes:
+        """Send a line to the process, which is started if needed. Return its response; empty if it has
+        ended.
+        """
         if self._is_closed:
             return b""
         if self._process is None or self._process.returncode is not None:
@@ -159,7 +168,8 @@ class ProcessChecker:
                 stdout=PIPE,
                 stderr=DEVNULL,
                 limit=LINE_BYTES_MAX,
-                process_group=0,  # Ctrl-C is for the broker, which still answers then
+                # Ctrl-C must not end the child: a stopping broker still answers requests
+                process_group=0,
             )
         stdin = self._process.stdin
         stdout = self._process.stdout

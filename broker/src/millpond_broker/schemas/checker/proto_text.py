@@ -147,7 +147,9 @@ def _range_text(first: int, last: int, end: int) -> str:
 
 
 def _option_texts(options: Any) -> Iterator[str]:
-    """Yield the options that protoc knows. A descriptor has the others without their names."""
+    """Yield the options that protoc knows. Custom options are left out: a descriptor has them without their
+    names.
+    """
     for field, value in options.ListFields():
         if field.name == "map_entry" or field.message_type is not None:
             continue

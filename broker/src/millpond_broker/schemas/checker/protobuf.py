@@ -1,4 +1,7 @@
-"""Protobuf: protoc reads schemas. They are kept as their text, and as the descriptor that it makes of it."""
+"""Protobuf: compiles schemas with protoc, compares them, and checks values.
+
+A schema is stored as its text, and as the descriptor that protoc makes of that text.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +29,11 @@ from millpond_broker.schemas.checker.proto_text import format_proto_file
 from millpond_broker.schemas.checker.values import Checker
 
 _ENCODED: Final = re.compile(r"[A-Za-z0-9+/\s]+={0,2}")
+"""Matches a schema that is a descriptor in base64, and not the text of a .proto file."""
 _NO_ERROR: Final = re.compile(r"warning:|^WARNING: All log messages|^[IW]\d{4} ")
 """Lines that are not errors, though protoc writes them to standard error too."""
 _PATH: Final = re.compile(r"(?!/)(?:(?!\.{1,2}/)[^/\\\x00]+/)*[^/\\\x00]+")
+"""Matches a relative path without `.` or `..` as a directory. Only such paths can be imported."""
 
 
 def read(schema: ResolvedSchema, *, normalize: bool, strict: bool) -> Stored:
@@ -42,6 +47,7 @@ def read(schema: ResolvedSchema, *, normalize: bool, strict: bool) -> Stored:
             format_proto_file(_decode_descriptor(descriptor)) if normalize else schema.text, descriptor
         )
     descriptor = _encode_descriptor(_decode_descriptor(schema.text))
+    # This raises if the descriptor is not valid.
     checker(schema._replace(descriptor=descriptor))
     text = format_proto_file(_decode_descriptor(descriptor))
     try:

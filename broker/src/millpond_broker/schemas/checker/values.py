@@ -14,6 +14,7 @@ Checker = Callable[[bytes, int], str]
 """Takes a value and the position of its payload. Returns why the value does not match; empty if it does."""
 
 LOADED_MAX: Final = 2000
+"""The most schemas in the cache."""
 REASON_CHARACTERS_MAX: Final = 400
 """Longer reasons are shortened: they may quote the whole value, and errors have a size limit."""
 
