@@ -1,4 +1,7 @@
-"""Lets backups delay the commits of one coordinator for a moment (rule 60)."""
+"""Lets backups delay the commits of one coordinator for a moment (rule 60).
+
+Each coordinator in `transactions.coordinator` has one `CommitGate`.
+"""
 
 from __future__ import annotations
 
@@ -9,24 +12,37 @@ from typing import Final
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 
 HOLD_SECONDS_MAX: Final = 30.0
-"""Half of a transaction's default time-out. No commit waits longer, however many holds follow each other."""
+"""The longest hold: half of a transaction's default time-out. No commit waits longer, however many holds
+follow each other.
+"""
 HOLDS_MAX: Final = 100
-"""More backups than ever run at once."""
+"""The most holds at a time, which is more backups than ever run at once."""
 GRACE_SECONDS: Final = 2.0
-"""How long after a hold a delayed commit may take to arrive again, if its call has timed out."""
+"""How long after a hold its delayed transactions are still protected from an abort. A commit whose call has
+timed out needs that time to arrive again.
+"""
 
 
 class CommitGate:
-    """Commits pass it, and are counted. A hold is only in memory: by the count, a backup sees if it held."""
+    """Delays commits while a backup holds the gate, and counts the commits that pass.
+
+    A hold is only in memory, and runs out. So a backup compares the count before and after: if it is the
+    same, nothing was committed in between.
+    """
 
     def __init__(self) -> None:
         self.passed = 0
+        """How many commits have passed."""
         self._held_until: dict[int, float] = {}
+        """When each hold ends, by its holder's id. Times are of the event loop's clock."""
         self._delayed_until: dict[str, float] = {}
+        """By transactional id, until when its commit counts as delayed by a hold."""
         self._changed = asyncio.Event()
 
     def hold(self, holder: int, seconds: float) -> None:
-        """Make this holder's hold end so long from now. Raises InvalidRequest and BrokerNotReady."""
+        """Begin or renew a holder's hold, so that it ends in `seconds`; 0 ends it. Raises InvalidRequest and
+        BrokerNotReady.
+        """
         if seconds > HOLD_SECONDS_MAX:
             raise InvalidRequest(reason=f"commits can be held for up to {HOLD_SECONDS_MAX:g} s")
         now = asyncio.get_running_loop().time()
@@ -48,11 +64,13 @@ class CommitGate:
         self._changed = asyncio.Event()
 
     def delays(self, name: str) -> bool:
-        """Whether this transactional id would have committed, but for a hold."""
+        """Whether a hold is delaying the commit of this transactional id, or has just done so."""
         return name in self._delayed_until and self._delayed_until[name] > asyncio.get_running_loop().time()
 
     async def enter(self, name: str) -> None:
-        """Wait until a commit may be decided, which the caller does without yielding."""
+        """Wait until a commit may be decided, and count it. The caller must then decide it without
+        yielding.
+        """
         clock = asyncio.get_running_loop().time
         latest = clock() + HOLD_SECONDS_MAX
         with suppress(TimeoutError):

@@ -2,6 +2,10 @@
 
 The coordinator of a transactional id leads partition `murmur3(id) % 16` of `__transactions`. The producer ids
 that it assigns have the same remainder, so a broker that finds a transaction knows which coordinator to ask.
+
+`features` runs `Transactions`, and `rpc.transactions` passes clients' requests to it. The decisions are in
+`core.transactions.machine`. After each, the coordinator *announces* the outcome to the transaction's
+participants: its partitions, groups and queues.
 """
 
 from __future__ import annotations
@@ -59,8 +63,8 @@ LIST_BACKOFF: Final = Backoff.fixed(0.02)
 ANNOUNCED_POLL_SECONDS: Final = 0.02
 """The time between two checks of whether a commit that a caller waits for has been announced."""
 STORE_SECONDS: Final = 1.0
-"""How often the coordinator stores which outcomes all participants have received, if no ending transaction
-has carried that along.
+"""How often the coordinator stores which outcomes all participants have received. Usually the next
+transaction that ends stores that with its own events.
 """
 TOLD_MAX: Final = 500
 """The most transactions in one `Told` event."""
@@ -76,6 +80,7 @@ INQUIRE_SECONDS_MAX: Final = 2.0
 HELD_COMMITS_LEVEL: Final = 11
 """The feature level from which every coordinator can hold its commits for a backup."""
 NotifyGroup = Callable[[str, Decision], Awaitable[bool]]
+"""Sends an outcome to a consumer group, and returns whether the group has it."""
 PRODUCER_ID_BITS: Final = 58
 """How many bits of a producer id are random. The rest selects the id's partition of `__transactions`."""
 
@@ -119,15 +124,21 @@ class TransactionCoordinator:
         self._announcing: dict[Transaction, asyncio.Future[None]] = {}
         """Ended transactions whose partitions or groups still have to be told the outcome."""
         self._lacking: dict[Transaction, set[bytes]] = {}
-        """For those of them that all groups know: the ids of the topics that could not be told so far."""
+        """For the transactions in `_announcing` whose groups all know the outcome: the ids of the topics that
+        still lack a marker.
+        """
         self._told: dict[Transaction, None] = {}
         """Transactions whose outcome all participants know. This is stored when the next transaction ends."""
         self._checks: dict[int, asyncio.Task[None]] = {}
         """By producer id: the task in which brokers check what the producer has left open."""
         self._used: dict[str, None] = {}
-        """Transactional ids that were used since the last check. A clock that jumps must not drop them."""
+        """The transactional ids that were used since the last check for idle ids. They are kept, even if a
+        jump of the clock makes them seem old.
+        """
         self._asked: dict[Transaction, None] = {}
-        """Open transactions that were asked about, for example by the new leader of a partition."""
+        """Open transactions that a partition has asked about, such as its new leader. When one of them ends,
+        the answer to its producer waits until all in-sync replicas have the markers (rule 20).
+        """
 
     async def run(self) -> None:
         """Serve until the leadership ends."""
@@ -189,8 +200,8 @@ class TransactionCoordinator:
         await self._ask_and_await_check(request)
 
     async def _ask_and_await_check(self, request: r.Take | r.Delegate | r.Abort) -> Transaction:
-        """Serve the request, and wait up to POLL_SECONDS_MAX until the aborted transaction no longer blocks
-        consumers.
+        """Serve a request that aborts an id's open transaction. Then wait up to POLL_SECONDS_MAX until that
+        transaction no longer blocks consumers.
         """
         holder = self._machine.state.holders.get(request.name)
         left_open = None if holder is None else holder.transaction
@@ -216,7 +227,9 @@ class TransactionCoordinator:
 
     async def _wait_for_earlier_schedules(self, request: r.End) -> None:
         """Wait until `__scheduled` has the markers of what this transactional id has committed under other
-        producer ids. It keeps their order only within one producer id (rule S4). Raises BrokerNotReady.
+        producer ids. Raises BrokerNotReady.
+
+        `__scheduled` keeps the order of transactions only within one producer id (rule S4).
         """
         self.host.check_serving()
         earlier = [
@@ -234,6 +247,9 @@ class TransactionCoordinator:
             raise BrokerNotReady(reason="an earlier commit has not reached its scheduled messages") from None
 
     async def _wait_for_markers(self, transaction: Transaction) -> None:
+        """Wait up to TELL_SECONDS_MAX until an outcome is announced. Markers that were written locally need
+        no wait.
+        """
         if (telling := self._announcing.get(transaction)) is not None:
             await asyncio.wait([telling], timeout=TELL_SECONDS_MAX)
 
@@ -248,7 +264,9 @@ class TransactionCoordinator:
         return identity
 
     async def add(self, request: r.Add) -> r.Current:
-        """Add to a delegated producer's transaction, or check what it has, and return its name."""
+        """Add partitions and groups to a delegated producer's transaction, or check that it has them. Return
+        the transaction.
+        """
         self._used[request.name] = None
         current: r.Current = await self._ask(request)
         return current
@@ -261,10 +279,11 @@ class TransactionCoordinator:
         await self._wait_for_markers(await self._ask(request._replace(told=self._next_announced())))
 
     async def hold_commits(self, holder: int, seconds: float, topic_ids: set[bytes]) -> tuple[int, int]:
-        """Delay commits for so long, and wait until all participants have the earlier ones (rule 60). Return
-        the leader epoch, and the number of commits in it. Raises BrokerNotReady, and as `CommitGate.hold`.
+        """Delay commits for `seconds`, and wait until all participants have the earlier ones (rule 60).
+        Raises BrokerNotReady, and as `CommitGate.hold`.
 
-        If there are `topic_ids`, the partitions and queues of other topics are not waited for.
+        Return the leader epoch, and the number of commits in it. If there are `topic_ids`, the partitions and
+        queues of other topics are not waited for.
         """
         passed = self._gate.passed
         partition = self.host.partition
@@ -281,6 +300,9 @@ class TransactionCoordinator:
         return self.host.leader.term.leader_epoch, passed
 
     def _is_announced(self, transaction: Transaction, topic_ids: set[bytes]) -> bool:
+        """Whether all participants know a transaction's outcome. With `topic_ids`, only its groups, those
+        topics and `__scheduled` count.
+        """
         if topic_ids and (lacking := self._lacking.get(transaction)):
             return lacking.isdisjoint(topic_ids) and SCHEDULED.topic_id not in lacking
         return transaction in self._told or transaction not in self._machine.state.untold
@@ -337,6 +359,9 @@ class TransactionCoordinator:
     # --- announcing outcomes --------------------------------------------------------------------------
 
     def _apply_effects(self, effects: Sequence[object]) -> None:
+        """Act on the effects of a committed request: a `Transaction` that a fenced producer may have left
+        open, or a `Decision` to announce.
+        """
         for effect in effects:
             if isinstance(effect, Transaction):
                 self._start_check_on_brokers(effect.producer_id)
@@ -353,9 +378,14 @@ class TransactionCoordinator:
         check.add_done_callback(forget_check)
 
     def _tell(self, decision: Decision) -> None:
+        """Announce an outcome: at once if this broker can write all markers itself, and otherwise in a
+        task.
+        """
         if decision.transaction in self._announcing:
             return
-        if decision.reason:  # not aborted by its producer, which alone knows the partitions
+        # The cluster has aborted the transaction, and only the producer knew its partitions. So every broker
+        # checks its own.
+        if decision.reason:
             self._start_check_on_brokers(decision.transaction.producer_id)
         markers = self._markers.of(decision)
         if not decision.groups and decision.transaction not in self._asked:
@@ -377,6 +407,7 @@ class TransactionCoordinator:
         self._tasks.create_task(self._announce_to_all(decision), name="markers")
 
     async def _announce_to_all(self, decision: Decision) -> None:
+        """Send an outcome to its partitions, queues and groups, again and again until all have it."""
         left = self._markers.of(decision)
         groups = decision.groups
         failures = 0
@@ -397,7 +428,9 @@ class TransactionCoordinator:
         self._announcing.pop(decision.transaction).set_result(None)
 
     def _next_announced(self) -> r.Told:
-        """Return up to TOLD_MAX transactions whose participants know the outcome, which is not yet stored."""
+        """Return up to TOLD_MAX transactions whose participants all know the outcome, so that this can be
+        stored.
+        """
         untold = self._machine.state.untold
         self._told = {transaction: None for transaction in self._told if transaction in untold}
         return r.Told(tuple(islice(self._told, TOLD_MAX)))
@@ -479,6 +512,7 @@ class Transactions:
             await self._others.close()
 
     def _storable_leadership_of(self, topic_id: bytes, number: int) -> Leadership | None:
+        """Return a partition's leadership for the machine to store, as `LeadershipOf` describes."""
         image = self._metadata.image
         if image.feature_level < POWER_LOSS_LEVEL:  # an older coordinator could not load the epoch
             return None
@@ -501,6 +535,7 @@ class Transactions:
         return self._new_producer_id(partition_for(name.encode(), TRANSACTIONS.partitions))
 
     def _new_producer_id(self, number: int) -> int:
+        """Return a random producer id whose remainder is `number`, the partition of its coordinator."""
         drawn = int.from_bytes(self._new_id(), "big") % (1 << PRODUCER_ID_BITS)
         return drawn * TRANSACTIONS.partitions + number
 
@@ -523,7 +558,9 @@ class Transactions:
         return await self._coordinators.at(number).hold_commits(holder, seconds, topic_ids)
 
     async def list(self, partitions: Collection[int] = ()) -> list[r.Listed]:
-        """Return the ids of the coordinators that `Coordinators.here` finds. Raises as that does."""
+        """List the transactional ids of the coordinators that `Coordinators.here` finds. Raises as that
+        does.
+        """
         coordinators = self._coordinators.here(partitions)
         return [listed for coordinator in coordinators for listed in await coordinator.list()]
 
@@ -591,7 +628,9 @@ class Transactions:
         return await self._coordinators.at(number).inquire(r.Inquire(inquiries, new_ids))
 
     async def ask_coordinators(self, inquiries: Sequence[r.Inquiry]) -> Sequence[r.Outcome | None]:
-        """Ask the coordinator of each transaction, wherever it is."""
+        """Ask the coordinator of each transaction for its outcome, on whichever broker it is. The result is
+        None where the coordinator did not answer.
+        """
         by_number: dict[int, list[int]] = {}
         for position, inquiry in enumerate(inquiries):
             number = inquiry.transaction.producer_id % TRANSACTIONS.partitions
@@ -626,6 +665,7 @@ class Transactions:
         return [r.Outcome(outcome) for outcome in reply.outcomes]
 
     async def _tell_group(self, group: str, decision: Decision) -> bool:
+        """Send an outcome to a consumer group's coordinator, and return whether the group has it."""
         topic = self._metadata.image.topics.get(GROUPS.topic_id)
         if topic is None:
             return True  # there are no groups

@@ -1,7 +1,10 @@
 """Writes the outcome of transactions to their partitions, whichever broker leads them (rule 20).
 
 The leader of a partition appends a marker to its log, only once however often it is asked. Readers act on the
-marker at once, because the outcome is final. The next leader may not have the marker, and is asked again.
+marker at once, because the outcome is final. If the leader fails before the marker is replicated, the next
+leader may lack it, and is sent the marker again.
+
+`transactions.coordinator` owns the `Markers` of a broker.
 """
 
 from __future__ import annotations
@@ -60,7 +63,8 @@ class Markers:
         self._others = others
         self._broker_id = broker_id
         self._end_messages = end_messages
-        # By leader. A leader's markers are sent together, at the end of an event loop iteration.
+        # The markers to send, by leader, each with the future for its result. A leader's markers are sent
+        # together, in the next turn of the event loop.
         self._waiting: dict[int, list[tuple[Marker, asyncio.Future[bool]]]] = {}
         self._tasks: asyncio.TaskGroup | None = None
 
@@ -87,11 +91,11 @@ class Markers:
         ]
 
     def try_write_locally(self, markers: Sequence[Marker], told: AckReceiver) -> bool:
-        """Write markers at once, if this broker leads all of their partitions. `told` is called for each
+        """Write markers at once, if this broker leads all of their partitions. `told` is settled for each
         marker when the in-sync replicas have it.
 
-        Returns False if some could not be written. Then pass them all to `write`; `told` may not be called
-        for each.
+        Return False if some could not be written. The caller then passes all of them to `write`, and must not
+        rely on `told`.
         """
         if not 0 < len(markers) <= TOGETHER or any(marker.group for marker in markers):
             return False
@@ -137,6 +141,9 @@ class Markers:
         return done
 
     async def _flush(self, leader: int) -> None:
+        """Send the waiting markers to a leader, and resolve their futures: True if the in-sync replicas have
+        the marker.
+        """
         sent = self._waiting.pop(leader)
         done: Sequence[bool] = ()
         try:
@@ -156,7 +163,9 @@ class Markers:
                     waiting.set_result(is_done)
 
     async def mark(self, markers: Sequence[Marker]) -> list[bool]:
-        """Write markers to partitions that this broker leads. Return which ones all replicas in sync have."""
+        """Write markers to partitions that this broker leads. Return, for each, whether all in-sync replicas
+        have it within MARK_SECONDS_MAX.
+        """
         waiting = [_MarkerAck() for _ in markers]
         for number, (marker, each) in enumerate(zip(markers, waiting, strict=True), 1):
             if marker.group:

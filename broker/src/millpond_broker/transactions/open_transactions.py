@@ -7,6 +7,8 @@ process has died or forgotten it.
 
 A new leader asks immediately about the transactions that it finds open: the previous leader may have told
 readers that one is committed, and then died before its replicas knew.
+
+`transactions.coordinator` runs the `OpenTransactions` of a broker.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ class OpenTransaction:
     since: float
     """When the transaction was first seen, by the monotonic clock."""
     ask_at: float
+    """When the coordinator is asked about the transaction next."""
     open_ms: int = 0
     """How long the transaction had been open at the last scan."""
     is_sure: bool = False
@@ -76,7 +79,7 @@ class OpenTransactions:
         """Producers with a transaction that has ended. Their open transactions are asked about at once."""
         self._wake = asyncio.Event()
         self._scanned: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Completes after the next scan that starts from now on."""
+        """Completes when the next scan that has not started yet is finished."""
 
     async def run(self) -> None:
         """Scan for open transactions and resolve them, until cancelled."""
@@ -117,6 +120,8 @@ class OpenTransactions:
         log, leader = partition.leading()
         for transaction, offsets in log.producers.transactions.open.items():
             if next(iter(offsets)).start >= leader.epoch_start:
+                # The first open transaction began in this leadership, so no earlier leader can have committed
+                # it.
                 return
             found = self._known.get((*partition.key, transaction))
             if found is not None and found.is_sure and found.leader is leader:
@@ -180,7 +185,8 @@ class OpenTransactions:
         ]
         outcomes = await self._ask(inquiries)
         if not self._partitions.has_lease():
-            # Another leader may have got the marker of a commit, which the coordinator has forgotten since.
+            # Without a lease, the answers cannot be trusted. Another leader may have got the marker of a
+            # commit, which the coordinator has forgotten since and so reports as aborted.
             outcomes = [None] * len(due)
         for found, outcome in zip(due, outcomes, strict=True):
             age = self._clock.monotonic() - found.since
@@ -201,6 +207,9 @@ class OpenTransactions:
 
 
 def _is_acknowledged(partition: Partition, transaction: Transaction, records: int) -> bool:
+    """Whether this many records of a transaction are in the log and all are committed, or its marker is
+    there.
+    """
     log, leader = partition.leading()
     offsets = log.producers.transactions.open.get(transaction)
     if offsets is None:

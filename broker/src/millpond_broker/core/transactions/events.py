@@ -1,4 +1,8 @@
-"""The events that a transaction coordinator stores in its log (rule H2)."""
+"""The events that a transaction coordinator stores in its log (rule H2).
+
+`name` is always the transactional id. `core.transactions.machine` decides the events, and
+`core.transactions.state` applies them.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +38,11 @@ class Delegated(NamedTuple):
     producer_id: int
     epoch: int
     first_epoch: int
-    """The epoch of its first transaction."""
+    """The epoch of the first transaction under this identity."""
     replaced: str = ""
-    """The instance that has asked for this identity in place of its own, and may ask again."""
+    """The instance of the identity that this one replaces at its producer's own request. A repetition of that
+    request gets this identity again.
+    """
 
 
 class Added(NamedTuple):
@@ -51,8 +57,11 @@ class Added(NamedTuple):
 
 
 class Relies(NamedTuple):
-    """A delegated producer's open transaction relies on what these partitions of one topic store from these
-    leader epochs on. It has added them, or they belong to its groups' coordinators. The tuples are parallel.
+    """A delegated producer's open transaction relies on what these partitions of one topic have stored since
+    these leader epochs (rule 26). The tuples are parallel.
+
+    The producer has added the partitions, or they are those of its groups' coordinators. After a later
+    election in doubt in one of them, the transaction cannot be committed.
     """
 
     name: str
@@ -68,13 +77,15 @@ class Wrote(NamedTuple):
     topic_id: str
     partitions: tuple[int, ...]
     group: str = ""
-    """If set, the transaction settles messages of this group's queue in the partitions, instead of
-    writing.
+    """If set, the transaction settles messages of this group's queue in the partitions, and writes no records
+    there.
     """
 
 
 class Ended(NamedTuple):
-    """A transaction was irrevocably committed or aborted (rule 20). The next has a new epoch or id."""
+    """A transaction was irrevocably committed or aborted (rule 20). The next transaction of this
+    transactional id has a new epoch, or a new producer id.
+    """
 
     name: str
     producer_id: int
@@ -84,7 +95,9 @@ class Ended(NamedTuple):
     next_epoch: int
     at_ms: int
     metadata_version: int = 0
-    """The metadata version in which its topics were seen. Older metadata prove nothing about them."""
+    """A metadata version that has the transaction's topics. If older metadata lack one of them, that does not
+    prove that it was deleted.
+    """
     reason: str = ""
     """Why the transaction was aborted, if its producer did not ask for the abort."""
     groups: tuple[str, ...] = ()

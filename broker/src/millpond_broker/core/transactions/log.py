@@ -29,13 +29,17 @@ GONE_RANGES_MAX: Final = 1000
 told that it has missed records.
 """
 READING_MS: Final = 30_000
-"""How long after a transaction ends retention spares the records that it blocked. Readers could not read them
-earlier.
+"""How long after the end of a transaction retention still spares the records from its start on. Readers of
+committed records could not read them while it was open.
 """
 EPOCHS_OF_ID: Final = 1 << 15
-"""How many epochs a producer id has. A negative `first_epoch` counts back into the id before it (rule 26)."""
+"""How many epochs a producer id has. A negative `first_epoch` of a delegated producer is an epoch of the
+preceding id, minus this number (rule 26).
+"""
 _ID_STEP: Final = 1 << 32
-"""The distance from a producer id to its successor. It keeps the remainder that names the coordinator."""
+"""The distance from a producer id to its successor. Both have the same remainder modulo the partitions of
+`__transactions`, and so the same coordinator.
+"""
 _ABORTED = 0
 _COMMITTED = 1
 """The base sequence of a marker holds the outcome. It is not part of the producer's sequence."""
@@ -51,12 +55,14 @@ class Transaction(NamedTuple):
 
 
 def successor_id(producer_id: int) -> int:
-    """Return the id under which a delegated producer goes on when this one has no epochs left."""
+    """Return the producer id under which a delegated producer goes on when `producer_id` has no epochs
+    left.
+    """
     return (producer_id + _ID_STEP) % KEYED_ID_MIN
 
 
 def predecessor_id(producer_id: int) -> int:
-    """Return the id whose successor this one is."""
+    """Return the producer id whose successor is `producer_id`."""
     return (producer_id - _ID_STEP) % KEYED_ID_MIN
 
 
@@ -100,12 +106,16 @@ class LogTransactions:
         self.aborted = OffsetSet()
         """The offsets of aborted batches, which readers of committed records do not get."""
         self.watched: dict[Transaction, int] = {}
-        """A transaction that is entered here gets the offset of its marker. This is not stored."""
+        """Transactions whose marker offsets a caller wants to learn: `observe` fills in the offset for each
+        key. Snapshots do not store this.
+        """
+        # The offsets of the markers, in order. Older ones are thinned out (MARKERS_MAX).
         self._markers = array("q")
         # For each entry of `_markers`, the number of markers up to it, including dropped ones.
         self._counts = array("q")
-        # `_ended_from`: the first offset of the transactions that ended since the last call of `kept_from`.
-        # `_kept`: those offsets from earlier calls, each with the time until which it is retained.
+        # `_ended_from`: the lowest start offset of the transactions that ended since the last call of
+        # `kept_from`. `_kept`: that offset for each earlier call, with the time until which retention spares
+        # it (READING_MS).
         self._ended_from: int | None = None
         self._kept: list[tuple[int, int]] = []
 
@@ -114,6 +124,7 @@ class LogTransactions:
 
     def stable_end(self, high_watermark: int) -> int:
         """Return the last stable offset: no transaction below it is open (rule 21)."""
+        # Only the first open transaction counts, since it began earliest.
         for offsets in self.open.values():
             return min(high_watermark, next(iter(offsets)).start)
         return high_watermark
@@ -147,10 +158,10 @@ class LogTransactions:
         self._note_marker(header.base_offset)
 
     def observe_empty(self, header: BatchHeader) -> None:
-        """Record a batch without records or a producer.
+        """Record a batch that has neither records nor a producer.
 
-        A restored log has such batches in place of aborted batches (see `concealed`) and of markers. Their
-        offsets do not count as records either.
+        A restored log has such batches in place of aborted batches (see `concealed`) and of markers. Like the
+        batches that they stand for, they do not count as records.
         """
         if header.attributes & Attributes.CONTROL:
             self.aborted.add(header.base_offset, header.next_offset)
@@ -225,7 +236,7 @@ class LogTransactions:
     # --- snapshots ------------------------------------------------------------------------------------
 
     def frozen(self) -> LogTransactions:
-        """Return a copy of which another thread can take a snapshot."""
+        """Return a copy of the state, of which another thread can take a snapshot while this one changes."""
         made = LogTransactions()
         made.open = {transaction: offsets.copy() for transaction, offsets in self.open.items()}
         made.aborted, made._markers, made._counts = self.aborted.copy(), self._markers[:], self._counts[:]

@@ -1,15 +1,21 @@
 """The state machine of transactions, which decides each request (rules H2, 20 and 22).
 
 A transaction is decided by one event, `Ended`, and by nothing else. Its producer knows which partitions it
-has written to, and names them when it commits. A participant that has had a transaction open for a long time
-asks the coordinator. The transaction is aborted if it is unknown or superseded, if it has timed out, or if
-its consumer's session has ended. So a producer that dies leaves nothing behind that has to be tracked.
+has written to, and names them when it commits. A *participant* (a partition, group or queue) that has had a
+transaction open for a long time asks the coordinator. The transaction is aborted if it is unknown or
+superseded, if it has timed out, or if its consumer's session has ended. So a producer that dies leaves
+nothing behind that has to be tracked.
 
 A *delegated* producer is a client of gateways, and may use another gateway for each request. So the
 coordinator stores its identity, and what it has added to its open transaction (rule 26).
 
-The log may have lost its end. So a claim never counts on from the epochs of an earlier coordinator, and after
-an election in doubt or a power loss, no transaction begins under a name that the log has (rule H9).
+The coordinator's log may have lost its end, with producer epochs that were already given out. So a producer
+that claims an id from an earlier coordinator's time gets a new producer id, and not the next epoch. And after
+an election in doubt or a power loss, no transaction begins under a producer id and epoch that the log has
+(rule H9).
+
+`transactions.coordinator` hosts the machine. An effect is either a `state.Decision`, which the participants
+must be told, or the `Transaction` that a fenced producer may have left open.
 """
 
 from __future__ import annotations
@@ -50,7 +56,9 @@ _MAYBE_LOST: Final = "its coordinator may have lost records about it"
 PARTITION_MAYBE_LOST: Final = "one of its partitions may have lost records meanwhile"
 
 LeadershipOf = Callable[[bytes, int], Leadership | None]
-"""Describes a partition, by topic id and number. None if it is gone, or if its epoch cannot be stored yet."""
+"""Describes a partition's leadership, by topic id and number. Returns None if the partition is gone, or if
+the feature level does not allow storing its epoch yet.
+"""
 
 
 class TransactionMachine:
@@ -64,8 +72,9 @@ class TransactionMachine:
         leadership: Callable[[], Leadership] = Leadership,
         leadership_of: LeadershipOf = lambda _topic_id, _number: None,
     ) -> None:
-        """`batch_bytes_max` and `leadership`: those of the coordinator's log. The events of a request are one
-        batch. `leadership_of` is asked about the partitions of delegated transactions.
+        """`batch_bytes_max` and `leadership` are those of the coordinator's own partition. The events of one
+        request must fit into one batch. `leadership_of` is asked about the partitions of delegated
+        transactions.
         """
         self.state = TransactionsState()
         self._leadership = leadership
@@ -85,24 +94,31 @@ class TransactionMachine:
             return Decision(reply=error)
 
     def _is_inherited(self, holder: Holder) -> bool:
-        """Whether an earlier coordinator gave out the holder's id, and maybe epochs that the log lacks."""
+        """Whether the holder got its id from an earlier coordinator, which may have given out epochs that the
+        log lacks.
+        """
         return holder.taken_in_epoch < self._leadership().epoch
 
     def _predates_loss(self, holder: Holder) -> bool:
-        """Whether the log may have lost its end since the holder got its producer id. Its transaction may
-        have been aborted there, or may not be the one that the producer means.
+        """Whether the log may have lost its end since the holder got its producer id.
+
+        If so, the lost events may have aborted the holder's transaction, or the transaction in the log may
+        not be the one that the producer means.
         """
         return holder.taken_in_epoch < self._leadership().loss_epoch
 
     def _is_in_doubt(self, holder: Holder) -> bool:
-        """As `_predates_loss`, but a power loss alone does not count. Only this fails a delegated producer's
-        transaction, since some Kafka clients cannot go on after that (rule 26).
+        """As `_predates_loss`, but only an election in doubt counts, and not a power loss alone.
+
+        A delegated producer's transaction fails only in this narrower case, since some Kafka clients cannot
+        go on after a refused commit (rule 26).
         """
         return holder.taken_in_epoch < self._leadership().recovering_epoch
 
     # --- producers ------------------------------------------------------------------------------------
 
     def _claim_id(self, request: r.Take, now_ms: int) -> Decision:
+        """Give a transactional id to a producer, and fence the previous holder (rules 22 and H9)."""
         _check_take(request)
         holder = self.state.holders.get(request.name)
         name = request.name
@@ -131,8 +147,10 @@ class TransactionMachine:
         return Decision([*events, taken], transaction, effects)
 
     def _make_room(self, principal: str) -> Iterator[Event]:
-        """Yield the event that evicts the principal's least recently used id, if it has half of `IDS_MAX`.
-        Otherwise raise InvalidRequest if the coordinator has twice `IDS_MAX`.
+        """Make room for a new transactional id at a coordinator that has `IDS_MAX` or more.
+
+        If the principal has half of `IDS_MAX` idle ids, yield the event that evicts the least recently used
+        one. Otherwise the new id is allowed, up to twice `IDS_MAX` in all. Raises InvalidRequest beyond that.
         """
         busy = {decision.name for decision in self.state.untold.values()}
         own = [
@@ -146,6 +164,7 @@ class TransactionMachine:
             raise InvalidRequest(reason="there are too many transactional ids")
 
     def _end_transaction(self, request: r.End, now_ms: int) -> Decision:
+        """Commit or abort the transaction of a producer that is not delegated (rule 20)."""
         _check_size(request.written, request.groups)
         holder = self.state.holders.get(request.name)
         if holder is None:
@@ -157,12 +176,14 @@ class TransactionMachine:
             raise _fenced_error(request.name, holder)
         if holder.transaction != request.transaction:
             if self._is_inherited(holder) and not _precedes(request.transaction, holder.transaction):
-                # The log has lost this name. Nobody else has the id, so the producer may claim it again.
+                # The log has lost this transaction. Nobody else has the id, so the producer is not fenced,
+                # and may claim it again.
                 raise TransactionAborted(transactional_id=request.name, reason=_MAYBE_LOST)
             raise _fenced_error(request.name, holder)
         refusal = request.refusal if request.is_committed else ""
         if self._predates_loss(holder):
-            refusal = _MAYBE_LOST  # also of an abort: after this error the producer claims its id again
+            # An abort gets the error too, since the error makes the producer claim its id again.
+            refusal = _MAYBE_LOST
         decision = s.Decision(
             request.name,
             request.transaction,
@@ -195,6 +216,9 @@ class TransactionMachine:
     # --- delegated producers ----------------------------------------------------------------------------
 
     def _delegate(self, request: r.Delegate, now_ms: int) -> Decision:
+        """Give a transactional id to a delegated producer, and abort what the previous one left open
+        (rule 26).
+        """
         holder = self.state.holders.get(request.name)
         name = request.name
         replaced = "" if request.before is None else _instance_of(request.before)
@@ -235,21 +259,25 @@ class TransactionMachine:
             return holder
         error = _fenced_error(name, holder)
         if _have_same_coordinator(identity.producer_id, error.producer_id):
-            # The id may have had this producer id before a fail-over (rule H9). If the error named another
-            # one, gateways would tell the client that it is unknown, and not that it is fenced.
+            # The transactional id may have had the client's producer id before a fail-over (rule H9). If the
+            # error named another producer id, gateways would tell the client that it is unknown, and not that
+            # it is fenced.
             raise ProducerFenced(producer_id=identity.producer_id, epoch=error.epoch, transactional_id=name)
         raise error
 
     def _add(self, request: r.Add, now_ms: int) -> Decision:
+        """Add partitions and groups to a delegated producer's transaction, or check that it has them
+        (rule 26).
+        """
         name = request.name
         holder = self._holder_with(name, request.identity, request.principal)
         if (delegated := holder.delegated) is None:
+            # The gateway that has claimed the id keeps the transaction in its own memory.
             if self._is_in_doubt(holder):
                 raise TransactionAborted(transactional_id=name, reason=_MAYBE_LOST)
             if request.is_check and not request.parts and not _has_unreported_abort(holder):
-                return Decision(
-                    reply=r.Current(holder.transaction, 0)
-                )  # its gateway names the group at the end
+                # That gateway names the group when it ends the transaction.
+                return Decision(reply=r.Current(holder.transaction, 0))
             raise TransactionAborted(transactional_id=name, reason=_NOT_DELEGATED)
         if _has_unreported_abort(holder):
             raise _fenced_error(name, holder)
@@ -265,15 +293,17 @@ class TransactionMachine:
                 written=s.merge_parts(known.parts + parts), groups=known.groups + groups
             )
             _check_size(whole.written, whole.groups)
-            if _stored_bytes(whole) > self._outcome_bytes_max:  # it could be neither committed nor aborted
+            # The outcome must fit into a batch, or the transaction could be neither committed nor aborted.
+            if _stored_bytes(whole) > self._outcome_bytes_max:
                 limit = self._outcome_bytes_max
                 raise InvalidRequest(reason=f"a transaction's groups and topics may take up to {limit} bytes")
         events: list[Event] = []
         transaction = holder.transaction
         is_beginning = not known.is_open and bool(parts or groups)
-        if is_beginning and self._predates_loss(holder):  # a lost transaction may have had this name
+        if is_beginning and self._predates_loss(holder):  # a lost transaction may have had this id and epoch
             transaction = Transaction(request.new_producer_id, 0)
-            # In doubt, this may be the rest of a lost transaction. So the doubt stays until an abort.
+            # After an election in doubt, this may be the rest of a lost transaction. So the holder keeps its
+            # old leader epoch, and with it the doubt, until it aborts.
             in_epoch = holder.taken_in_epoch if self._is_in_doubt(holder) else self._leadership().epoch
             events += _renewal_events(name, holder, transaction, in_epoch, now_ms)
         added = s.Contents(parts, groups, request.metadata_version, now_ms, self._reliances(parts, groups))
@@ -294,7 +324,9 @@ class TransactionMachine:
         return tuple(found)
 
     def _may_lack_a_part(self, contents: s.Contents) -> bool:
-        """Whether a partition has had an election in doubt since the transaction relies on it (rule 26)."""
+        """Whether a partition of the transaction has had an election in doubt since it was added (rule
+        26).
+        """
         for topic_id, number, leader_epoch in contents.relies_on:
             leadership = self._leadership_of(bytes.fromhex(topic_id), number)
             if leadership is not None and leader_epoch < leadership.recovering_epoch:
@@ -302,6 +334,7 @@ class TransactionMachine:
         return False
 
     def _finish(self, request: r.Finish, now_ms: int) -> Decision:
+        """Commit or abort a delegated producer's transaction (rule 26)."""
         name = request.name
         holder = self._holder_with(name, request.identity, request.principal)
         delegated = holder.delegated
@@ -318,7 +351,8 @@ class TransactionMachine:
         elif _has_unreported_abort(holder):
             if request.is_committed:
                 raise _fenced_error(name, holder)
-            # Ending an empty transaction stores that the producer has given up the lost one.
+            # The producer aborts too. That ends an empty transaction below, which stores that the producer
+            # has given up the aborted one.
         elif not holder.contents.is_open:
             has_ended_one = holder.transaction != (delegated.producer_id, delegated.first_epoch)
             if not has_ended_one or last is None or last.is_committed != request.is_committed:
@@ -339,6 +373,9 @@ class TransactionMachine:
     # --- participants with an open transaction ----------------------------------------------------------
 
     def _inquire(self, request: r.Inquire, now_ms: int) -> Decision:
+        """Answer participants that ask about open transactions, and abort those that have timed out or are
+        abandoned (rule 22).
+        """
         events: list[Event] = []
         ended: dict[Transaction, s.Decision] = {}
         outcomes = []
@@ -351,8 +388,8 @@ class TransactionMachine:
             elif (decision := self.state.untold.get(transaction)) is not None:
                 outcomes.append(_outcome_for_inquiry(decision, inquiry))
             elif name is None:
-                # If this broker is no longer the coordinator, it cannot commit the event, so no answer is
-                # sent.
+                # The event makes the answer wait for a commit. A broker that is no longer the coordinator
+                # cannot commit it, and so sends no answer.
                 events.append(e.AskedInVain(*transaction))
                 outcomes.append(r.Outcome.ABORTED)
             else:
@@ -363,7 +400,7 @@ class TransactionMachine:
                 if transaction == holder.transaction:
                     decision = _decision_of(name, holder, is_committed=False, reason=_reason(holder, inquiry))
                     room -= _stored_bytes(decision)
-                    if ended and room < 0:  # the next inquiry aborts it
+                    if ended and room < 0:  # the batch is full: a later inquiry aborts the transaction
                         outcomes.append(r.Outcome.OPEN)
                         continue
                     ended[transaction] = decision
@@ -453,14 +490,20 @@ def _next_transaction(transaction: Transaction, new_producer_id: int) -> Transac
 
 
 def _next_of(holder: Holder, new_producer_id: int) -> Transaction:
-    """Return the holder's next transaction. Partitions must be able to tell a delegated one's earlier id."""
+    """Return the holder's next transaction.
+
+    When its epochs are used up, a delegated producer gets the successor of its producer id, and not
+    `new_producer_id`: partitions must be able to derive the earlier id (rule 26).
+    """
     if holder.delegated is not None:
         new_producer_id = successor_id(holder.transaction.producer_id)
     return _next_transaction(holder.transaction, new_producer_id)
 
 
 def _first_epoch(delegated: e.Delegated, producer_id: int) -> int:
-    """Return the epoch since which a delegated producer's sequences run, counted from this producer id."""
+    """Return the epoch since which a delegated producer's sequence numbers run, as seen from `producer_id`.
+    It is negative if they began under an earlier producer id.
+    """
     if producer_id == delegated.producer_id:
         return delegated.first_epoch
     if producer_id == successor_id(delegated.producer_id):
@@ -516,9 +559,9 @@ def _outcome_for_inquiry(decision: s.Decision, inquiry: r.Inquiry) -> r.Outcome:
 
 
 def _has_unreported_abort(holder: Holder) -> bool:
-    """Whether the cluster aborted the last transaction, and nobody has claimed the id since.
+    """Whether the cluster has aborted the last transaction, and nobody has claimed the id since.
 
-    No producer knows the next transaction's epoch then, so none is open.
+    No producer knows the next transaction's epoch then, so no transaction is open.
     """
     last = holder.last
     if last is None or not last.reason:
@@ -538,12 +581,18 @@ def _reason(holder: Holder, inquiry: r.Inquiry) -> str:
 
 
 def _is_abandoned(holder: Holder, inquiry: r.Inquiry) -> bool:
-    """A delegated producer outlives its group's member, which ends with a gateway."""
+    """Whether an inquiry shows that the transaction's producer is gone.
+
+    A group's report does not count for a delegated producer: the session of its member may only have ended
+    with a gateway (rule 26).
+    """
     return inquiry.is_abandoned and not (inquiry.group and holder.delegated is not None)
 
 
 def _decision_of(name: str, holder: Holder, *, is_committed: bool, reason: str = "") -> s.Decision:
-    """Decide the holder's transaction, with the participants that the coordinator knows."""
+    """Return the outcome of the holder's current transaction, with the participants that the coordinator
+    knows.
+    """
     parts, groups, metadata_version, *_ = holder.contents
     return s.Decision(name, holder.transaction, is_committed, parts, groups, metadata_version, reason)
 
@@ -559,11 +608,14 @@ def _identity_of(holder: Holder) -> Transaction | None:
 
 
 def _instance_of(identity: Transaction) -> str:
-    """Return a delegated producer's instance. Gateways that keep transactions in memory derive the same."""
+    """Return the `instance` of a delegated producer. Gateways that keep transactions in memory derive the
+    same text.
+    """
     return f"{identity.producer_id}.{identity.epoch}"
 
 
 def _missing_parts(wanted: Sequence[s.Part], known: Sequence[s.Part]) -> tuple[s.Part, ...]:
+    """Return those of the `wanted` partitions that are not among the `known` ones."""
     has = {part.topic_id: set(part.partitions) for part in known}
     missing = (
         s.Part(topic_id, tuple(number for number in numbers if number not in has.get(topic_id, ())))

@@ -2,6 +2,8 @@
 
 Partitions and groups are notified of a transaction's outcome, and ask for it if no notification comes. The
 encoding is that of events: fields are only added at the end, with defaults.
+
+`transactions.coordinator` and `transactions.markers` send and answer them.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ class WriteMarkers(NamedTuple):
 
 
 class MarkersWritten(NamedTuple):
-    """Answers `WriteMarkers`: for each marker, whether all in-sync replicas have it. If not, retry it."""
+    """Answers `WriteMarkers`: for each marker, whether all in-sync replicas have it. The others are sent
+    again.
+    """
 
     done: tuple[bool, ...]
 

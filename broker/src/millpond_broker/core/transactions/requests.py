@@ -1,4 +1,7 @@
-"""The requests that a transaction coordinator serves, and their replies."""
+"""The requests that a transaction coordinator serves, and their replies.
+
+`name` is always the transactional id. `core.transactions.machine` decides the requests.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ class Take(NamedTuple):
 
     name: str
     instance: str
+    """A random value that the producer has chosen, by which it is recognized."""
     timeout_ms: int
     new_producer_id: int
     """An unused producer id, in case a new one is needed."""
@@ -46,6 +50,7 @@ class End(NamedTuple):
     groups: tuple[str, ...] = ()
     metadata_version: int = 0
     told: Told = Told()
+    """The outcomes that have reached all their participants, to be stored in the same append."""
     refusal: str = ""
     """If set, why the transaction must not be committed. Ignored if it is already committed."""
 
@@ -57,7 +62,9 @@ class Delegate(NamedTuple):
     timeout_ms: int
     new_producer_id: int
     before: Transaction | None = None
-    """The client's identity so far. If set, it must not take the id from another producer."""
+    """The client's identity so far, if it has one. Such a client must not take the id from another
+    producer.
+    """
     principal: str = ""
     client_id: str = ""
     address: str = ""
@@ -73,7 +80,9 @@ class Add(NamedTuple):
     groups: tuple[str, ...] = ()
     metadata_version: int = 0
     is_check: bool = False
-    """Add nothing, and refuse unless the transaction has all of them."""
+    """If True, nothing is added, and the request is refused unless the transaction has all the parts and
+    groups.
+    """
     new_producer_id: int = 0
     """An unused producer id, in case a transaction begins after a possible loss (rule H9)."""
 
@@ -159,9 +168,11 @@ class Listed(NamedTuple):
     client_id: str
     address: str
     at_ms: int
+    """When the id was last used."""
     last: str
     """The outcome of the last transaction: `committed`, `aborted`, or empty if there was none."""
     reason: str
+    """Why the last transaction was aborted, if its producer did not ask for that."""
     untold: int
     """The number of ended transactions whose outcome some participant does not know yet."""
     identity: Transaction | None = None

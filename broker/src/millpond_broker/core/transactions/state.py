@@ -1,5 +1,7 @@
-"""Transactional ids and their transactions, as their coordinator knows them. Only `TransactionsState.apply`
-changes them.
+"""Transactional ids and their transactions, as their coordinator knows them.
+
+Only `TransactionsState.apply` changes the state (rule H2). `name` is always the transactional id.
+`core.transactions.machine` owns the state.
 """
 
 from __future__ import annotations
@@ -27,8 +29,8 @@ class Part(NamedTuple):
 def merge_parts(parts: Iterable[Part]) -> tuple[Part, ...]:
     """Merge parts into one for each topic and group.
 
-    Transactions are stored this way because a broker of feature level 6 or less keeps only the last of
-    several.
+    Transactions are stored this way, because a broker of feature level 6 or less keeps only the last of
+    several such parts.
     """
     found: dict[tuple[str, str], dict[int, None]] = {}
     for part in parts:
@@ -45,11 +47,14 @@ class Decision(NamedTuple):
     written: tuple[Part, ...]
     groups: tuple[str, ...]
     metadata_version: int
+    """See `events.Ended`, also for `reason`."""
     reason: str
 
 
 class Reliance(NamedTuple):
-    """A partition that stores a part of a transaction, from this leader epoch on."""
+    """A partition that stores a part of a transaction, and its leader epoch when it was added to the
+    transaction.
+    """
 
     topic_id: str
     partition: int
@@ -64,7 +69,9 @@ class Contents(NamedTuple):
     metadata_version: int = 0
     began_ms: int = 0
     relies_on: tuple[Reliance, ...] = ()
-    """Lacks what was added below `POWER_LOSS_LEVEL`."""
+    """The partitions whose losses would affect the transaction. Those added below `POWER_LOSS_LEVEL` are
+    missing.
+    """
 
     @property
     def is_open(self) -> bool:
@@ -93,7 +100,7 @@ class Holder:
     contents: Contents = field(default_factory=Contents)
     """Empty unless `delegated` is set."""
     taken_in_epoch: int = 0
-    """The leader epoch of the coordinator from which the producer has the id."""
+    """The leader epoch of the coordinator that gave the id to this producer (rule H9)."""
 
 
 class TransactionsState:
@@ -101,11 +108,13 @@ class TransactionsState:
 
     def __init__(self) -> None:
         self.holders: dict[str, Holder] = {}
+        """By transactional id."""
         self.names: dict[int, str] = {}
         """The transactional id that each producer id belongs to now."""
         self.untold: dict[Transaction, Decision] = {}
         """Ended transactions that a participant may still think open."""
         self._written: dict[str, list[Part]] = {}
+        """The parts from `Wrote` events whose `Ended` event has yet to be applied, by transactional id."""
 
     def apply(self, event: Event) -> None:
         """Apply an event to the state."""
