@@ -1,1 +1,1 @@
-"""The server side of millpond: storage and, on it, the broker."""
+"""The server side of millpond: the broker, and the storage that it shares with the embedded queue."""

@@ -1,4 +1,4 @@
-"""`python -m millpond_broker`."""
+"""Runs one broker: `python -m millpond_broker`."""
 
 from __future__ import annotations
 

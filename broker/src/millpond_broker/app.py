@@ -1,6 +1,10 @@
 """The broker process: reads the configuration, connects the parts, and stops on signals.
 
-This is the only module that sees the whole configuration; each part gets the options that it declares.
+Only this module and the `*_setup` modules read the settings; each other part gets the options that it
+declares.
+
+`__main__` and the command `millpond broker` call `main`. `stopped` and the simulator build their brokers with
+`assemble`.
 """
 
 from __future__ import annotations
@@ -80,7 +84,7 @@ FILES_OF_PARTITION: Final = 4
 PARENT_SECONDS: Final = 0.5
 """The interval at which the parent process is checked."""
 SIGNS_OF_LIFE: Final = 6
-"""How often systemd hears from the broker within the time after which it takes it for hung."""
+"""How many signs of life the broker sends to systemd within one watchdog time-out."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -144,8 +148,10 @@ def _descriptors_max() -> int:
 
 
 def _connections_max(partitions_max: int) -> int:
-    """Return how many clients may be connected. Logs need descriptors as well, and clients must not take all
-    of them.
+    """Return how many clients may be connected.
+
+    Clients get the descriptors that the logs of `partitions_max` partitions leave over, but at least three
+    quarters of all.
     """
     descriptors = _descriptors_max()
     connections = max(descriptors * 3 // 4, descriptors - FILES_OF_PARTITION * partitions_max)
@@ -213,8 +219,8 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
                 helpers.append(tasks.create_task(_stop_with_parent(parent, stopping), name="parent"))
 
             def ready() -> None:
-                # The objects that exist now are permanent. Scanning them took 50 ms in each garbage
-                # collection.
+                # The objects that exist now are permanent, so they are frozen: scanning them would take 50 ms
+                # in each garbage collection.
                 gc.collect()
                 gc.freeze()
                 gc.set_threshold(GARBAGE_OBJECTS)
@@ -247,7 +253,7 @@ async def _keep_history(broker: Broker) -> None:
 
 
 async def _feed_watchdog() -> None:
-    """Tell systemd that the event loop still turns, until cancelled. It restarts a broker that hangs."""
+    """Tell systemd that the event loop still runs, until cancelled. systemd restarts a broker that hangs."""
     seconds_max = _systemd.watchdog_seconds()
     if seconds_max is None:
         return
@@ -264,8 +270,10 @@ def assemble(
     original: MetadataImage | None = None,
     **ports: Any,
 ) -> Broker:
-    """Build the broker for this configuration. `ports` are its interfaces to the machine and the cluster, as
-    `Broker` takes them; the simulator passes its own. `original`: see `BrokerOptions`.
+    """Build the broker for this configuration.
+
+    `ports` are the broker's interfaces to the machine and the cluster, as `Broker` takes them; the simulator
+    passes its own. For `original`, see `BrokerOptions`.
     """
     broker = Broker(replace(_broker_options(config), original=original), files, metrics=metrics, **ports)
     metrics.gauges = broker.gauges
@@ -310,7 +318,7 @@ def _cluster_setup(
                 reason="--alone needs the configuration that the broker had in its cluster",
             )
         return None
-    # The import takes a third of the startup time, which a single broker saves.
+    # Importing `cluster_setup` takes a third of the startup time, which a single broker saves.
     with loading(without="cryptography"):  # pysyncobj would import it for a transport that we replace
         from millpond_broker.cluster_setup import ClusterSetup  # noqa: PLC0415 - see above
 
@@ -367,10 +375,15 @@ def _broker_options(config: Config) -> BrokerOptions:
 
 
 def _routes(broker: Broker, metrics: BrokerMetrics, rollout: Rollout) -> Routes:
+    """Return the routes of the HTTP port: metrics and health checks."""
+
     def healthz() -> tuple[int, str, bytes]:
         return 200, "text/plain", b"alive\n"
 
     def readyz(*, in_sync: bool = False) -> tuple[int, str, bytes]:
+        """Answer a readiness probe. With `in_sync`, the broker is ready only if a rolling restart may go
+        on.
+        """
         is_ready, how = broker.readiness()
         if in_sync and is_ready and (why_wait := rollout.why_wait(broker.metadata())) is not None:
             is_ready = False
@@ -416,8 +429,9 @@ def _stop_on_signals() -> asyncio.Event:
 
 
 def _stop_with_stdin(stopping: asyncio.Event) -> bool:
-    """Set `stopping` when standard input ends, which a pipe does when the last process that can write to it
-    ends. Return False if standard input is a file, /dev/null or closed, and so cannot signal that.
+    """Set `stopping` when standard input ends. A pipe ends with the last process that can write to it.
+
+    Return False if standard input is a file, /dev/null or closed, and so cannot signal its end.
     """
     if sys.stdin is None or not can_signal_end(sys.stdin.fileno()):
         return False
@@ -447,13 +461,15 @@ async def _stop_with_parent(parent: int, stopping: asyncio.Event) -> None:
 
     A death signal (PR_SET_PDEATHSIG) would also be sent if only the thread that started this process ended.
     """
-    while os.getppid() == parent:  # the system sends no event for it
+    while os.getppid() == parent:  # the system sends no event when the parent changes
         await next_tick(PARENT_SECONDS)
     stopping.set()
 
 
 def _announce_ready(broker_id: int, client: str, peer: str, http: str) -> None:
-    """Tell the parent process that the broker is ready: by a line on stdout, and in systemd's way."""
+    """Tell the parent process that the broker is ready: by a line on stdout, and by a notification to
+    systemd.
+    """
     _systemd.notify(_systemd.READY)
     line = {"event": "ready", "broker": broker_id, "client": client, "peer": peer, "http": http}
     sys.stdout.write(json.dumps(line) + "\n")

@@ -1,9 +1,10 @@
-"""The broker: it starts, serves streams and requests while it is running, and stops without losing a
-response.
+"""One broker: builds and starts its parts, serves streams and requests, and stops without losing a response.
 
-The `rpc` package calls this module. A broker that is starting or stopping refuses all requests with
-BrokerNotReady, which clients retry. Every start registers the broker in the metadata with a new broker epoch
-(rule 12); every log is closed under that epoch when the broker stops.
+A broker that is starting or stopping refuses all requests with BrokerNotReady, which clients retry. Every
+start registers the broker in the metadata with a new broker epoch (rule 12). When the broker stops, every log
+is closed under that epoch.
+
+`app` makes and runs the `Broker`. The gRPC services in `rpc` reach all parts through it.
 """
 
 from __future__ import annotations
@@ -91,18 +92,24 @@ T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
 
 OpenMetadata = Callable[[DataDirectory], Awaitable[MetadataLog]]
-"""Opens the metadata log in a data directory. It does not get the incarnation of this start, which is the
-name of another proposer: if two proposers numbered their proposals under one name, they would be mixed up."""
+"""Opens the metadata log in a data directory.
+
+The function does not get the incarnation of this start, because that is the name under which `Metadata`
+numbers its proposals. If the log numbered its own proposals under the same name, they would be mixed up.
+"""
 
 STORE_UPTIME_SECONDS: Final = 3600.0
-"""How often the uptime is stored, and so how much of it a crash may forget."""
+"""How often the uptime is stored. A crash loses at most this much of it."""
 ROLE: Final = "broker"
+"""The role under which a broker opens its data directory."""
 LOGS_AT_ONCE: Final = 16
 """How many logs are opened, truncated or closed concurrently. Most of that time is spent on syncs, which a
-disk does side by side. The topics of a new app fit into one turn."""
+disk does in parallel. The logs of a new app's topics can all be opened at once.
+"""
 REGAIN_SECONDS_MAX: Final = 5.0
-"""How long a broker with a new disk waits for its vote before it is ready. A rolling restart should not go on
-with one voter less, but clients must not wait for long."""
+"""How long a broker with a new disk waits to become a voter again before it reports itself ready. A rolling
+restart should not go on with one voter less, but clients must not wait for long.
+"""
 
 
 class Phase(enum.Enum):
@@ -147,13 +154,16 @@ class Broker:
         sync_threads: SideBySide | None = None,
         boot_id: str = "",
     ) -> None:
-        """`logs` runs up to LOGS_AT_ONCE calls concurrently; without it, logs use `disk`.
+        """`syncs`, `disk` and `logs` run blocking calls: the syncs of logs, other work on files, and the
+        opening, truncating and closing of logs. `logs` runs up to LOGS_AT_ONCE calls concurrently; without
+        it, logs use `disk`.
 
         Without `streams`, the broker runs alone and cannot be reached by others. Without `open_metadata`, it
-        is the only voter. `answer_bootstrap` answers other brokers that ask how the cluster was created,
+        is the only voter. `answer_bootstrap` answers other brokers that ask how the cluster was created, and
         `voter_role` lets this broker become a voter or resign.
-        `cleaning` does the work of compaction; without it, `logs` does.
-        `boot_id` changes when the machine restarts.
+
+        `cleaning` does the work of compaction; without it, `logs` does. `boot_id` changes when the machine
+        restarts.
         """
         self._clock = clock = ClusterClock(clock, is_alone=streams is None)
         self.options = options
@@ -193,6 +203,7 @@ class Broker:
         self._streams: dict[Stream, None] = {}  # in the order in which they were opened, and are ended
         self._stream_ended = asyncio.Event()
         self._watching = 0
+        """How many clients watch the metadata. Each watch counts as a stream against `streams_max`."""
         self._backlog = Backlog(options.produce)
         self.fetch_memory = FetchMemory(options.fetch.bytes_max)
         # The fields below are None until `run` sets them.
@@ -232,6 +243,7 @@ class Broker:
     async def _run_in_directory(
         self, directory: DataDirectory, address: str, ready: Callable[[], None], stopping: asyncio.Event
     ) -> None:
+        """Open the port for other brokers and the metadata log, run the broker on them, and close both."""
         options = self.options
         streams = self._peers
         incarnation = new_incarnation(self._boot_id, self._new_id())
@@ -244,6 +256,7 @@ class Broker:
         try:
             log = await until_stopped(stopping, self._open_metadata(directory))
             if log is None:
+                # The broker was stopped while it waited for its metadata log.
                 return
             group_commit = GroupCommit(self._files, directory.partitions, threads=self._sync_threads)
             self._metadata = metadata = Metadata(log, options.broker_id, incarnation, streams)
@@ -300,6 +313,7 @@ class Broker:
             if not stopping.is_set():
                 owned.append(tasks.create_task(self._voters.regain(), name="vote"))
                 if (me := member.registered()) is not None and me.regains_vote:
+                    # The last task is the one that regains the vote.
                     await asyncio.wait(owned[-1:], timeout=REGAIN_SECONDS_MAX)
                 await until_stopped(stopping, features_enabled(member.metadata))
                 self.phase = Phase.RUNNING
@@ -310,10 +324,13 @@ class Broker:
                 await stopping.wait()
                 parts.disks.is_stopping = True
                 if not await member.leave(self.options.stop_seconds_max):
+                    # This is the last running broker, so no follower will acknowledge the waiting batches.
                     partitions.end_waits()
             await self._drain()
             await self._store_uptime()
-            parts.peer_requests.leave()  # first: the controller probes a broker whose heartbeat stream closes
+            # The broker stops answering its peers before its heartbeats end, because the controller probes a
+            # broker whose heartbeat stream closes.
+            parts.peer_requests.leave()
             for task in owned:
                 task.cancel()
         registered = member.registered()
@@ -328,6 +345,7 @@ class Broker:
         incarnation: bytes,
         peer_requests: PeerRequests,
     ) -> _Parts:
+        """Build and connect the parts that need the metadata. This starts no task."""
         options = self.options
         streams = self._peers
         clock = self._clock
@@ -384,6 +402,9 @@ class Broker:
         return _Parts(partitions, controller, member, peer_requests, end_following, features, disks)
 
     def _room(self) -> Room | None:
+        """Return the report on this broker's disk space that heartbeats carry, or None if the space is
+        unknown.
+        """
         if (free_bytes := self._files.free) is None:
             return None
         logs = (LogSize(*it.key, it.log.size_bytes) for it in self._partitions or () if it.log is not None)
@@ -454,6 +475,7 @@ class Broker:
         )
 
     async def _upkeep(self, parts: _Parts) -> None:
+        """Do the periodic maintenance until cancelled: early warnings, retention, and storing the uptime."""
         stored_at = self._clock.monotonic()
         while True:
             await asyncio.sleep(self.options.upkeep_seconds)
@@ -473,7 +495,10 @@ class Broker:
             await self._disk.run(lambda: write_uptime(self._files, self.options.data_dir, spans))
 
     def _look_ahead(self, parts: _Parts) -> None:
-        """Announce what runs out or expires. What concerns the whole cluster is left to the controller."""
+        """Report limits that are nearly reached, and credentials that expire soon, as health problems.
+
+        Only the controller reports those that concern the whole cluster.
+        """
         metadata = parts.membership.metadata
         image = metadata.image
         now_ms = self._clock.now_ms()
@@ -493,6 +518,7 @@ class Broker:
         )
 
     async def _check_health(self, partitions: ReplicaManager) -> None:
+        """Check the disk, the replicas, the peers and the clock for health problems, until cancelled."""
         assert self._features is not None, "it runs beside them"
         early_trims = EarlyTrims(partitions, self._features.queues.backlogs, self._clock)
         while True:
@@ -575,7 +601,7 @@ class Broker:
         return self.stream(lambda: self.groups().stream())
 
     def job_owners(self) -> JobOwners:
-        """Raises BrokerNotReady."""
+        """Return the service that runs the owners of tasks' jobs. Raises BrokerNotReady."""
         return self._require_running(self._features).job_owners
 
     def key_stream(self) -> AbstractAsyncContextManager[KeySession]:
@@ -629,7 +655,7 @@ class Broker:
             self._watching -= 1
 
     def is_in_touch(self) -> bool:
-        """Whether the controller answered within the session time-out, so that the metadata here are
+        """Whether the controller has answered within the session time-out. If so, this broker's metadata are
         current.
         """
         return self._partitions is not None and self._partitions.has_lease()
@@ -698,7 +724,7 @@ class Broker:
         return self._require_running(self._features).queues
 
     def new_others(self) -> OtherBrokers:
-        """Return a way to ask other brokers, which the caller closes."""
+        """Return a new client for requests to other brokers. The caller closes it."""
         return OtherBrokers(
             self._peers, lambda its: self._metadata.address_of(its) if self._metadata else None
         )
@@ -717,7 +743,7 @@ class Broker:
         return part
 
     def confirmations(self) -> Confirmations:
-        """Return what confirms that this broker still leads. Raises BrokerNotReady."""
+        """Return the service that confirms that this broker still leads partitions. Raises BrokerNotReady."""
         return self._require_running(self._confirmations)
 
     def offsets(
@@ -729,8 +755,8 @@ class Broker:
         return self._running_replicas().find(topic_id, number).offsets(timestamp, is_committed=is_committed)
 
     async def preload(self, topic_id: bytes, number: int, timestamp: int | None, offset: int | None) -> None:
-        """Return when neither `offsets` with this time nor a `counter` with this offset would wait for the
-        disk. Raises as `counter`.
+        """Load into the page cache what `offsets` reads for `timestamp`, and a `counter` for `offset`, so
+        that neither waits for the disk. Raises as `counter`.
         """
         partition = self._running_replicas().find(topic_id, number)
         partition.leading()
@@ -784,6 +810,7 @@ class _Parts:
     membership: Membership
     peer_requests: PeerRequests
     end_following: Callable[[], None]
+    """Ends the subscription by which `partitions` follows the metadata."""
     features: Features
     disks: SlowDisks
 

@@ -53,7 +53,8 @@ class ClusterSetup:
         cluster = config.cluster
         broker_id = config.broker.id
         address = cluster.peer_address(broker_id)
-        # With port 0, the address is known only once the port is bound, which then advertises it.
+        # With port 0, the address is known only once the port is bound. It stays empty here, and the peer
+        # port advertises the address that it gets.
         self._advertise = address if Address.parse(address).port else ""
         shared = PREFIX + cluster.discovery if cluster.discovery else ""
         if cluster.is_discovered(broker_id):
@@ -159,8 +160,10 @@ class _Admission:
     def admit(self, peer: PeerIdentity) -> str | None:
         """Return the reason to refuse a peer, or None.
 
-        A voter whose log is behind may still know its peer, possibly the leader, by a lost directory; such a
-        peer is admitted (rule 46). A peer that has taken the cluster over ends this broker (rule 47).
+        A voter whose Raft log is behind may still know a peer, possibly the leader, by the id of a data
+        directory that the peer has lost. If the observed metadata have the peer as a voter with its new
+        directory, it is admitted (rule 46). A peer that has taken the cluster over ends this broker
+        (rule 47).
         """
         refusal = self._voter.admit(peer)
         log = self._log()

@@ -1,4 +1,7 @@
-"""Builds the features that stand on the partitions of a broker, side by side, and runs them."""
+"""Builds and runs the features that use a broker's partitions, such as groups, queues and transactions.
+
+`broker` makes one `Features` for each start.
+"""
 
 from __future__ import annotations
 

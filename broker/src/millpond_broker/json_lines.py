@@ -2,6 +2,9 @@
 
 A line is `{"Class": [field, ...]}`. Fields are decoded by their annotations, and are not validated, since
 both processes run the same code.
+
+Messages go between `replication.cleaning_process` and `log_cleaner`, and between the two ends of
+`schemas.checker`.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ def to_line(message: object) -> bytes:
 
 
 def from_line(line: bytes, kinds: type | UnionType) -> Any:
-    """Decode a message of a class, or of one in a union."""
+    """Decode a line of `to_line`. `kinds` is the class of the message, or a union of the possible classes."""
     ((name, values),) = json.loads(line.decode()).items()
     return _decoders_by_name(kinds)[name](values)
 
@@ -55,10 +58,12 @@ def decoder(hint: Any) -> Callable[[Any], Any]:
         return lambda value: value
     if hint in (bytes, Path):
         return a2b_base64 if hint is bytes else Path
+    # `Collection[X]` becomes a frozenset. `Sequence[X]` and `tuple[X, ...]` become tuples.
     if origin in (Collection, Sequence) or ... in arguments:
         container = frozenset if origin is Collection else tuple
         item = decoder(arguments[0])
         return container if _is_scalar(arguments[0]) else lambda values: container(map(item, values))
+    # What is left has fixed fields: `tuple[X, Y]`, a named tuple, or a dataclass.
     assert origin in (None, tuple), f"{hint} is not supported"
     hints: dict[Any, Any] = dict(enumerate(arguments)) if origin else get_type_hints(hint)
     converted = [(at, decoder(each)) for at, each in enumerate(hints.values()) if not _is_scalar(each)]

@@ -1,7 +1,9 @@
 """Binds a listener to every address that its host name resolves to.
 
-gRPC is satisfied with one of them. Where `localhost` resolves to both ::1 and 127.0.0.1, a second broker
-would start beside the first, and each would receive some of the clients.
+gRPC reports success if it can bind only one of them. Where `localhost` resolves to both ::1 and 127.0.0.1, a
+second broker would then start beside the first, and each would receive some of the clients.
+
+The ports in `rpc` call `bind`, and `observe.http` calls `free_addresses`.
 """
 
 from __future__ import annotations
@@ -16,8 +18,9 @@ from millpond._streams.listening import is_wildcard
 from millpond.wire.errors import InvalidConfig
 
 _ABSENT: Final = frozenset((errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT))
-"""The machine does not have the address, or does not support IPv6. Not a conflict: a host name may also
-resolve to addresses of other machines."""
+"""The errors of a bind that mean that the machine does not have the address, or does not support IPv6. They
+are no conflict: a host name may also resolve to addresses of other machines.
+"""
 _EVERYWHERE: Final = ("::", "0.0.0.0")  # noqa: S104 - the addresses that gRPC binds for a wildcard
 _PORT_TRIES_MAX: Final = 16
 """How many ports to try when the port that the system picked for one address is in use on another."""
@@ -41,7 +44,7 @@ def bind(listen: str, key: str, add_port: Callable[[str], int]) -> int:
         target = _host_and_port(address, port)
         try:
             port = add_port(target)
-        except RuntimeError as error:  # taken since it was checked
+        except RuntimeError as error:  # another process has taken the address since it was checked
             raise InvalidConfig(key=key, reason=f"cannot listen on {target}: {error}") from None
     return port
 
@@ -64,8 +67,8 @@ def free_addresses(listen: str, key: str) -> tuple[list[str], int]:
 
 
 def _available_addresses(addresses: Sequence[str], port: int, listen: str, key: str) -> tuple[list[str], int]:
-    """Return the addresses that this machine has, and the port; for port 0, one that is free on all of
-    them.
+    """Return those of the addresses that this machine has, and the port. For port 0, that is a port which is
+    free on all of them. Raises InvalidConfig.
     """
     tries_left = 1 if port else _PORT_TRIES_MAX
     while True:

@@ -1,7 +1,9 @@
-"""The process that cleans logs: `python -m millpond_broker.log_cleaner`. A broker starts it for each pass.
+"""The process that compacts logs: `python -m millpond_broker.log_cleaner`.
 
-It reads a job from its standard input and writes the results to its standard output
-(`json_lines`). It ends when its standard input is closed, as it is when the broker ends in any way.
+It reads one `CleaningJob` from its standard input and writes the results to its standard output
+(`json_lines`). It ends when its standard input is closed, which also happens when the broker dies.
+
+`replication.cleaning_process` starts it for each pass of compaction.
 """
 
 from __future__ import annotations
@@ -14,10 +16,13 @@ from typing import Final
 from millpond_broker.platforms import lower_priority
 
 URGENT: Final = "--urgent"
-"""Keeps the broker's priority. At the lowest, a busy machine would take minutes to free a full disk."""
+"""The flag that makes the process keep the broker's priority. At the lowest priority, a busy machine would
+take minutes to free a full disk.
+"""
 
 
 def _exit_with_broker() -> None:
+    """End this process when the broker closes its standard input."""
     while os.read(sys.stdin.fileno(), 1):
         pass
     os._exit(1)

@@ -1,6 +1,7 @@
 """What differs between Linux and macOS. No other module of the broker asks on which system it runs.
 
 It imports only the standard library, because the broker's child processes call it before they load the rest.
+Its main users are `storage`, the ports in `rpc`, `system` and `app`.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ _write_with_gil.argtypes = ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t
 class WakeupPipe:
     """Makes a descriptor readable from any thread, to wake an event loop.
 
-    `wake` keeps the interpreter's lock. A thread that gave it up here would take it back from the loop that
-    it has just woken, only to fall asleep.
+    `wake` writes without releasing the GIL. A thread that released it here would take it back from the loop
+    that it has just woken, only to fall asleep.
     """
 
     def __init__(self) -> None:
@@ -88,7 +89,7 @@ class WakeupPipe:
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 _NO_FULL_SYNC: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
-"""How network shares and other file systems of macOS refuse F_FULLFSYNC."""
+"""The errors by which network shares and other file systems of macOS refuse F_FULLFSYNC."""
 
 
 def sync_data(descriptor: int) -> None:
@@ -102,8 +103,8 @@ def sync_data(descriptor: int) -> None:
 def sync_all(descriptor: int) -> None:
     """Make a file with its attributes, or the names in a directory, durable. Raises OSError.
 
-    On macOS, fsync leaves the data in the drive's cache, and only F_FULLFSYNC flushes that. fsync is used
-    there only if the file system lacks F_FULLFSYNC, never after it has failed (rule 40).
+    On macOS, fsync leaves the data in the drive's cache, and only F_FULLFSYNC flushes that cache. fsync is
+    used there only if the file system lacks F_FULLFSYNC, and never to retry a failed F_FULLFSYNC (rule 40).
     """
     if _FULL_SYNC is not None:
         try:
@@ -126,8 +127,8 @@ def _warn_of_weak_sync() -> None:
 
 @contextmanager
 def private_file(content: bytes) -> Iterator[str]:
-    """Yield the path of a file with this content, which only this user can read, and which ends with the
-    block. On Linux it is only in memory. Raises OSError.
+    """Yield the path of a file with this content, which only this user can read, and which is deleted when
+    the block ends. On Linux the file is only in memory. Raises OSError.
     """
     if sys.platform == "linux" and hasattr(os, "memfd_create"):
         with open(os.memfd_create("millpond"), "wb", buffering=0) as file:  # noqa: PTH123 - a descriptor
@@ -149,28 +150,29 @@ _AT_CURRENT_DIRECTORY: Final = -100
 def device_and_inode(path: Path) -> tuple[int, int]:
     """Return the device and the inode of a path. Raises OSError.
 
-    statx(2) asks for nothing else. Once the times of a file were read, Linux 6.13 and later record the exact
-    time of the next write, and the next sync may have to write the inode for that.
+    This uses statx(2), which can ask for the inode without the file's times. Once those times were read,
+    Linux 6.13 and later record the exact time of the next write, and the next sync may have to write the
+    inode for that.
     """
     answer = _STATX_ANSWER()
     if _statx is not None and not _statx(_AT_CURRENT_DIRECTORY, bytes(path), 0, _STATX_INODE, answer):
         inode, major, minor = _STATX.unpack(answer)
         return os.makedev(major, minor), inode
-    found = path.stat()  # which also raises the error
+    found = path.stat()  # without statx, or to raise the error with which statx has failed
     return found.st_dev, found.st_ino
 
 
 class OsFileSystem:
-    """Calls syncfs(2), which is not in the standard library.
+    """Syncs a whole file system with syncfs(2), which is not in the standard library.
 
     The descriptor stays open between calls, because the kernel reports a background write error only to
     descriptors that were open when it happened.
 
     Before Linux 6.12, syncfs returns success for an ext4 file system that has become read-only after an
-    error, without writing anything. So does fdatasync for a file without unwritten data. However, changing
-    the length of a file needs the journal, which refuses it after the error. `probe` is an unnamed file for
-    this purpose. Its length alternates between 0 and 1, which takes no block, so it also works on a full
-    disk.
+    error, without writing anything. So does fdatasync for a file without unwritten data. But changing the
+    length of a file needs the file system's journal, and fails after such an error. So each sync also changes
+    the length of `probe`, an unnamed file. Its length alternates between 0 and 1, which takes no block and
+    therefore works on a full disk too.
     """
 
     def __init__(self, descriptor: int, probe: int, path: Path) -> None:
@@ -236,10 +238,14 @@ _munmap: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_size_t
     ("munmap", ctypes.CDLL(None))
 )
 _LOWEST_BIT: Final = b"\0\1" * 128
+"""A table for `bytes.translate` that keeps only the lowest bit, by which `mincore` marks a cached page."""
 
 
 def _read_without_waiting(descriptor: int, position: int, size: int) -> int:
-    """Return how many of these bytes can be read at once. Raises OSError, NotImplementedError."""
+    """Return how many of these bytes can be read without waiting for the disk.
+
+    Raises OSError, and NotImplementedError if the system cannot tell.
+    """
     if (no_wait := getattr(os, "RWF_NOWAIT", None)) is not None:
         return os.preadv(descriptor, [bytearray(size)], position, no_wait)
     if _preadv2 is None:
@@ -308,19 +314,23 @@ def open_file_system(path: Path) -> OsFileSystem | None:
 # --- sockets ---------------------------------------------------------------------------------------------
 
 MORE_FOLLOWS: Final[int] = getattr(socket, "MSG_MORE", 0)
-"""The flag of a send that needs no packet of its own."""
+"""The flag by which a send tells the kernel that more data follow at once, and may share its packet."""
 _RETRANSMIT_SECONDS: Final = 0x80
 """TCP_RXT_CONNDROPTIME of macOS, which Python does not name."""
 _SOCKET_DIRECTORY_BYTES_MAX: Final = 60
-"""The path of a local socket has at most 103 bytes on macOS. This leaves room for our part of it."""
+"""The longest path of a temporary directory for a local socket. The socket's whole path may have 103 bytes on
+macOS, and `local_address` adds the rest.
+"""
 
 
 def room_for_files(connection: socket.socket) -> int | None:
-    """Return about how many bytes `os.sendfile` could add to a socket now. None where that is not used: it
-    has other rules outside Linux.
+    """Return about how many bytes `os.sendfile` could add to a socket now.
+
+    None means that `os.sendfile` must not be used: the socket is closed, or the system is not Linux, where
+    the call has other rules.
     """
     if sys.platform == "linux":
-        with suppress(OSError, ValueError):  # the latter for a closed socket
+        with suppress(OSError, ValueError):  # a closed socket raises ValueError
             (queued,) = struct.unpack("i", fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))
             return max(0, connection.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) - int(queued))
     return None
@@ -363,7 +373,7 @@ def local_address() -> Iterator[str]:
 
 
 def socket_path(address: str) -> str:
-    """Return an address from `local_address` as the module `socket` takes it."""
+    """Convert an address from `local_address` to the form that the module `socket` takes."""
     scheme, _, name = address.partition(":")
     return "\0" + name if scheme == "unix-abstract" else name
 
@@ -395,8 +405,8 @@ def lower_priority() -> None:
 
 
 OPEN_MAX: Final = 10_240
-"""How many open files macOS grants every process that asks. Its hard limit is infinite, but it refuses that
-as the soft limit, or does not keep to it.
+"""How many open files macOS grants every process that asks. The hard limit there is infinite, but macOS
+refuses an infinite soft limit, or does not keep to it.
 """
 MEMORY_CHECK_SECONDS: Final = 0.02
 """The CPU time between two checks of a process's memory, where the kernel does not limit it."""
@@ -413,8 +423,8 @@ def raise_descriptor_limit() -> None:
 def limit_memory(bytes_max: int) -> None:
     """Make this process fail, with MemoryError or by ending, if it takes more memory than this.
 
-    On macOS every process starts with far more address space, and RLIMIT_AS cannot be set below that. There
-    the process checks its resident memory while it computes.
+    On macOS every process starts with far more address space than `bytes_max`, and RLIMIT_AS cannot be set
+    below that. There a timer checks the resident memory while the process computes.
     """
 
     def check(*_: object) -> None:

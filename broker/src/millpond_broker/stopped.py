@@ -1,8 +1,11 @@
-"""Serves a copy of a stopped data directory, for `millpond backup --data-dir`.
+"""Serves a copy of a stopped broker's data directory, so that `millpond backup --data-dir` can back it up.
 
-The copy is taken over as with `--alone`, and loses all users, tokens and rights. Its broker has no port for
-other brokers, listens on loopback, and accepts only the token that it writes into the copy. It does no chores
-(`system.chore`). Backups get the metadata as they were before all this.
+The original directory is never written. The copy is taken over as with `--alone`, and loses all users, tokens
+and rights. The broker that runs on it has no port for other brokers, listens on loopback, and accepts only
+the token that it writes into the copy. It runs no background task that deletes or produces records
+(`system.chore`). The backup gets the original metadata, and not those of the copy.
+
+`millpond.cli.commands.backup` calls `served_copy`.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ SPARE_BYTES: Final = 64 << 20
 POLL_SECONDS: Final = 0.05
 STOP_SECONDS_MAX: Final = 30.0
 _LEFT_OUT: Final = OF_FILE_SYSTEMS | {LOCK, admin_token.FILE}
+"""The names of the files and directories that are not copied."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -135,7 +139,7 @@ def _keep_brokers_out(path: Path) -> Iterator[None]:
     """Lock the data directory so that no broker can start in it, without writing to it. Raises
     DirectoryInUse.
     """
-    if not (path / LOCK).exists():  # a broker would have made it
+    if not (path / LOCK).exists():  # a broker that runs here has made the lock file
         yield
         return
     with (path / LOCK).open("rb") as lock:
@@ -166,8 +170,9 @@ async def _copy_directory(path: Path, copy: Path, disk: DiskThread, say: Callabl
 
 
 def _walk_directory(root: Path, below: Path) -> Iterator[tuple[Path, int | None]]:
-    """Yield files with their sizes, and directories with None. Links are followed, so that the copy has none
-    that lead back.
+    """Yield the relative paths of files with their sizes, and of directories with None.
+
+    Symbolic links are followed, so that the copy has no link that leads back into the original.
     """
     for entry in list(os.scandir(root / below)):
         if entry.name in _LEFT_OUT:
@@ -180,8 +185,9 @@ def _walk_directory(root: Path, below: Path) -> Iterator[tuple[Path, int | None]
 
 
 def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs, DataDirectory]:
-    """Rewrite the metadata of the copy. Return its original metadata, the id of its broker, its logs, and the
-    closed directory.
+    """Rewrite the metadata of the copy for a broker that runs alone.
+
+    Return the original metadata, the id of the directory's broker, its logs, and the closed directory.
     """
     files = OsFiles()
     with (
@@ -267,8 +273,8 @@ async def _run_broker(
 
 
 async def _finish_transactions(broker: Broker, seconds_max: float) -> bool:
-    """Wait until partitions, groups and queues know of every transaction that was committed, so that the
-    snapshot has its offsets with its records. Return False if they do not in time.
+    """Wait until partitions, groups and queues know of every committed transaction, so that the backup has a
+    transaction's offsets together with its records. Return False after `seconds_max`.
     """
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds_max):

@@ -1,4 +1,8 @@
-"""The broker's interface to the operating system: clocks and threads. The simulator replaces it."""
+"""The broker's interface to the operating system: clocks, and threads for blocking calls.
+
+The broker's parts depend on the protocols `Clock` and `Blocking`. `app` passes in the real `SystemClock` and
+`DiskThread`, and the simulator its own.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ class SystemClock:
 
 
 class IdleClock(SystemClock):
-    """The clocks of a read-only broker. They run as usual, but no `chore` is ever done."""
+    """The clocks of a read-only broker (`stopped`). They run as usual, but make `chore` skip its work."""
 
 
 def is_idle(clock: Clock) -> bool:
@@ -70,8 +74,12 @@ class ClusterClock:
         self.monotonic: Final = machine.monotonic
         self.boottime: Final = machine.boottime
         self.uptime: Final = Uptime()
+        """When this broker has served. Rules that take something for abandoned count only that time."""
         self._correction = Correction(self.own_ms(), self.steady_ms(), is_alone=is_alone)
         self._behind: tuple[int, int] | None = None
+        """The earliest and the latest time that the machine's clock has shown while it was behind the
+        cluster's, since the last `take_times_behind`.
+        """
 
     def steady_ms(self) -> int:
         """Return the time on a clock that never jumps."""
@@ -92,7 +100,7 @@ class ClusterClock:
         self.uptime.note(self.now_ms(), int(self.monotonic() * 1000), is_serving=is_serving)
 
     def calendar_ms(self, uptime_ms: int) -> int:
-        """Return how far back the last `uptime_ms` of uptime reach on the calendar."""
+        """Return how much calendar time the last `uptime_ms` of uptime span, with the outages among them."""
         return max(uptime_ms, self.now_ms() - self.uptime.time_before(uptime_ms))
 
     def is_in_doubt(self) -> bool:
@@ -136,9 +144,10 @@ class Blocking(Protocol):
 
 
 class DiskThread:
-    """Runs blocking calls in a thread of its own, or concurrently in several.
+    """Runs blocking calls in a thread of its own, or concurrently in several. Implements `Blocking`.
 
-    Every sync comes through here. An executor of the standard library takes twice the CPU time for each call.
+    Every sync comes through here. An executor of the standard library would take twice the CPU time for each
+    call.
     """
 
     def __init__(self, name: str, threads: int = 1) -> None:
@@ -146,11 +155,15 @@ class DiskThread:
         self._threads_max = threads
         self._threads: dict[threading.Thread, _Inbox] = {}
         self._lock = threading.Lock()
-        """Guards the next two, of which at least one is empty."""
+        """Guards `_idle` and `_waiting`. At least one of the two is always empty."""
         self._idle: list[_Inbox] = []
-        """The last one gets the next call, since its memory is still in the processor's cache."""
+        """The inboxes of the threads without a call. The thread that became idle last gets the next call,
+        since its memory is still in the processor's cache.
+        """
         self._waiting: deque[_ThreadCall] = deque()
+        """The calls for which no thread is free."""
         self._ended: deque[_ThreadCall] = deque()
+        """The finished calls whose `then` has yet to run on the event loop."""
         self._wakeup_pipe = WakeupPipe()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
@@ -167,10 +180,14 @@ class DiskThread:
     def start(
         self, call: Callable[[], object], then: Callable[[_ThreadCall], None], block_seconds: float = 0.0
     ) -> _ThreadCall:
-        """Run `call` in a thread, and then `then` on the event loop, which must not raise. See `Calls`."""
+        """Run `call` in a thread, and afterwards `then` on the event loop. `then` must not raise.
+
+        For `block_seconds`, see `Calls.start`.
+        """
         assert not self._is_closed, "whoever needs the disk ends before this"
         if (loop := asyncio.get_running_loop()) is not self._loop:
             self._loop = loop
+            # An empty context, so that the reader does not keep the context variables of this caller.
             Context().run(loop.add_reader, self._wakeup_pipe.descriptor, self._on_wakeup)
         made = _ThreadCall(call, then, is_blocking=block_seconds > 0)
         if not self._idle and len(self._threads) < self._threads_max:
@@ -213,6 +230,7 @@ class DiskThread:
         self._wakeup_pipe.close()
 
     def _work(self, inbox: _Inbox) -> None:
+        """Run calls until the inbox has None. This is the body of a thread."""
         made = inbox.get()
         while made is not None:
             made.carry_out()
@@ -238,7 +256,11 @@ class _ThreadCall:
         self._call = call
         self.then = then
         self._token = {True: True} if is_blocking else {}
-        """Whoever pops it decides: the thread that `block` gets the result, `block` that it has given up."""
+        """Settles the race between the end of the call and the time-out of `block`: only one side can pop it.
+
+        If the thread pops it, the caller of `block` gets the result. If `block` pops it, `block` has given
+        up, and the result goes through the event loop. It is empty from the start if nobody blocks.
+        """
         self._done = threading.Lock()
         self._done.acquire()
         self.result: Any = None
@@ -252,13 +274,17 @@ class _ThreadCall:
             self.error = error
 
     def unblock(self) -> bool:
-        """End `block`, on the disk thread. Return False if nobody blocks."""
+        """Wake the caller that waits in `block`. Runs on the disk thread. Return False if nobody waits
+        there.
+        """
         if is_blocking := self._token.pop(True, False):
             self._done.release()
         return is_blocking
 
     def block(self, seconds: float) -> bool:
-        """Wait for the call without the event loop. Return whether it has ended within `seconds`."""
+        """Block the calling thread until the call has ended, for at most `seconds`. Return whether it has
+        ended.
+        """
         return self._done.acquire(timeout=seconds) or not self._token.pop(True, False)
 
 
@@ -279,7 +305,10 @@ async def _despite_cancellation(event: asyncio.Event) -> None:
 
 
 class Calls:
-    """Blocking calls that callbacks start, so that none needs a task. `run` owns them."""
+    """Lets callbacks of the event loop start blocking calls, without a task for each call.
+
+    The task that executes `run` owns the calls: it raises their errors, and waits for them before it ends.
+    """
 
     def __init__(self, blocking: Blocking) -> None:
         self.blocking = blocking
@@ -294,8 +323,8 @@ class Calls:
         return self._tasks is not None and not self._failure.done()
 
     async def run(self, *chores: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Take calls until cancelled, or until one raises or `fail` is called. Running calls are finished.
-        The `chores` run as tasks meanwhile.
+        """Accept calls until cancelled, until a call raises, or until `fail` is called. Running calls are
+        finished before this returns. The `chores` run as tasks meanwhile.
         """
         self._failure = asyncio.get_running_loop().create_future()
         try:
@@ -310,10 +339,10 @@ class Calls:
                 await _despite_cancellation(self._all_ended)
 
     def start(self, call: Callable[[], T], then: Callable[[T], None], block_seconds: float = 0.0) -> None:
-        """Run `call` off the event loop, and then `then` on the event loop with the result.
+        """Run `call` off the event loop, and afterwards `then` on the event loop with the result.
 
         For up to `block_seconds`, the event loop may stand still and wait for the call, which costs less than
-        being woken. A call that hangs holds it up no longer.
+        being woken. If the call takes longer, the loop goes on, and `then` runs later.
         """
         assert self._tasks is not None, "it is open"
         if isinstance(self.blocking, DiskThread):
@@ -337,6 +366,10 @@ class Calls:
             self._all_ended.set()
 
     async def _in_task(self, call: Callable[[], T], then: Callable[[T], None]) -> None:
+        """Run a call on a `Blocking` that is no `DiskThread`, such as the simulator's.
+
+        `then` gets the result of a finished call even if this task was cancelled meanwhile.
+        """
         results: list[T] = []
         try:
             await self.blocking.run(lambda: results.append(call()))

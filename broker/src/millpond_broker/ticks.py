@@ -11,7 +11,7 @@ import asyncio
 from typing import Final
 
 ROUNDING_SECONDS: Final = 1e-6
-"""A timer may fire this much before its tick, which must not come a second time then."""
+"""A timer may fire this much before its tick. The margin keeps that same tick from being the next one."""
 
 
 def seconds_to_tick(period_seconds: float) -> float:
@@ -26,7 +26,9 @@ async def next_tick(period_seconds: float) -> None:
 
 
 async def event_or_tick(event: asyncio.Event, period_seconds: float) -> None:
-    """Wait for the event, and set it at the next multiple of the period. The caller clears it."""
+    """Wait until the event is set, which a timer does at the next multiple of the period at the latest. The
+    caller clears the event.
+    """
     # A time-out would cancel the task and raise two exceptions, which costs twice as much.
     timer = asyncio.get_running_loop().call_later(seconds_to_tick(period_seconds), event.set)
     try:

@@ -1,8 +1,11 @@
 """The broker's configuration: a TOML file, overridden by the environment, overridden by flags.
 
-Each setting is a field of one of the frozen dataclasses below, from which docs/reference/configuration.md is
-generated. A wrong, unknown or missing setting raises InvalidConfig, which names the key as section.key. Only
-app.py sees the whole configuration; each part of the broker declares the options that it needs.
+Each setting is a field of one of the frozen dataclasses below. Their docstrings are shown to users:
+docs/reference/configuration.md is generated from them. A wrong, unknown or missing setting raises
+InvalidConfig, which names the key as section.key.
+
+`app` and `stopped` call `load`. Only `app` and the `*_setup` modules read the settings; each other part of
+the broker declares the options that it needs.
 """
 
 from __future__ import annotations
@@ -29,17 +32,21 @@ FILE_BYTES_MAX: Final = 1 << 20
 """Larger files are refused: they are not configuration files."""
 PATH_CHARACTERS_MAX: Final = 4096
 RACK_CHARACTERS_MAX: Final = 255
-SHOWN_CHARACTERS_MAX: Final = 100  # of a value in a message
+SHOWN_CHARACTERS_MAX: Final = 100  # of a value that an error message quotes
 VOTERS_MAX: Final = 7
 """More voters would slow each decision down without making the cluster safer."""
 NAMES_MAX: Final = 100
+"""The most entries in a setting that is a list of names."""
 
 
 # --- fields ------------------------------------------------------------------------------------------
 
 
 class Kind(NamedTuple):
-    """The type of a setting: `name` is shown in the reference; the bounds of a number are inclusive."""
+    """The type of a setting. `name` is shown in the reference.
+
+    Only whole numbers have a `maximum` other than 0. Both bounds are inclusive.
+    """
 
     name: str
     minimum: int = 0
@@ -59,6 +66,7 @@ NETWORKS: Final = Kind('a list of networks, such as "10.0.0.0/8"')
 
 
 def _setting(kind: Kind, **default: Any) -> Any:
+    """Return the dataclass field for a setting. Without `default=`, the setting is required."""
     return dataclasses.field(metadata={"kind": kind}, **default)
 
 
@@ -309,6 +317,7 @@ _FIELDS: Final = MappingProxyType(
         for field in dataclasses.fields(cls)
     }
 )
+"""The field of each setting, by section.key."""
 
 
 # --- loading -----------------------------------------------------------------------------------------
@@ -336,6 +345,7 @@ def load(path: Path | None, environ: Mapping[str, str], overrides: Mapping[str, 
 
 
 def _build_config(values: Mapping[str, Any]) -> Config:
+    """Build the configuration from parsed values, by section.key, and check the constraints between them."""
     sections: dict[str, Any] = {}
     for section, cls in SECTIONS.items():
         given: dict[str, Any] = {}
@@ -357,6 +367,7 @@ def _build_config(values: Mapping[str, Any]) -> Config:
 
 
 def _read_file_values(path: Path | None) -> dict[str, object]:
+    """Return the unparsed values of the file, by section.key. Raises InvalidConfig."""
     if path is None:
         return {}
     try:
@@ -407,7 +418,10 @@ def _kind_of_setting(key: str, where: str) -> Kind:
 
 
 def _parse_text(key: str, text: str, where: str) -> object:
-    """Parse a value that was given as text, in the environment or a flag."""
+    """Parse a value that was given as text, in the environment or a flag.
+
+    `where` is appended to an error's reason, and says where the value came from.
+    """
     kind = _kind_of_setting(key, where)
     value: object = text
     if kind in (VOTERS, NAMES, NETWORKS):
@@ -415,7 +429,7 @@ def _parse_text(key: str, text: str, where: str) -> object:
     elif kind is SWITCH:
         value = {"true": True, "false": False}.get(text.strip().lower(), text)
     elif kind.maximum:
-        number = text.strip()  # int() accepts fewer kinds of whitespace
+        number = text.strip()  # int() would strip fewer kinds of whitespace
         digits = number.removeprefix("-")
         if not (digits.isascii() and digits.isdecimal() and len(digits) <= 20):
             raise InvalidConfig(key=key, reason=f"{_quote_value(text)} is not a whole number{where}")
@@ -516,6 +530,7 @@ def _parse_networks(value: object) -> tuple[IPv4Network | IPv6Network, ...]:
 
 
 def _parse_voter(value: object) -> Voter:
+    # A voter that is only an id may be a number in TOML.
     text = _quote_value(value) if type(value) is int else value
     number, at, address = text.partition("@") if isinstance(text, str) else ("", "", "")
     if not (number.isascii() and number.isdecimal() and 0 < len(number) <= 10):

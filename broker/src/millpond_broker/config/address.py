@@ -20,7 +20,9 @@ class Address(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Parse host:port. Raises ValueError with a reason that continues a sentence about the text."""
+        """Parse host:port. Raises ValueError, whose text is meant to follow the quoted address: "is not
+        host:port".
+        """
         host, colon, port = text.rpartition(":")
         if not colon or not host:
             raise ValueError("is not host:port")
@@ -64,7 +66,10 @@ class Address(NamedTuple):
 
 
 def parse_shared_name(text: str) -> Address:
-    """Parse host:port, or _service._tcp.host, which gives port 0. Raises ValueError as `Address.parse`."""
+    """Parse the DNS name of `cluster.discovery`: host:port, or _service._tcp.host, which gives port 0.
+
+    Raises ValueError as `Address.parse`.
+    """
     service, _, host = text.partition("._tcp.")
     if service.startswith("_") and "." not in service and host:
         if len(text) > HOST_CHARACTERS_MAX or not _is_valid_host_name(text):

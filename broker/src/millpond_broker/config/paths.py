@@ -1,11 +1,15 @@
-"""Resolves the paths in a configuration file of `millpond up` whose directory was copied or moved.
+"""Adjusts the paths in a configuration file of `millpond up` whose directory was copied or moved.
 
-<directory>/secret, <directory>/certs
-<directory>/broker-N/broker.toml    refers to the other ones by absolute paths
-<directory>/broker-N/data
+`millpond up` writes this layout:
+
+    <directory>/secret, <directory>/certs
+    <directory>/broker-N/broker.toml    refers to the others by absolute paths
+    <directory>/broker-N/data
 
 The paths in the file stay absolute, so that a broker of any version can read it. Without this module, a
 broker that is started with the copy of a file would use the data directory of the original.
+
+`config.load` calls `relocate_paths` for every configuration file.
 """
 
 from __future__ import annotations
@@ -44,7 +48,8 @@ def relocate_paths(path: Path, values: Mapping[str, object]) -> dict[str, object
     moved = {**values, DATA_DIR: str(own)}
     secret = values.get(SECRET_FILE)
     if _is_written_in(path, home) or (isinstance(secret, str) and Path(secret).parent == home.parent):
-        # The file names the place where it is, so only the data were moved: to a disk not mounted now.
+        # The file is still where it was written. So only the data directory was moved, to a disk that is not
+        # mounted now.
         return dict(values)
     former = Path(named).parents[1]
     if isinstance(secret, str) and Path(secret).parent == former:
@@ -57,8 +62,11 @@ def relocate_paths(path: Path, values: Mapping[str, object]) -> dict[str, object
 
 
 def _is_copied_or_moved(file_name: str, named: Path, own: Path) -> bool:
-    """Whether `own` is a copy of `named`, or was moved from there. A data directory that was deliberately put
-    on another disk is neither: it exists, and no configuration file beside it refers to it.
+    """Whether `own`, the data directory beside the configuration file, is a copy of the directory that the
+    file names, or was moved from there.
+
+    False if `named` was deliberately put on another disk: it then exists, and no configuration file beside it
+    refers to it.
     """
     is_alike = named.is_absolute() and named.parts[-2:] == own.parts[-2:]
     if not is_alike or _HOME.fullmatch(own.parent.name) is None or not (own / _IDENTITY).is_file():
@@ -69,8 +77,10 @@ def _is_copied_or_moved(file_name: str, named: Path, own: Path) -> bool:
 
 
 def _is_written_in(path: Path, home: Path) -> bool:
-    """Whether a comment in the configuration file says that it was written in `home`. Earlier versions wrote
-    none; their files tell it only by the path of the secret, which a single broker does not have.
+    """Whether a comment in the configuration file says that it was written in `home`.
+
+    Files of earlier versions have no such comment. Only the path of the secret tells where they were written,
+    and a single broker has no secret.
     """
     return f"# Written in: {json.dumps(str(home), ensure_ascii=False)}" in read_text(path).split("\n")
 

@@ -6,6 +6,8 @@ for each step. A request is answered by a function from a table, which must not 
 
     accept → wait for a request (close after a time-out) → read its head (408 after a time-out)
            → answer → keep-alive: repeat · otherwise: half-close, read what is still coming, close
+
+`app` gives the server its routes.
 """
 
 from __future__ import annotations
@@ -116,7 +118,7 @@ class HttpServer:
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
         self._idle: dict[asyncio.Task[None], None] = {}
-        """Connections that wait for a request, the longest first."""
+        """The connections that wait for a request. The first has waited longest."""
         self._stopping = False
 
     async def start(self) -> str:
@@ -177,7 +179,7 @@ class HttpServer:
             await self._send(
                 writer, _status_only_answer(h11.Connection(h11.SERVER), HTTPStatus.SERVICE_UNAVAILABLE)
             )
-            return  # no lingering, since there are too many connections
+            return  # without `_linger`, since there are too many connections
         for left in reversed(range(self._limits.requests_max)):
             answer = await self._next_answer(task, reader, is_last=not left)
             if answer is None:
@@ -198,7 +200,9 @@ class HttpServer:
     async def _next_answer(
         self, task: asyncio.Task[None], reader: asyncio.StreamReader, *, is_last: bool
     ) -> _Answer | None:
-        """Read the next request and return the answer; None if there is no other request."""
+        """Read the next request and return the answer; None if the client closes the connection or stays
+        idle.
+        """
         self._idle[task] = None
         try:
             async with asyncio.timeout(self._limits.idle_seconds_max):
@@ -256,6 +260,7 @@ class HttpServer:
             await writer.drain()
 
     async def _linger(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Half-close the connection, and discard what the client still sends (see `linger_seconds_max`)."""
         writer.write_eof()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._limits.linger_seconds_max):

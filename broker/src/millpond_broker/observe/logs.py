@@ -4,6 +4,8 @@
 
 `event` is a constant name to search for; variable data are in separate fields. Messages of other packages
 have the same form, with their text as the event. Nothing is logged for each record.
+
+`app` calls `configure`, and the broker's modules log with `event`.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ LINE_CHARACTERS_MAX: Final = 64_000
 """The limit for a line. Log collectors truncate or drop longer ones, which are then not valid JSON."""
 
 _FIELDS: Final = "millpond_fields"
+"""The attribute of a log record that holds the fields of its event."""
 _RESERVED: Final = frozenset(("ts", "level", "logger", "event", "trace"))
+"""The keys that the formatter writes itself. A field with such a name gets `_` appended, except `trace`."""
 
 
 def configure(level: int = logging.INFO, stream: TextIO | None = None) -> None:

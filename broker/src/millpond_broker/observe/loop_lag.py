@@ -1,6 +1,8 @@
 """Measures how late the event loop is, which delays everything that runs on it.
 
 The loop is late if something blocks it: a long computation, a slow file, or too much work at once.
+
+`app` runs `measure_loop_lag`.
 """
 
 from __future__ import annotations
@@ -11,8 +13,9 @@ from typing import Final
 from millpond_broker.observe.metrics import BrokerMetrics
 
 INTERVAL_SECONDS: Final = 1.0
-"""The interval of the measurement, which costs next to nothing. It may miss a shorter delay, but not repeated
-ones."""
+"""The interval of the measurement, which costs next to nothing. A single delay that is shorter may be missed,
+but repeated ones show.
+"""
 
 
 async def measure_loop_lag(metrics: BrokerMetrics, interval_seconds: float = INTERVAL_SECONDS) -> None:

@@ -3,6 +3,8 @@ scraped.
 
 Counters are integer attributes that only the event loop's thread changes. Incrementing one takes 0.1 µs, a
 Prometheus object would take 1.5 µs. Values that can be computed when they are needed come from `gauges`.
+
+`app` makes the one `BrokerMetrics` of a broker, and serves `render` at /metrics.
 """
 
 from __future__ import annotations
@@ -69,7 +71,9 @@ class Histogram:
 
 
 WRITES_MS: Final = (1, 2, 3, 5, 10, 20, 30, 50, 100, 200, 300, 500, 1000, 2000, 3000, 5000, 10_000)
-"""The upper bounds of the buckets for a topic's writes. Each one in use takes a series of the history."""
+"""The upper bounds, in ms, of the latency buckets for a topic's writes. Each bucket in use takes one series
+in `core.activity.history`.
+"""
 TOPICS_MAX: Final = 1000
 """How many topics have metrics of their own. Further topics are counted together."""
 OTHER_TOPICS: Final = "(others)"
@@ -133,6 +137,7 @@ class BrokerMetrics:
         self.bytes_out = 0
         self.duplicates = 0
         self.refused: dict[str, int] = {}
+        """How many batches were refused, by error code."""
         self.refusals: Final = Refusals()
         self.produce_streams = 0
         self.fetch_streams = 0
@@ -147,6 +152,7 @@ class BrokerMetrics:
         self.reassignment_seconds = Histogram(REASSIGNMENT_SECONDS)
         self.loop_lag_last_seconds = 0.0
         self.gauges: Callable[[], Iterable[Gauge]] = _no_gauges
+        """Computes the metrics that are not counted here. `app` sets it to `Broker.gauges`."""
         self.topics: dict[str, Traffic] = {}
         self.recent: Final = RecentBatches()
 
@@ -183,7 +189,9 @@ class BrokerMetrics:
             del self.topics[name]
 
     def traffic(self, topics: Container[str]) -> Iterator[Gauge]:
-        """Yield the metrics of each of the topics that exist."""
+        """Yield the traffic metrics of each topic. `topics` has the names of all existing topics; others are
+        forgotten.
+        """
         self.forget_deleted(topics)
         for name, traffic in list(self.topics.items()):
             labels = {"topic": name}
@@ -295,6 +303,7 @@ _LOOKED_UP: Final = {
     "schema_checked_total": "Records that were compared with the schemas of their topic",
     "schema_refused_total": "Of these, records that did not match",
 }
+"""The help texts of the metrics that `BrokerMetrics.gauges` yields."""
 
 
 class BrokerCollector(Collector):
@@ -321,11 +330,11 @@ class BrokerCollector(Collector):
 
 
 def _render_gauges(gauges: Iterable[Gauge]) -> str:
-    """Render the computed gauges, one family for each name in any order.
+    """Render the computed gauges, which may come in any order, as one metric family for each name.
 
-    There are several for each partition, which is most of the output, and the event loop is blocked
-    meanwhile. Writing the text directly takes a ninth of the time (13 ms instead of 119 for 4,096
-    partitions).
+    Each partition has several gauges, which make up most of the output, and the event loop is blocked while
+    they are rendered. Writing the text directly takes a ninth of the time that Prometheus objects would (13
+    ms instead of 119 for 4,096 partitions).
     """
     families: dict[str, list[str]] = {}
     labels: Mapping[str, str] | None = None

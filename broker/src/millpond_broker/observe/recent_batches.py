@@ -1,4 +1,7 @@
-"""When producers' latest batches were written and replicated, for queries about where a record is."""
+"""Remembers when producers' latest batches were written and acknowledged, for queries about one record.
+
+`serving.produce` adds the batches, and `rpc.offsets` looks them up.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +35,9 @@ class RecentBatches:
 
     def __init__(self) -> None:
         self._new: deque[WrittenBatch] = deque(maxlen=BATCHES_MAX)
-        """Batches added since the last query. The next query sorts them in."""
+        """The batches that were added since the last query. The next query moves them to `_known`."""
         self._known: deque[WrittenBatch] = deque()
+        """The batches in `_by_partition`, oldest first."""
         self._by_partition: dict[tuple[bytes, int], deque[WrittenBatch]] = {}
         self.add = self._new.append
         """Adds an acknowledged batch. It is called for every batch, so it is a bare `deque.append`."""

@@ -1,4 +1,7 @@
-"""Counts the writes that this broker refuses, by topic and cause."""
+"""Counts the writes that this broker refuses, by topic and cause.
+
+The counts are part of `BrokerMetrics`, and are shown in the metrics and by `serving.activity`.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +25,22 @@ CAUSES: Final = frozenset(
         ErrorCode.CORRUPT_BATCH,
     )
 )
-"""What somebody has to act on. Clients deal with the other errors by themselves, such as a new leader."""
+"""The errors that are counted: those that a person has to act on. Clients deal with the others by themselves,
+for example with a new leader.
+"""
 QUIET_SECONDS: Final = 60.0
 """A topic counts as refusing until it has refused nothing for this long."""
 COUNTS_MAX: Final = 2000
-"""Callers can name any topic id. Beyond this many pairs of topic and cause, the stalest is forgotten."""
+"""The most pairs of topic and cause that are counted, since callers can name any topic id. Beyond that, the
+pair whose last refusal is the oldest is forgotten.
+"""
 
 
 @dataclass(slots=True)
 class _Count:
     total: int = 0
     recent: int = 0
+    """The refusals since the last pause of QUIET_SECONDS."""
     last_at: float = 0.0
 
 
@@ -41,11 +49,13 @@ class Refusals:
 
     def __init__(self) -> None:
         self._counts: dict[tuple[bytes, ErrorCode], _Count] = {}
+        """By topic id and cause, in the order of their last refusals."""
 
     def add(self, topic_id: bytes, code: ErrorCode, now: float) -> None:
         """Count a refusal, if its code is one of CAUSES."""
         if code not in CAUSES:
             return
+        # The caller may have sent an id of any length.
         key = topic_id[:32], code
         count = self._counts.pop(key, None) or _Count()
         if len(self._counts) >= COUNTS_MAX:
@@ -60,7 +70,10 @@ class Refusals:
         return ((*key, count.total) for key, count in self._counts.items())
 
     def recent(self, now: float) -> Mapping[bytes, Mapping[str, int]]:
-        """Return the refusals that go on, by topic id and cause, counted since the last quiet time."""
+        """Return the counts of the causes for which a topic still refuses writes, by topic id and cause.
+
+        Each count begins after the last pause of QUIET_SECONDS.
+        """
         found: dict[bytes, dict[str, int]] = {}
         for (topic_id, code), count in self._counts.items():
             if now - count.last_at < QUIET_SECONDS:

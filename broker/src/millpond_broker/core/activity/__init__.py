@@ -1,1 +1,1 @@
-"""What a broker remembers of its last hour."""
+"""The statistics that a broker keeps of its last hour."""

@@ -1,7 +1,9 @@
-"""The last hour of a broker's figures, by topic and group, in a bounded amount of memory.
+"""The last hour of a broker's figures (its statistics), by topic and group, in a bounded amount of memory.
 
-Each series is a ring with one number for each step of time. A series that was 0 for the whole hour takes
-none.
+Time is divided into *steps* of STEP_MS. Each series is a ring buffer with one number for each step. A series
+that was 0 for the whole hour takes no memory.
+
+`serving.activity` records the samples and reads the sums.
 """
 
 from __future__ import annotations
@@ -13,9 +15,13 @@ from typing import Final, NamedTuple
 from millpond.wire.activity import SHARES, STEP_MS, STEPS
 
 SERIES_MAX: Final = 40_000
-"""Each takes a kilobyte. A busy topic has about a dozen, and a busy queue twenty."""
+"""The most series that are kept. Each takes a kilobyte. A busy topic has about a dozen, and a busy queue
+twenty.
+"""
 LEVELS: Final = ("backlog", "dead", "lag", SHARES)
-"""The names of the series that are levels. All others are rates, and are recorded as growing totals."""
+"""The names of the series that are levels: a step keeps their latest sample. All other series are rates:
+their samples are growing totals, and a step keeps the increase.
+"""
 
 _ZEROS: Final = array("f", bytes(4 * STEPS))
 
@@ -38,19 +44,23 @@ class History:
         self._series_max = series_max
         self._rings: dict[Series, array[float]] = {}
         self._steps: list[int | None] = [None] * STEPS
-        """The step that each place of the rings stands for."""
+        """For each position in the rings, the number of the step that it holds. None if it was never used."""
         self._seconds = [0.0] * STEPS
-        """The time that the samples of each place cover."""
+        """For each position in the rings, the time that its samples cover."""
         self._totals: Mapping[Series, float] = {}
+        """The previous sample, from which the increase of each total is computed."""
         self._sampled_ms = now_ms
         self._dropped_in = -STEPS
-        """The latest step in which a series found no room."""
+        """The latest step in which a new series was dropped, because there were `series_max` already."""
 
     def record(self, now_ms: int, sample: Mapping[Series, float]) -> None:
-        """Add a sample to the current step. A total that has become smaller has begun again at 0."""
+        """Add a sample to the current step. A total that is smaller than before is taken to have restarted at
+        0.
+        """
         step = now_ms // STEP_MS
         at = step % STEPS
         if self._steps[at] != step:
+            # A new step begins. Clear its position, and drop the series that are left with only zeros.
             self._steps[at], self._seconds[at] = step, 0.0
             for ring in self._rings.values():
                 ring[at] = 0
@@ -76,7 +86,7 @@ class History:
         self._rings[key][step % STEPS] += amount
 
     def is_complete(self, now_ms: int) -> bool:
-        """Whether every series of the last hour has found room."""
+        """Whether no series was dropped for lack of room in the last hour."""
         return now_ms // STEP_MS - self._dropped_in >= STEPS
 
     def steps(self, now_ms: int, count: int = STEPS) -> list[int]:
