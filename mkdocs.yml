@@ -121,6 +121,7 @@ nav:
       - reference/limits.md
       - reference/differences.md
       - reference/formats.md
+      - reference/glossary.md
       - Gateways and Celery:
           - reference/behaviour/mqtt.md
           - reference/behaviour/http.md
