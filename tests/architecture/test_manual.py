@@ -40,6 +40,14 @@ def test_every_source_file_that_a_page_names_is_there(page: Path) -> None:
     assert not [name for name in missing if not name.endswith(PLACEHOLDER)]
 
 
+def test_the_index_lists_every_page() -> None:
+    docs = ROOT / "docs"
+    listed = {docs / path for path, _ in _LINK.findall((docs / "index.md").read_text(encoding="utf-8"))}
+    only_for_old_links = docs / "operations.md"
+    pages = {page for page in docs.rglob("*.md") if "node_modules" not in page.parts}
+    assert pages - listed == {docs / "index.md", only_for_old_links}
+
+
 def test_operators_find_what_the_log_of_a_broker_has_to_report():
     """Every event of the level `error` is in the manual, and none that brokers do not log."""
     sources = "".join(path.read_text() for path in BROKER.rglob("*.py"))
