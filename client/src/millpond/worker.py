@@ -175,9 +175,10 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
             await catch_up(self._connection, deadline)
         for topic in self._topics:
             await self._connection.topic(topic, deadline)
-        sends_end_offsets = self._begins_at_end and not await begin_at_end(
-            self._connection, self._group, self._topics
-        )
+        sends_end_offsets = False
+        if self._begins_at_end:
+            is_start_stored = await begin_at_end(self._connection, self._group, self._topics)
+            sends_end_offsets = not is_start_stored
         await self._source.open(begins_at_end=sends_end_offsets, stops_at_end=self._stops_at_end)
 
     async def close(self, timeout: Duration | None = None) -> None:

@@ -95,7 +95,8 @@ class ThreadCalls:
 
     def _start_waiting(self) -> None:
         while self._waiting and len(self._running) < self._concurrency:
-            call, _ = item = self._waiting.popleft()
+            item = self._waiting.popleft()
+            call, _ = item
             if call.done.done():
                 continue
             if self._threads == len(self._running) + len(self._abandoned):
@@ -118,7 +119,8 @@ class ThreadCalls:
 
     def _check_by(self, overdue_at: float) -> None:
         timer = self._timer
-        if overdue_at < (math.inf if timer is None else timer.when()):
+        fires_at = math.inf if timer is None else timer.when()
+        if overdue_at < fires_at:
             if timer is not None:
                 timer.cancel()
             self._timer = self._loop.call_at(overdue_at, self._abandon_overdue, overdue_at, context=Context())
@@ -166,9 +168,9 @@ class ThreadCalls:
             send_note.set(partial(self._call_on_loop, _pass_note, call))
         return self._function(call.argument)
 
-    def _call_on_loop(self, function: Callable[..., object], *given: object) -> None:
+    def _call_on_loop(self, function: Callable[..., object], *arguments: object) -> None:
         with suppress(RuntimeError):  # the loop has not waited for this thread
-            self._loop.call_soon_threadsafe(function, *given)
+            self._loop.call_soon_threadsafe(function, *arguments)
 
 
 def _pass_note(call: RunnerCall, value: Any) -> None:

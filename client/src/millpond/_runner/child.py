@@ -58,7 +58,8 @@ class _RemoteLease:
         self.was_cancelled = False
 
     def slot_key(self, has_rate: bool = False, /) -> int | None:
-        if isinstance(slot := self._facts.slots[has_rate], str):
+        slot = self._facts.slots[has_rate]
+        if isinstance(slot, str):
             raise InvalidRequest(reason=slot)
         return slot
 
@@ -132,12 +133,16 @@ class _Child:
         """Run jobs until the worker closes the connection."""
         loop = asyncio.get_running_loop()
         setup = self._setup
-        self._waiters, self._ended = Waiters(loop), asyncio.Event()
+        self._waiters = Waiters(loop)
+        self._ended = asyncio.Event()
+        # A thread cannot be stopped at its time limit. The worker ends this whole process instead.
+        limit_s = setup.limit_s if is_asynchronous(handler) else None
+        reply = self._reply if setup.has_requests else None
         work = Work(
             handler,
             setup.concurrency,
-            setup.limit_s if is_asynchronous(handler) else None,  # a thread is ended with its process
-            self._reply if setup.has_requests else None,
+            limit_s,
+            reply,
             (self._report_job_end, *arounds),
             on_start,
             on_failure=self._report_failure,
@@ -184,9 +189,8 @@ class _Child:
             yield
         finally:
             del self._leases[message.lease.number]
-            self.send(
-                "ended", message.lease.number, _system.memory_bytes() if self._setup.tells_memory else 0
-            )
+            memory_bytes = _system.memory_bytes() if self._setup.tells_memory else 0
+            self.send("ended", message.lease.number, memory_bytes)
 
     def _report_failure(self, message: Any, error: BaseException) -> None:
         self.send("failed", message.id, message.attempt, described(error))
@@ -233,10 +237,19 @@ class _Child:
                 self._cancel_job(handlers, *items)
             elif what == "ping":
                 self.send("pong", *items)
-            elif (answer := self._questions.pop(items[0])).set_running_or_notify_cancel():
-                answer.set_result(None) if items[1] is None else answer.set_exception(items[1])
+            else:  # "answer"
+                self._take_answer(*items)
         self._waiters.wake(len(self._ready))
         handlers.progress()
+
+    def _take_answer(self, question: int, error: BaseException | None) -> None:
+        answer = self._questions.pop(question)
+        if not answer.set_running_or_notify_cancel():
+            return  # the handler no longer waits
+        if error is None:
+            answer.set_result(None)
+        else:
+            answer.set_exception(error)
 
     def _cancel_job(self, handlers: Handlers, number: int) -> None:
         if (lease := self._leases.get(number)) is not None:
@@ -271,7 +284,8 @@ def main(*from_parent: str) -> None:
             stack.enter_context(forks.private(inherited))
         connection = sockets[0]
         connection.setblocking(True)
-        frames, first_messages = Frames(), list[tuple[Any, ...]]()
+        frames = Frames()
+        first_messages: list[tuple[Any, ...]] = []
         while not first_messages:
             if not (data := connection.recv(READ_BYTES)):
                 return

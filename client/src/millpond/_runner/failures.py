@@ -74,8 +74,12 @@ class Failures:
             if len(self._logged_at) >= PLACES_MAX:
                 self._logged_at.clear()
             self._logged_at[place] = now
-        if error is not None and "\\ud" in (whole := described(error).traceback):
-            error, text = None, f"\n{whole}"  # a file of UTF-8 would refuse half of a surrogate pair
+        if error is not None:
+            escaped = described(error).traceback
+            # A log file in UTF-8 would refuse a lone surrogate, so log the escaped text instead of the error.
+            if "\\ud" in escaped:
+                error = None
+                text = f"\n{escaped}"
         what = "message %s has failed at attempt %d%s"
         with suppress(Exception):  # formatting runs the program's code, and must not end an executor
             _log.warning(what, message_id, attempt, text, exc_info=error)
@@ -89,9 +93,16 @@ class Failures:
         if self._timer is not None:
             self._timer.cancel()
         with self._lock:
-            counts, self._counts, self._timer = self._counts, Counter(), None
+            counts = self._counts
+            self._counts = Counter()
+            self._timer = None
         for (kind, where, line), count in counts.items():
-            at = f" at {where}:{line}" if line else where and f" in {where}"
+            if line:
+                at = f" at {where}:{line}"
+            elif where:
+                at = f" in {where}"
+            else:
+                at = ""
             _log.warning("%s with %s%s", counted(count, "more failure"), kind, at)
 
 

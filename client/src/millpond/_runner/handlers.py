@@ -157,31 +157,30 @@ class Handlers:
 
     def runs_handler_in(self, task: object, thread: int | None) -> bool:
         """Whether a handler runs in this task or thread."""
-        return any(
-            (executor.task is not None and executor.task is task)
-            or (executor.thread is not None and executor.thread == thread)
-            for executor in (*self.executors, *self._abandoned)
-        )
+        for executor in (*self.executors, *self._abandoned):
+            if executor.task is not None and executor.task is task:
+                return True
+            if executor.thread is not None and executor.thread == thread:
+                return True
+        return False
 
     @property
     def health_problems(self) -> list[str]:
         """Describe the handlers that are running past their time limit. May be called in any thread."""
-        overdue = [
-            (executor.name, executor.message, executor.overdue)
-            for executor in (*self.executors, *self._abandoned)
-        ]
-        return [f"{name} is still at message {now.id}" for name, now, late in overdue if now and now is late]
+        problems = []
+        for executor in (*self.executors, *self._abandoned):
+            message = executor.message  # read once, since another thread may change it
+            if message is not None and message is executor.overdue:
+                problems.append(f"{executor.name} is still at message {message.id}")
+        return problems
 
     def stop_cancelled(self) -> None:
         """Stop the handlers of messages that were cancelled."""
         for executor in list(self.executors):
             message = executor.message
-            if (
-                message
-                and message is not executor.cancelled
-                and message.outcome is None
-                and message.is_cancelled
-            ):
+            if message is None or message is executor.cancelled:
+                continue  # the executor is idle, or was told to stop already
+            if message.outcome is None and message.is_cancelled:
                 executor.cancelled = message
                 self._cancel(executor)
 
@@ -234,7 +233,10 @@ class Handlers:
 
     def _expects_reply(self, message: Message[Any, Any]) -> bool:
         """Whether a requester waits for a reply to this message, which is settled once the reply is sent."""
-        if message[6] is NO_HEADERS or REPLY_TO not in message[6] or self._work.reply is None:
+        headers = message[6]  # by index for speed
+        if headers is NO_HEADERS or REPLY_TO not in headers:
+            return False
+        if self._work.reply is None:
             return False
         return message.outcome not in (Verdict.NACK, Verdict.RELEASE)
 
@@ -309,6 +311,7 @@ class Handlers:
     def _release_unfinished_messages(self) -> None:
         """Release the messages of handlers that are still running when the grace period ends."""
         for executor in self.executors:
-            if (message := executor.message) is not None and message.outcome is None:
+            message = executor.message
+            if message is not None and message.outcome is None:
                 message.release()
                 _log.warning("%s is still at message %s, which is given back", executor.name, message.id)

@@ -65,7 +65,8 @@ def surrounded(handler: Handler, arounds: Sequence[Around]) -> Callable[[Message
         failure: BaseException | None = None
         async with AsyncExitStack() as stack:
             for around in arounds:
-                if isinstance(manager := around(message), AbstractAsyncContextManager):
+                manager = around(message)
+                if isinstance(manager, AbstractAsyncContextManager):
                     await stack.enter_async_context(manager)
                 else:
                     stack.enter_context(manager)
@@ -109,8 +110,10 @@ def logged(message: Message[Any, Any]) -> Iterator[None]:
 
 def log_job(message: Message[Any, Any], seconds: float, *, has_failed: bool) -> None:
     """Log the outcome and duration of a job that has ended."""
-    said = {Verdict.NACK: "has failed", Verdict.REJECT: "was rejected", Verdict.RELEASE: "was released"}
-    what = said.get(message.outcome or Verdict.ACK, "has failed" if has_failed else "is done")
+    words = {Verdict.NACK: "has failed", Verdict.REJECT: "was rejected", Verdict.RELEASE: "was released"}
+    # If the handler has not settled the message itself, the outcome is set only after this.
+    default = "has failed" if has_failed else "is done"
+    what = words.get(message.outcome or Verdict.ACK, default)
     JOBS_LOG.info("message %s %s after %.3f s, at attempt %d", message.id, what, seconds, message.attempt)
 
 

@@ -114,9 +114,7 @@ class ProcessHandlers(Handlers):
         try:
             await asyncio.sleep(RESTART_SECONDS[min(self._failed_starts, len(RESTART_SECONDS) - 1)])
             async with Process.started(self._setup) as child.process:
-                start_timer = self._loop.call_later(
-                    START_SECONDS, lambda: None if child.is_ready else self._kill(child)
-                )
+                start_timer = self._loop.call_later(START_SECONDS, self._kill_unless_ready, child)
                 try:
                     how = await child.process.listen(lambda items: self._on_child_message(child, *items))
                 finally:
@@ -131,13 +129,14 @@ class ProcessHandlers(Handlers):
         if not child.is_ready:
             self._on_start_failure(child.start_error or f"it {how}")
         jobs = list(child.jobs.values())
+        running_count = len(jobs) + len(child.overrunning)
         for job in jobs:
             message = job.message
             assert message is not None, "a job has one"
             self._leave(job)
             if message.is_cancelled:
                 message.release()
-            elif len(jobs) + len(child.overrunning) > 1:
+            elif running_count > 1:  # any of the jobs may have ended the process
                 if message.outcome is None:
                     self._suspects.append(message)
                     continue
@@ -146,14 +145,18 @@ class ProcessHandlers(Handlers):
             else:
                 self._fail_soon(message, ChildProcessError(f"the handler's process {how}"))
             self._log_job(job)
-        if child.is_ready and len(jobs) + len(child.overrunning) != 1 and (jobs or not child.is_retired):
+        is_expected = child.is_retired and not jobs
+        # With exactly one job, that job's failure reports the exit. A failed start was reported above.
+        is_reported = running_count == 1 or not child.is_ready
+        if not (is_expected or is_reported):
             _log.warning("a process of the pool %s, with %d jobs; another takes its place", how, len(jobs))
         if not child.is_retired:
             self._start_child()
         self.progress()
 
     def _on_start_failure(self, why: str) -> None:
-        self._failed_starts, self._start_error = self._failed_starts + 1, why.strip().splitlines()[-1]
+        self._start_error = why.strip().splitlines()[-1]  # the last line of a traceback names the error
+        self._failed_starts += 1
         if self._is_finishing:
             return
         if self._has_started:  # the program's files may be changing just now
@@ -168,7 +171,14 @@ class ProcessHandlers(Handlers):
             child.is_retired = True
             self._start_child()
         if child.process is not None and all(job.is_to_be_killed for job in child.jobs.values()):
-            child.process.kill() if child.has_hung_jobs else child.process.end()
+            if child.has_hung_jobs:
+                child.process.kill()
+            else:
+                child.process.end()
+
+    def _kill_unless_ready(self, child: _Child) -> None:
+        if not child.is_ready:
+            self._kill(child)
 
     def _kill(self, child: _Child) -> None:
         if child.process is not None:
@@ -182,13 +192,18 @@ class ProcessHandlers(Handlers):
             free = [
                 child
                 for child in self._children
-                if child.is_ready and not (child.is_retired or (child.is_alone and child.jobs))
+                if child.is_ready and not child.is_retired
+                if not (child.is_alone and child.jobs)
             ]
-            child = min(free, key=lambda each: len(each.jobs), default=None)
+            child = min(free, key=lambda candidate: len(candidate.jobs), default=None)
             if child is None or len(child.jobs) >= self._jobs_per_process:
                 return
             child.is_alone = bool(self._suspects) and not child.jobs
-            message = self._suspects.popleft() if child.is_alone else self._source.take()
+            message: Message[Any, Any] | None
+            if child.is_alone:
+                message = self._suspects.popleft()
+            else:
+                message = self._source.take()
             if message is None:
                 return
             self._send_job(child, message)
@@ -197,18 +212,19 @@ class ProcessHandlers(Handlers):
         if message.is_cancelled:  # while it waited to run alone
             message.release()
             return
-        try:
-            data = b"" if message.bad is not None else _pickle_message(message)
-        except Exception as error:  # the program's own value
-            self._fail_soon(message, error)
-            return
         if message.bad is not None:
             self._fail_soon(message, message.bad)
+            return
+        try:
+            data = _pickle_message(message)
+        except Exception as error:  # pickling the program's own value may raise anything
+            self._fail_soon(message, error)
             return
         assert child.process is not None, "it is ready"
         number = next(self._numbers)
         job = _Job(f"process {child.process.pid}", message, self._loop.time(), child=child, number=number)
-        child.jobs[number], self.executors[job] = job, None
+        child.jobs[number] = job
+        self.executors[job] = None
         child.send("job", number, data)
         child.jobs_begun += 1
         if self._pool.jobs_max is not None and child.jobs_begun >= self._pool.jobs_max:
@@ -217,11 +233,13 @@ class ProcessHandlers(Handlers):
     def _on_child_message(self, child: _Child, what: str, *items: Any) -> None:
         match what, items:
             case "settle", (number, verdict, delay, reason):
-                if (job := child.jobs.get(number)) is not None and job.message is not None:
+                job = child.jobs.get(number)
+                if job is not None and job.message is not None:
                     _settle(job.message, Verdict(verdict), delay, reason)
                     self._end_job_if_settled(child, job)
             case "park", (number, limit):
-                if (job := child.jobs.get(number)) is not None and job.message is not None:
+                job = child.jobs.get(number)
+                if job is not None and job.message is not None:
                     job.message.put_back(limit)
                     self._end_job_if_settled(child, job)
             case "ended", (number, memory_bytes):
@@ -232,7 +250,8 @@ class ProcessHandlers(Handlers):
                         self._retire(child)
                     self._end_job_if_settled(child, job)
             case "note", (number, *note):
-                if (job := child.jobs.get(number)) is not None and self._work.on_note is not None:
+                job = child.jobs.get(number)
+                if job is not None and self._work.on_note is not None:
                     self._work.on_note(job.message, *note)
             case "failed", (message_id, attempt, DescribedError() as failure):
                 self._failures.log_remote_failure(message_id, attempt, failure)
@@ -250,7 +269,8 @@ class ProcessHandlers(Handlers):
                 child.pongs.pop(number).set()
 
     def _end_job_if_settled(self, child: _Child, job: _Job) -> None:
-        if job.has_ended and job.message is not None and job.message.outcome is not None:
+        is_settled = job.message is not None and job.message.outcome is not None
+        if job.has_ended and is_settled:
             self._end_job(child, job)
 
     def _end_job(self, child: _Child, job: _Job) -> None:
@@ -266,7 +286,8 @@ class ProcessHandlers(Handlers):
         self.progress()
 
     def _log_job(self, job: _Job) -> None:
-        if self._pool.logs_jobs and (message := job.message) is not None:
+        message = job.message
+        if self._pool.logs_jobs and message is not None:
             has_failed = job.has_failed or message.outcome is None
             log_job(message, self._loop.time() - job.began, has_failed=has_failed)
 
@@ -276,7 +297,10 @@ class ProcessHandlers(Handlers):
         """Send a reply on behalf of a process, or wait until an outcome is durable."""
         job = child.jobs.get(number)
         error = None
-        message = child.ended_messages.get(number) if job is None else job.message
+        if job is None:
+            message = child.ended_messages.get(number)
+        else:
+            message = job.message
         try:
             if message is None:
                 raise LeaseLost(id=f"{number} of its pool")
@@ -286,7 +310,8 @@ class ProcessHandlers(Handlers):
                 value, reason = reply
                 if job is not None:
                     job.has_failed = reason is not None
-                await self._work.reply(message, value, None if reason is None else RemoteFailure(reason))
+                failure = None if reason is None else RemoteFailure(reason)
+                await self._work.reply(message, value, failure)
         except MillpondError as failed:
             error = failed
         child.send("answer", question, error)
@@ -303,7 +328,8 @@ class ProcessHandlers(Handlers):
         """Kill the process of a cancelled job that does not end, as soon as its other jobs have."""
         await asyncio.sleep(CANCEL_SECONDS if child.is_async else 0.0)
         if job in self.executors:
-            job.is_to_be_killed = child.has_hung_jobs = True
+            job.is_to_be_killed = True
+            child.has_hung_jobs = True
             self._retire(child)
 
     def _stop(self, executor: Executor, message: Message[Any, Any]) -> None:
@@ -343,9 +369,13 @@ class ProcessHandlers(Handlers):
             for child, child_task in self._children.items():
                 child.has_hung_jobs |= bool(child.jobs)
                 child.jobs.clear()
-                self._retire(child) if child.is_ready else child_task.cancel()
+                if child.is_ready:
+                    self._retire(child)
+                else:
+                    child_task.cancel()
             try:
-                await asyncio.wait(self._children.values()) if self._children else None
+                if self._children:
+                    await asyncio.wait(self._children.values())
             finally:
                 await self._close()
 
@@ -371,7 +401,8 @@ def _pickle_message(message: Message[Any, Any]) -> bytes:
     lease_facts = LeaseFacts(
         lease.failures, lease.is_last, lease.is_redriven, lease.may_have_run(), receipt, slots
     )
-    contents = (*message[:6],), message.headers or None, attributes, lease_facts
+    record = (*message[:6],)  # all fields but the headers
+    contents = record, message.headers or None, attributes, lease_facts
     return pickle.dumps(contents, pickle.HIGHEST_PROTOCOL)
 
 

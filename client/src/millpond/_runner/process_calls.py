@@ -15,7 +15,7 @@ from millpond._core.worker.messages import LocalHolder, Message, RemoteFailure, 
 from millpond._runner.calls import RunnerCall, send_note
 from millpond._runner.failures import described
 from millpond._runner.handlers import Work
-from millpond._runner.job import finished, is_asynchronous
+from millpond._runner.job import Handler, finished, is_asynchronous
 from millpond._runner.pool import ProcessHandlers
 from millpond._tracing.current import current_trace, in_trace
 from millpond.wire.errors import ClientClosed
@@ -48,7 +48,11 @@ class ProcessCalls:
     is_over = is_shared = False
 
     def __init__(self, work: Work) -> None:
-        handler = partial(_run_async if is_asynchronous(work.handler) else _run_plain, work.handler)
+        handler: Handler
+        if is_asynchronous(work.handler):
+            handler = partial(_run_async, work.handler)
+        else:
+            handler = partial(_run_plain, work.handler)
         self._handlers = ProcessHandlers(
             self,
             replace(work, handler=handler, arounds=(in_trace,), on_failure=self._fail, on_note=self._on_note),
@@ -69,7 +73,10 @@ class ProcessCalls:
         if not self._has_started:
             self._has_started = True
             self._handlers.start()
-        self.failed() if self._handlers.failure else self._handlers.progress()
+        if self._handlers.failure:
+            self.failed()
+        else:
+            self._handlers.progress()
 
     async def cancel(self, call: RunnerCall) -> None:
         """Stop a call, and wait until it no longer runs."""
@@ -100,7 +107,11 @@ class ProcessCalls:
     def _end(self, message: Message[Any, Any]) -> None:
         lease = _lease_of(message)
         del self._running[lease.call]
-        lease.call.end(*(lease.outcome or (None, RemoteFailure(message.reason))))
+        if lease.outcome is None:
+            lease.call.end(None, RemoteFailure(message.reason))
+        else:
+            result, error = lease.outcome
+            lease.call.end(result, error)
         lease.ended.set()
 
     # --- for the pool -----------------------------------------------------------------------------------
@@ -142,7 +153,8 @@ class ProcessCalls:
             return
         if kind == "error":
             reason, trace = data
-            lease.outcome = None, (failure := RemoteFailure(reason))
+            failure = RemoteFailure(reason)
+            lease.outcome = None, failure
             failure.add_note(trace)
             return
         try:

@@ -57,16 +57,29 @@ def validate_run_arguments(
     if run_in not in (None, "process"):
         raise InvalidConfig(key="run_in", reason=f"{run_in!r} is not 'process' or None")
     for name, number in (("processes", processes), ("max_jobs", max_jobs), ("max_memory", max_memory)):
-        if number is not None and run_in is None:
+        if number is None:
+            continue
+        if run_in is None:
             raise InvalidConfig(key=name, reason="needs run_in='process'")
-        if number is not None and (type(number) is not int or number < 1):
+        if type(number) is not int or number < 1:
             raise InvalidConfig(key=name, reason=f"must be a whole number of at least 1, not {number!r}")
     if processes is not None and processes > concurrency:
         raise InvalidConfig(key="processes", reason=f"is more than the worker's concurrency, {concurrency}")
-    pool = None if run_in is None else Pool(processes or concurrency, max_jobs, max_memory, log_jobs)
-    logs = [logged] if log_jobs and pool is None else []
-    arounds = (*own_arounds, *logs, *([] if around is None else [around]))
+    pool = None
+    if run_in is not None:
+        pool = Pool(processes or concurrency, max_jobs, max_memory, log_jobs)
+    arounds = _hooks(own_arounds, around, logs_jobs=log_jobs and pool is None)  # a pool logs jobs itself
     return Work(handler, concurrency, limit_s, reply, arounds, on_start, pool)
+
+
+def _hooks(own_arounds: tuple[Around, ...], around: Around | None, *, logs_jobs: bool) -> tuple[Around, ...]:
+    """Return the hooks around the handler, the outermost first: the SDK's, the job log, the program's."""
+    hooks = list(own_arounds)
+    if logs_jobs:
+        hooks.append(logged)
+    if around is not None:
+        hooks.append(around)
+    return tuple(hooks)
 
 
 async def create_handlers(source: Source, work: Work) -> Handlers:
@@ -82,7 +95,9 @@ async def create_handlers(source: Source, work: Work) -> Handlers:
         return context.run(ThreadHandlers, source, work)  # jobs begin with the variables that it has set
     if work.on_start is not None:
         await finished(work.on_start())
-    return (TaskHandlers if is_asynchronous(work.handler) else ThreadHandlers)(source, work)
+    if is_asynchronous(work.handler):
+        return TaskHandlers(source, work)
+    return ThreadHandlers(source, work)
 
 
 def may_block(handler: Handler, on_start: Callable[[], object]) -> bool:

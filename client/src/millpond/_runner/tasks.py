@@ -53,7 +53,10 @@ class TaskHandlers(Handlers):
         """Clean up after a task that has ended, and replace it if the worker continues."""
         has_place = executor in self.executors
         self._leave(executor)
-        if has_place and not (self._is_ending or self._source.is_over or self.failure):
+        if not has_place:  # the executor was abandoned, and has been replaced already
+            return
+        must_stop = self._is_ending or self._source.is_over or self.failure
+        if not must_stop:
             self._start_executor(executor.name)
 
     @property

@@ -44,7 +44,8 @@ class ThreadHandlers(Handlers):
         """The number of messages handled by threads that have exited."""
         self._threads = 0
         self._ahead = 0
-        self._done_at_sample, self._sampled_at = 0, self._loop.time()
+        self._done_at_sample = 0
+        self._sampled_at = self._loop.time()
         self._release_timer: asyncio.TimerHandle | None = None
         self._awaited: dict[int, Future[Any]] = {}
         """By thread: what it waits for on the event loop."""
@@ -69,26 +70,36 @@ class ThreadHandlers(Handlers):
             self._ahead = int((done - self._done_at_sample) * AHEAD_SECONDS / (now - self._sampled_at))
             self._done_at_sample = done
             self._sampled_at = now
-        room = concurrency + (self._ahead and min(self._ahead, self._source.ahead_max)) - (self._given - done)
+        ahead = 0
+        if self._ahead:
+            ahead = min(self._ahead, self._source.ahead_max)
+        room = concurrency + ahead - (self._given - done)
         while room > 0 and (message := self._source.take()) is not None:
             room -= 1
             self._given += 1
             self._inbox.put(message)
-        while len(self.executors) < min(concurrency, self._given - done) and self._start_thread():
-            pass
-        if self._given - done > len(self.executors) and self._release_timer is None:
+        unfinished = self._given - done
+        while len(self.executors) < min(concurrency, unfinished):
+            if not self._start_thread():
+                break
+        if unfinished > len(self.executors) and self._release_timer is None:
             self._release_timer = self._loop.call_later(GIVE_BACK_SECONDS, self._release_inbox_if_slow, done)
 
     def _release_inbox_if_slow(self, done_before: int) -> None:
         """Release the messages in the inbox if the threads have become too slow to start them soon."""
         self._release_timer = None
         done = self._count_done()
-        soon = (done - done_before) * SOON_SECONDS / GIVE_BACK_SECONDS
-        spare = self._given - done - self._work.concurrency - soon
+        starting_soon = (done - done_before) * SOON_SECONDS / GIVE_BACK_SECONDS
+        surplus = self._given - done - self._work.concurrency - starting_soon
         with suppress(Empty):
-            while spare > 0 and self._source.is_shared and (message := self._inbox.get_nowait()) is not None:
+            while surplus > 0 and self._source.is_shared:
+                message = self._inbox.get_nowait()
+                if message is None:
+                    break
                 message.put_back()
-                spare, self._given, self._ahead = spare - 1, self._given - 1, 0
+                surplus -= 1
+                self._given -= 1
+                self._ahead = 0
         self.progress()
 
     def _start_thread(self) -> bool:
@@ -189,7 +200,9 @@ class ThreadHandlers(Handlers):
         result = self._work.handler(message)
         if result is None or isinstance(result, Settlement):
             return None
-        return self._run_on_loop(finished(result)) if needs_awaiting(result) else result
+        if needs_awaiting(result):
+            return self._run_on_loop(finished(result))
+        return result
 
     def _settle_or_reply(
         self, message: Message[Any, Any], result: object, error: BaseException | None

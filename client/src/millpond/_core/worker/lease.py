@@ -156,11 +156,13 @@ class Lease:
             raise InvalidRequest(
                 reason="a queue with an order has no slots: parked messages would be overtaken"
             )
-        if self.slot is None and self._inbox.feature_level() < SLOTS_LEVEL:
+        if self.slot is not None:
+            return self.slot
+        if self._inbox.feature_level() < SLOTS_LEVEL:
             raise InvalidRequest(reason="slots are available once all brokers have been upgraded")
-        if has_rate and self.slot is None and self._inbox.feature_level() < RATES_LEVEL:
+        if has_rate and self._inbox.feature_level() < RATES_LEVEL:
             raise InvalidRequest(reason="rates by key are available once all brokers have been upgraded")
-        return self.slot
+        return None
 
     def may_have_run(self) -> bool:
         """Whether a handler may have begun the messages under an earlier lease, or a later one."""
@@ -197,7 +199,9 @@ class Lease:
         self.is_in_inbox = False
         offsets = self._acknowledged[:]
         del self._acknowledged[: len(offsets)]
-        return [offset + self.shift for offset in offsets] if self.shift else offsets
+        if self.shift:
+            return [offset + self.shift for offset in offsets]
+        return offsets
 
     def receipt(self, message: Message[Any, Any]) -> Receipt:
         """Return the receipt with which any client can settle the message."""
@@ -208,7 +212,9 @@ class Lease:
     def settled(self, message: Message[Any, Any]) -> Awaitable[None]:
         """Return an awaitable that completes when the message's outcome is durable, or raises LeaseLost."""
         offset = message.offset + self.shift
-        waiting = None if self._waiting is None else self._waiting.get(offset)
+        waiting = None
+        if self._waiting is not None:
+            waiting = self._waiting.get(offset)
         if waiting is None or waiting.cancelled():  # cancelled with the task that awaited it
             waiting = self._inbox.loop.new_future()
             if self._lost is not None and offset in self._lost:
@@ -232,10 +238,10 @@ class Lease:
         """Note that the outcomes from `start` up to `end` are durable, except for the ranges in `lost`."""
         self.left -= end - start
         self._durable.add(start, end)
-        for each in lost:
+        for lost_start, lost_end in lost:
             if self._lost is None:
                 self._lost = OffsetSet()
-            self._lost.add(*each)
+            self._lost.add(lost_start, lost_end)
         if not self._waiting:
             return
         for offset in [offset for offset in self._waiting if start <= offset < end]:

@@ -216,14 +216,19 @@ class Message(Record[K, V], Generic[K, V]):
         """
         if not (is_number(rate) and RATE_MIN <= rate <= RATE_MAX):
             raise ValueError(f"rate must be a number from {RATE_MIN} to {RATE_MAX}, not {rate!r}")
-        hashed, slots, _ = _limit_of(SLOTS_MAX if limit is None else limit, key)
-        # Without a limit, the message must not fill the slots of others with this key.
-        return self._take(Limit(hashed ^ (limit is None), slots, float(rate)))
+        if limit is None:
+            hashed, slots, _ = _limit_of(SLOTS_MAX, key)
+            # Use another hash, so that this message does not fill the slots of a limit with the same key.
+            hashed ^= 1
+        else:
+            hashed, slots, _ = _limit_of(limit, key)
+        return self._take(Limit(hashed, slots, float(rate)))
 
     def _take(self, wanted: Limit) -> bool:
         if self.granted is not None and self.granted.rate != wanted.rate:
             raise InvalidRequest(reason="a message can ask only once: use take_token(rate, key, limit=...)")
-        if self.lease.slot_key(wanted.rate > 0) in (slot_name(wanted.key, wanted.rate), ANY_KEY):
+        leased_slot = self.lease.slot_key(wanted.rate > 0)
+        if leased_slot in (slot_name(wanted.key, wanted.rate), ANY_KEY):
             self.granted = wanted
             return True
         if self.granted is not None:
@@ -256,7 +261,8 @@ class Message(Record[K, V], Generic[K, V]):
         `retries` says. `nack`, `reject` and `release` raise TypeError or ValueError for an invalid argument,
         and then settle nothing.
         """
-        return self._settle(Verdict.NACK, None if delay is None else delay_of(delay), checked_reason(reason))
+        delay_s = None if delay is None else delay_of(delay)
+        return self._settle(Verdict.NACK, delay_s, checked_reason(reason))
 
     def reject(self, reason: str | BaseException) -> Settlement:
         """Move the message to the dead letters, `<topic>.dlq`, without further attempts."""
@@ -324,7 +330,9 @@ def reason_of(error: BaseException) -> str:
         text = str(error)
     except BaseException:  # the program's `__str__` may raise anything
         text = "(its text cannot be made)"
-    return safe_text(text if isinstance(error, RemoteFailure) else f"{type(error).__name__}: {text}")
+    if isinstance(error, RemoteFailure):  # its text already begins with the original type
+        return safe_text(text)
+    return safe_text(f"{type(error).__name__}: {text}")
 
 
 def safe_text(text: str) -> str:
@@ -346,8 +354,9 @@ def _limit_of(slots: int, key: str | bytes) -> Limit:
         raise ValueError(f"limit must be a whole number from 1 to {SLOTS_MAX}, not {slots!r}")
     if not isinstance(key, str | bytes):
         raise TypeError(f"key must be a str or bytes, not {type(key).__name__}")
-    data = key.encode(errors="surrogatepass") if isinstance(key, str) else key
-    return Limit(int.from_bytes(blake2b(data, digest_size=8).digest()), slots)
+    if isinstance(key, str):
+        key = key.encode(errors="surrogatepass")
+    return Limit(int.from_bytes(blake2b(key, digest_size=8).digest()), slots)
 
 
 def delay_of(delay: Duration) -> float:
@@ -362,8 +371,10 @@ def reply_of(result: object, error: BaseException | None) -> tuple[bytes | None,
     """Return (value, None) for the reply to a request, or (None, reason) if the request has failed."""
     if error is not None:
         return None, reason_of(error)[:REASON_CHARACTERS_MAX]
-    if result is None or isinstance(result, bytes | bytearray | memoryview):
-        return None if result is None else bytes(result), None
+    if result is None:
+        return None, None
+    if isinstance(result, bytes | bytearray | memoryview):
+        return bytes(result), None
     if not is_model(type(result)):
         return None, f"TypeError: the handler returned {type(result).__name__}, not bytes"
     try:

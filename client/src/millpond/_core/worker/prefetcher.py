@@ -7,7 +7,7 @@ arrive. Times are seconds of the caller's clock.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from math import ceil
 from typing import Any, Final
 
@@ -120,7 +120,9 @@ class Prefetcher:
             tier.taken += 1
             if tier is self._tier_to_ask:
                 self._tier_to_ask = self._overdue_tier = None
-            if not ready.may_expire or message.expires_at is None or clock() < message.expires_at:
+            if not ready.may_expire or message.expires_at is None:
+                return message
+            if clock() < message.expires_at:
                 return message
             message.expire()
 
@@ -169,11 +171,9 @@ class Prefetcher:
         self.has_suspects = self.has_suspects or bool(stream.tier.suspects)
         if self.is_paused:  # the messages were in flight; other workers must not wait for them
             self._release_all(stream.tier)
-        elif (
-            stream.credit
-            and self._may_ignore_byte_credit
-            and stream.tier.ready.size_bytes() > READY_BYTES_MAX
-        ):
+            return
+        may_overflow = stream.credit and self._may_ignore_byte_credit
+        if may_overflow and stream.tier.ready.size_bytes() > READY_BYTES_MAX:
             stream.tier.revoke()
             self.inbox.hurry()
 
@@ -188,7 +188,8 @@ class Prefetcher:
         tiers = [tier for tier in self.tiers if tier.ready.count]
         if any(tier.is_fair for tier in tiers):
             return FAIR_AHEAD_MAX // 4
-        return READY_BYTES_MAX // max([1, *(tier.ready.size_bytes() // tier.ready.count for tier in tiers)])
+        mean_sizes = [tier.ready.size_bytes() // tier.ready.count for tier in tiers]
+        return READY_BYTES_MAX // max([1, *mean_sizes])
 
     def cancel(self, stream: Stream, handle: int, ticket: int, offset: int) -> None:
         """Handle a broker's notice that a message was cancelled. If it has not started, it never does."""
@@ -201,7 +202,9 @@ class Prefetcher:
         """The number of messages that may start."""
         count = 0
         for tier in self.tiers:
-            count += tier.ready.count + (len(tier.suspects) if tier.suspects else 0)
+            count += tier.ready.count
+            if tier.suspects:
+                count += len(tier.suspects)
         return count
 
     @property
@@ -219,16 +222,17 @@ class Prefetcher:
         at their current pace, since other workers would get them no earlier.
         """
         self._update_pace(now)
-        soon = self._pace * SOON_SECONDS
+        starting_soon = self._pace * SOON_SECONDS
         for tier in self.tiers:
             is_late = not tier.is_ordered and now - tier.waits_since(now) >= AHEAD_SECONDS
-            if not (all_of_them or (is_late and tier.ready.count > soon)):
+            has_surplus = is_late and tier.ready.count > starting_soon
+            if not (all_of_them or has_surplus):
                 continue
             tier.revoke()  # otherwise the brokers would send them again
             self._is_suspended = True
             if all_of_them:
                 self._release_all(tier)
-            while tier.ready.count > soon and now - tier.waits_since(now) >= AHEAD_SECONDS:
+            while tier.ready.count > starting_soon and now - tier.waits_since(now) >= AHEAD_SECONDS:
                 self._release_next(tier)
 
     def _release_next(self, tier: Tier) -> None:
@@ -244,7 +248,9 @@ class Prefetcher:
             self._taken_outside_ready += 1
             tier.suspects.popleft().put_back()
         for partition in tier.partitions.values():
-            for message in [] if partition.order is None else partition.order.reset():
+            if partition.order is None:
+                continue
+            for message in partition.order.reset():
                 self._taken_outside_ready += 1
                 message.put_back()
 
@@ -257,31 +263,32 @@ class Prefetcher:
             self._collect_acknowledged(self.inbox.leases.popleft())
         deferred = self.inbox.deferred
         for _ in range(len(deferred)):
-            if (message := deferred.popleft()).outcome is None:
+            message = deferred.popleft()
+            if message.outcome is None:
                 deferred.append(message)
         messages = self.inbox.messages
-        found: dict[tuple[Any, ...], list[int]] = {}
-        last: tuple[Any, ...] | None = None
+        offsets_by_outcome: dict[tuple[Any, ...], list[int]] = {}
+        previous_key: tuple[Any, ...] | None = None
         offsets: list[int] = []
         for _ in range(len(messages)):
             message = messages.popleft()
             verdict = message.outcome
             reason = message.reason[:REASON_CHARACTERS_MAX]
             key = message.lease, verdict, message.delay, reason, message.is_unstarted, message.limit
-            if key != last:
-                last = key
-                offsets = found.setdefault(key, [])
+            if key != previous_key:
+                previous_key = key
+                offsets = offsets_by_outcome.setdefault(key, [])
             offsets.append(message[2] + lease_of(message).shift)
             self._settled += 1
             if verdict is not None:
                 self.outcomes[verdict.value] += 1
-        for (lease, verdict, *details), each in found.items():
+        for (lease, verdict, *details), equal_offsets in offsets_by_outcome.items():
             assert isinstance(lease, Lease), "it came from a broker"
             lease.partition.outcomes += [
-                Outcome(lease, start, end, verdict, *details) for start, end in ranges_of(each)
+                Outcome(lease, start, end, verdict, *details) for start, end in ranges_of(equal_offsets)
             ]
             if lease.partition.order is not None and verdict not in (Verdict.NACK, Verdict.RELEASE):
-                for offset in each:
+                for offset in equal_offsets:
                     lease.partition.order.settled(offset)
         if self.is_ordered:
             self.begin(now)
@@ -293,11 +300,18 @@ class Prefetcher:
         outcomes = partition.outcomes
         self._settled += count
         self.outcomes["ack"] += count
-        for start, end in [(offsets[0], offsets[0] + 1)] if count == 1 else ranges_of(offsets):
-            if outcomes and outcomes[-1].lease is lease and outcomes[-1][2:4] == (start, Verdict.ACK):
-                outcomes[-1] = Outcome(lease, outcomes[-1].start, end, Verdict.ACK)
-            else:
-                outcomes.append(Outcome(lease, start, end, Verdict.ACK))
+        ranges: Iterable[tuple[int, int]]
+        if count == 1:  # saves the call of `ranges_of`
+            ranges = [(offsets[0], offsets[0] + 1)]
+        else:
+            ranges = ranges_of(offsets)
+        for start, end in ranges:
+            if outcomes and outcomes[-1].lease is lease:
+                previous = outcomes[-1]
+                if previous.end == start and previous.verdict == Verdict.ACK:
+                    outcomes[-1] = Outcome(lease, previous.start, end, Verdict.ACK)
+                    continue
+            outcomes.append(Outcome(lease, start, end, Verdict.ACK))
         if partition.order is not None:
             for offset in offsets:
                 partition.order.settled(offset)
@@ -318,13 +332,14 @@ class Prefetcher:
 
     def begins_at(self) -> float | None:
         """The next time at which `begin` has something to do without any other event."""
-        times = [
-            at
-            for tier in self.tiers
-            for partition in tier.partitions.values()
-            if partition.order is not None and not partition.earlier
-            if (at := partition.order.begins_at()) is not None
-        ]
+        times = []
+        for tier in self.tiers:
+            for partition in tier.partitions.values():
+                if partition.order is None or partition.earlier:
+                    continue
+                begins_at = partition.order.begins_at()
+                if begins_at is not None:
+                    times.append(begins_at)
         return min(times, default=None)
 
     # --- what is asked for ----------------------------------------------------------------------------
@@ -356,30 +371,46 @@ class Prefetcher:
     def _prefetch_capacity(self, tier: Tier, now: float) -> int:
         """How many messages brokers may send for a tier: as many as handlers can start soon.
 
-        Tiers that have messages share the prefetch by their weights. If a share is less than one message, the
-        tiers with a backlog are asked in turn, and the other tiers may always receive one.
+        The tier's *window* is one message for each free handler that no other tier can supply, plus its share
+        of the prefetch. Tiers that have messages share the prefetch by their weights. If a share is less than
+        one message, the tiers with a backlog are asked in turn, and the other tiers may always receive one.
         """
         self._update_pace(now)
         if self.waiting or self.asked:
             self._is_suspended = False
         if self.is_paused or self._is_suspended:
             return 0
-        free = max(self.asked, self.concurrency - self.working)
-        busy = [each for each in self.tiers if each is tier or each.ready.count or each.has_backlog]
-        others = sum([each.ready.count for each in busy if each is not tier])
-        ahead_max = (FAIR_AHEAD_MAX if tier.is_fair else AHEAD_MAX) if self.looks_ahead else 0
-        ahead = min(ahead_max, int(self._pace * AHEAD_SECONDS - 0.01))  # a single message shows no pace
-        share = tier.weight / sum([each.weight for each in busy])
-        if tier.ready.count or free <= 0 or not tier.credit:
+        free_handlers = max(self.asked, self.concurrency - self.working)
+        # This tier, and those that have messages here or at their brokers.
+        competing = [other for other in self.tiers if other is tier or other.ready.count or other.has_backlog]
+        ready_elsewhere = sum([other.ready.count for other in competing if other is not tier])
+        if not self.looks_ahead:
+            ahead_max = 0
+        elif tier.is_fair:
+            ahead_max = FAIR_AHEAD_MAX
+        else:
+            ahead_max = AHEAD_MAX
+        # The 0.01 rounds a single message in AHEAD_SECONDS down to no prefetch, since it shows no pace.
+        ahead = min(ahead_max, int(self._pace * AHEAD_SECONDS - 0.01))
+        share = tier.weight / sum([other.weight for other in competing])
+
+        # Brokers that have credit and leave free handlers waiting have no backlog any more.
+        handlers_wait = free_handlers > 0 and not tier.ready.count
+        if not (handlers_wait and tier.credit):
             tier.hungry_since = now
         elif now - tier.hungry_since >= HUNGRY_SECONDS:
             tier.has_backlog = False
-        if ahead * share < 1 and tier.has_backlog and tier is not self._next_tier_to_ask():
+
+        is_asked_in_turn = ahead * share < 1 and tier.has_backlog
+        if is_asked_in_turn and tier is not self._next_tier_to_ask():
             return 0
-        is_unknown = free > 0 and not (tier.has_backlog or tier.ready.count)
-        window = max(is_unknown, free - others) + ceil(ahead * share)
+        # A tier without messages keeps some credit, or the worker would never learn that it has got one.
+        window_min = 1 if handlers_wait and not tier.has_backlog else 0
+        window = max(window_min, free_handlers - ready_elsewhere) + ceil(ahead * share)
         room = window - tier.ready.count
-        return room if room >= window * REFILL else 0
+        if room < window * REFILL:
+            return 0
+        return room
 
     def _update_pace(self, now: float) -> None:
         if now - self._pace_updated_at >= AHEAD_SECONDS:
@@ -390,28 +421,31 @@ class Prefetcher:
             self._find_overdue_tier(now)
 
     def _find_overdue_tier(self, now: float) -> None:
+        """Let the tier go next whose messages have waited for STARVATION_SECONDS without a turn, if any."""
         for tier in self.tiers:
             served = tier.taken - tier.released
-            if served != tier.served or not (tier.ready.count or tier.has_backlog):
+            has_messages = tier.ready.count or tier.has_backlog
+            if served != tier.served or not has_messages:
                 tier.served = served
                 tier.served_at = now
                 if tier is self._overdue_tier:
                     self._overdue_tier = None
-        tier = min(self.tiers, key=lambda each: each.served_at)
-        served = sum([it.served for it in self.tiers])
-        if (
-            self._overdue_tier is None
-            and served >= self._overdue_after_served
-            and now - tier.served_at >= STARVATION_SECONDS
-        ):
-            self._tier_to_ask = self._overdue_tier = tier
-            self._overdue_after_served = served + 2
+        longest_waiting = min(self.tiers, key=lambda tier: tier.served_at)
+        served_in_all = sum([tier.served for tier in self.tiers])
+        may_choose = self._overdue_tier is None and served_in_all >= self._overdue_after_served
+        if may_choose and now - longest_waiting.served_at >= STARVATION_SECONDS:
+            self._tier_to_ask = self._overdue_tier = longest_waiting
+            # The overdue tier's message, and one more. So with slow handlers, for which some tier is always
+            # overdue, the weights still decide every other message.
+            self._overdue_after_served = served_in_all + 2
 
     def _next_tier_to_ask(self) -> Tier:
-        """Choose among the tiers with a backlog, by weighted round robin. There must be one."""
-        self._tier_to_ask = (
-            self._overdue_tier if self._overdue_tier and self._overdue_tier.has_backlog else self._tier_to_ask
-        )
+        """Choose among the tiers with a backlog, by weighted round robin. There must be one.
+
+        The choice stays until a handler takes a message of that tier, or the tier has no backlog any more.
+        """
+        if self._overdue_tier is not None and self._overdue_tier.has_backlog:
+            self._tier_to_ask = self._overdue_tier
         if self._tier_to_ask is None or not self._tier_to_ask.has_backlog:
             tiers = [tier for tier in self.tiers if tier.has_backlog]
             for tier in tiers:

@@ -85,10 +85,13 @@ class Ready:
         """Add the records of a part at the end."""
         count = part.last - part.first
         if 2 * count < len(part.batch.offsets):  # a few messages must not keep a large batch in memory
-            part = Part(part.batch.slice(part.first, part.last), 0, count, *part[3:])
+            small_batch = part.batch.slice(part.first, part.last)
+            part = Part(small_batch, 0, count, part.lease, part.now, part.ttl_ms)
         self._parts.append(part)
         self._count_in(count, part.lease)
-        self.may_expire = self.may_expire or part.ttl_ms > 0 or part.batch.has_headers
+        if not self.may_expire:
+            # A message's own time to live is in a header.
+            self.may_expire = part.ttl_ms > 0 or part.batch.has_headers
 
     def append(self, message: Message[Any, Any]) -> None:
         """Add a message of an ordered partition. It overtakes those in parts, which are unordered."""
@@ -113,11 +116,13 @@ class Ready:
 
     def remove(self, lease: Lease, offset: int) -> Message[Any, Any] | None:
         """Remove and return a lease's message at this offset of its partition; None if it is not here."""
-        for _ in range(max((at for at, part in enumerate(self._parts, 1) if part.lease is lease), default=0)):
+        # Create the messages up to the lease's last part, so that the message can be removed by itself.
+        numbers = (number for number, part in enumerate(self._parts, 1) if part.lease is lease)
+        for _ in range(max(numbers, default=0)):
             self.made.extend(self._parts.popleft().messages())
-        for at, message in enumerate(self.made):
+        for index, message in enumerate(self.made):
             if message.lease is lease and message.offset + lease.shift == offset:
-                del self.made[at]
+                del self.made[index]
                 self.count -= 1
                 return message
         return None
@@ -142,8 +147,15 @@ def _create_messages(
     batch: RecordBatch[Any, Any], first: int, last: int, lease: Lease, now: Now
 ) -> list[Message[Any, Any]]:
     """Some records of a batch as messages. They are created in C, like records."""
-    part = batch if last - first == len(batch.offsets) else batch.slice(first, last)
+    part = batch
+    if last - first != len(batch.offsets):
+        part = batch.slice(first, last)
     has_headers = part.has_headers
+    headers: Iterable[Any]
+    if has_headers:
+        headers = map(mark_steering, part.headers)
+    else:
+        headers = repeat(NO_HEADERS)
     columns = zip(
         repeat(part.topic),
         repeat(part.partition),
@@ -151,13 +163,14 @@ def _create_messages(
         part.timestamps,
         part.keys,
         part.values,
-        map(mark_steering, part.headers) if has_headers else repeat(NO_HEADERS),
+        headers,
         strict=False,
     )
     rows: Iterable[tuple[Any, ...]] = columns
     if lease.partition.is_redriven and first < last:
         (letter,) = columns  # redriven dead letters are leased one by one
-        rows = [record := revived(Record(*letter))]
+        record = revived(Record(*letter))
+        rows = [record]
         lease.shift = lease.start - record.offset
     messages: list[Message[Any, Any]] = list(map(tuple.__new__, repeat(Message), rows))
     for message in messages:
@@ -166,8 +179,9 @@ def _create_messages(
         messages[index].bad = error
     if has_headers and not lease.partition.has_letters:  # dead letters do not expire
         for message in messages:
-            if (text := message.headers.get(EXPIRES)) is not None and text.isdigit():
-                message.expires_at = now.s + (int(text) - now.ms) / 1000
+            expires_ms = message.headers.get(EXPIRES)
+            if expires_ms is not None and expires_ms.isdigit():
+                message.expires_at = now.s + (int(expires_ms) - now.ms) / 1000
     return messages
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -243,7 +243,8 @@ class Stream:
     def is_silent(self, now: float) -> bool:
         """Whether the broker has not answered in time."""
         may_be_overrun = not self.is_answered and self.broker in self.tier.overrun
-        return now - self.heard_at >= (OVERRUN_SECONDS if may_be_overrun else SILENT_SECONDS)
+        timeout_s = OVERRUN_SECONDS if may_be_overrun else SILENT_SECONDS
+        return now - self.heard_at >= timeout_s
 
 
 class Tier:
@@ -321,7 +322,8 @@ class Tier:
         for identity, key in wanted.items():
             partition = self.partitions.get(identity)
             if partition is None:
-                partition = Partition(key, identity[0], (begin or {}).get(identity))
+                topic_id, _ = identity
+                partition = Partition(key, topic_id, (begin or {}).get(identity))
                 partition.is_redriven = topics[key.topic]
                 owner = key.topic.removesuffix(DEAD_LETTERS)
                 partition.has_letters = owner != key.topic and owner in view.topics
@@ -338,7 +340,8 @@ class Tier:
             if stream is None:
                 stream = self.streams[leader.id] = Stream(self, leader.id, now)
                 opened.append(stream)
-            partition.broker, partition.handle = leader.id, self._next_number()
+            partition.broker = leader.id
+            partition.handle = self._next_number()
             partition.leader_epoch = epoch
             partition.subscribed_at = now
             stream.partitions[partition.handle] = partition
@@ -354,11 +357,17 @@ class Tier:
         for lease in partition.leases.values():
             lease.drop()
         self.ready.drop(lambda lease: lease.partition is partition)
-        self.suspects = deque(each for each in self.suspects if lease_of(each).partition is not partition)
+        self.suspects = deque(
+            suspect for suspect in self.suspects if lease_of(suspect).partition is not partition
+        )
         if partition.broker is not None:
             stream = self.streams[partition.broker]
             stream.partitions.pop(partition.handle, None)
-            stream.sent = {number: sent for number, sent in stream.sent.items() if sent[0] is not partition}
+            stream.sent = {
+                number: (sent_for, outcome)
+                for number, (sent_for, outcome) in stream.sent.items()
+                if sent_for is not partition
+            }
 
     def lost(self, stream: Stream, now: float, jitter: float = 0.0) -> None:
         """Handle the end of a stream. The next stream reclaims its leases and resends its outcomes."""
@@ -381,17 +390,16 @@ class Tier:
             self._detach(stream, partition, now, jitter)
 
     def _detach(self, stream: Stream, partition: Partition, now: float, jitter: float) -> None:
-        if partition.failing_since is None or (
-            stream.is_answered and now - partition.subscribed_at >= STABLE_SECONDS
-        ):
+        was_stable = stream.is_answered and now - partition.subscribed_at >= STABLE_SECONDS
+        if partition.failing_since is None or was_stable:
             partition.failing_since = now
         longest_s = HOLDER_RETRY_SECONDS_MAX if partition.leases else RETRY_SECONDS_MAX
         pause_s = min(max(RETRY_SECONDS, (now - partition.failing_since) / 2), longest_s)
         partition.broker = None
         partition.retry_at = now + pause_s * (1 + jitter)
         partition.batches = []
-        for number, (of, outcome) in list(stream.sent.items()):
-            if of is partition:
+        for number, (sent_for, outcome) in list(stream.sent.items()):
+            if sent_for is partition:
                 del stream.sent[number]
                 partition.outcomes.append(outcome)
                 partition.is_awaited = True  # a caller may be waiting, and the outcome is late already
@@ -400,8 +408,7 @@ class Tier:
                 self._abandon_message(message)
 
     def _abandon_message(self, message: Message[Any, Any]) -> None:
-        lease = message.lease
-        assert isinstance(lease, Lease), "it came from a broker"
+        lease = lease_of(message)
         offset = message.offset + lease.shift
         lease.answered(offset, offset + 1, [(offset, offset + 1)])
         if not lease.left:
@@ -420,21 +427,25 @@ class Tier:
         return sum([stream.credit for stream in self.streams.values()])
 
     def request(self, stream: Stream, room: int, credit_bytes: int, now: float) -> Request:
-        """Return the next request of a stream. `room`: how many messages the tier can accept."""
-        start = stream.start
+        """Return the next request of a stream, which counts as sent.
+
+        `room`: how many messages the tier can accept. `credit_bytes`: the bound in bytes for any new credit.
+        """
+        to_subscribe = stream.start
         stream.start = []
         starts = [
             WorkStart(
-                each.handle,
-                each.topic_id,
-                each.key.partition,
-                _held_ranges(each),
-                each.begin,
-                each.is_redriven,
-                each.leader_epoch,
+                partition.handle,
+                partition.topic_id,
+                partition.key.partition,
+                _held_ranges(partition),
+                partition.begin,
+                partition.is_redriven,
+                partition.leader_epoch,
             )
-            for each in start
+            for partition in to_subscribe
         ]
+
         outcomes = []
         is_awaited = False
         for partition in stream.partitions.values():
@@ -443,29 +454,42 @@ class Tier:
                 is_awaited = True
             if not partition.outcomes:
                 continue
-            todo = partition.outcomes
+            unsent = partition.outcomes
             partition.outcomes = []
-            for outcome in todo:
+            for outcome in unsent:
                 number = self._next_number()
                 stream.sent[number] = partition, outcome
                 outcomes.append((number, partition.handle, outcome))
-        are_many = room >= (max(FAIR_LARGE_ROOM, len(self.streams)) if self.is_fair else LARGE_ROOM)
-        room = min(CREDIT_MAX, room // len(self.streams) if are_many else room)
+
+        # A large room is divided among all brokers. A small one is offered whole, to one after the other.
+        large_room = LARGE_ROOM
+        if self.is_fair:
+            large_room = max(FAIR_LARGE_ROOM, len(self.streams))
+        is_divided = room >= large_room
+        if is_divided:
+            room //= len(self.streams)
+        room = min(CREDIT_MAX, room)
         credit = room - stream.credit
-        if credit < max(1, room * REFILL) or not (are_many or self._may_grant_credit(stream, now)):
+        is_granted = credit >= max(1, room * REFILL)
+        if is_granted and not is_divided:
+            is_granted = self._may_grant_credit(stream, now)
+        if not is_granted:
             credit = 0
+            credit_bytes = 0
         elif not stream.credit:
             self.asked = stream
             stream.asked_at = now
         stream.credit += credit
+
         ping = 0
         unpinged_s = now - stream.pinged_at
-        if unpinged_s >= IDLE_PING_SECONDS or (unpinged_s >= PING_SECONDS and stream.has_messages):
+        is_holder_ping_due = unpinged_s >= PING_SECONDS and stream.has_messages
+        if is_holder_ping_due or unpinged_s >= IDLE_PING_SECONDS:
             stream.pinged_at = now
             stream.ping = ping = self._next_number()
         revoke = stream.is_revoked
         stream.is_revoked = False
-        return Request(starts, credit, outcomes, ping, revoke, is_awaited, credit and credit_bytes)
+        return Request(starts, credit, outcomes, ping, revoke, is_awaited, credit_bytes)
 
     def revoke(self) -> None:
         """Cancel the credit of all brokers."""
@@ -480,8 +504,10 @@ class Tier:
         if not self.has_backlog or stream.credit:
             return True
         asked = self.asked
-        if asked not in (None, stream) and asked.credit and now - asked.asked_at < HUNGRY_SECONDS:
-            return False
+        if asked is not None and asked is not stream:
+            may_still_deliver = asked.credit and now - asked.asked_at < HUNGRY_SECONDS
+            if may_still_deliver:
+                return False
         return all(other.credit or other.asked_at >= stream.asked_at for other in self.streams.values())
 
     # --- what is received -----------------------------------------------------------------------------
@@ -509,38 +535,45 @@ class Tier:
         partition.leases[leased.ticket] = lease
         self.hungry_since = now.s
         self.has_backlog = stream.credit <= 0
-        found = 0
+        record_count = 0
         batches = partition.batches
-        at = bisect_right(batches, start, 1, key=_first_offset) - 1
-        for batch in batches[at : bisect_left(batches, end, key=_first_offset)]:
+        first_batch = bisect_right(batches, start, 1, key=_first_offset) - 1
+        end_batch = bisect_left(batches, end, key=_first_offset)
+        for batch in batches[first_batch:end_batch]:
             first = bisect_left(batch.offsets, start)
             last = bisect_left(batch.offsets, end)
             if first == last:
                 continue  # the lease has only offsets that compaction has left empty
             part = Part(batch, first, last, lease, now, leased.ttl_ms)
-            found += last - first
-            if partition.order is None and lease.is_suspect:
+            record_count += last - first
+            if partition.order is not None:
+                self._queue_by_key(partition, part, order, now.s + leased.wait_s)
+            elif lease.is_suspect:
                 self.suspects.extend(part.messages())
-            elif partition.order is None:
-                self.ready.add(part)
             else:
-                for message in part.messages():
-                    offset = message.offset + lease.shift
-                    key = None if order == "strict" else partition.keys.get(offset, message.key)
-                    if key is None and order == "key" and self._is_keyless_free:
-                        key = offset  # a key that no other message has
-                    partition.order.add(offset, key, message, now.s + leased.wait_s)
-        if found < end - start:  # offsets without a record, as compaction leaves them, are done
-            there = {offset for batch in partition.batches for offset in batch.offsets}
-            for offset in range(start, end):
-                if offset not in there:
-                    partition.outcomes.append(Outcome(lease, offset, offset + 1, Verdict.ACK))
+                self.ready.add(part)
+        if record_count < end - start:
+            _acknowledge_gaps(lease)
         if partition.order is not None:
             self.begin(partition, now.s)
         if leased.is_spent:
             partition.batches = []
             partition.keys = {}
         self._record_arrival_time(now.s)
+
+    def _queue_by_key(self, partition: Partition, part: Part, order: str, begin_at: float) -> None:
+        """Put the messages of an ordered partition behind the earlier messages of their keys."""
+        assert partition.order is not None, "there is an order"
+        lease = part.lease
+        keyless_are_unordered = order == "key" and self._is_keyless_free
+        for message in part.messages():
+            offset = message.offset + lease.shift
+            key: Hashable = None  # with "strict", all messages have this one key
+            if order != "strict":
+                key = partition.keys.get(offset, message.key)
+            if key is None and keyless_are_unordered:
+                key = offset  # a key that no other message has
+            partition.order.add(offset, key, message, begin_at)
 
     def _adopt_queue_settings(self, partition: Partition, leased: Leased) -> str:
         """Adopt the order and the turns that a lease names, and return the order."""
@@ -549,7 +582,8 @@ class Tier:
             # A broker ends the subscription when the setting changes, so no message is still queued in the
             # old order.
             partition.order = None if order == "none" else KeyOrder()
-            partition.order_name, partition.earlier = order, list(partition.leases.values())
+            partition.order_name = order
+            partition.earlier = list(partition.leases.values())
             self.is_ordered = any(other.order is not None for other in self.partitions.values())
         if leased.is_fair != partition.is_fair:
             for other in self.partitions.values():  # idle ones would never hear of a change
@@ -570,7 +604,10 @@ class Tier:
             return
         partition.earlier = ()
         for message in partition.order.begin(now):
-            (self.suspects if lease_of(message).is_suspect else self.ready).append(message)
+            if lease_of(message).is_suspect:
+                self.suspects.append(message)
+            else:
+                self.ready.append(message)
 
     def _record_arrival_time(self, now: float) -> None:
         """Record the arrival time of the messages that have just become ready."""
@@ -582,10 +619,13 @@ class Tier:
             self._arrivals.append((now, self._arrived))
 
     def waits_since(self, now: float) -> float:
-        """When the oldest ready message arrived."""
-        while self._arrivals and self._arrivals[0][1] <= self.taken:
+        """When the oldest ready message arrived; `now` if there is none."""
+        while self._arrivals:
+            arrived_at, arrived_by_then = self._arrivals[0]
+            if arrived_by_then > self.taken:
+                return arrived_at if self.ready.count else now
             self._arrivals.popleft()
-        return self._arrivals[0][0] if self._arrivals and self.ready.count else now
+        return now
 
     def _decode_batches(self, partition: Partition, data: bytes, order: str) -> list[RecordBatch[Any, Any]]:
         reading = self._reading
@@ -632,7 +672,10 @@ class Tier:
     def cancel(self, stream: Stream, handle: int, ticket: int, offset: int) -> Message[Any, Any] | None:
         """Mark a message as cancelled. If the program has not taken it yet, remove it and return it."""
         partition = stream.partitions.get(handle)
-        if partition is None or (lease := partition.leases.get(ticket)) is None:
+        if partition is None:
+            return None
+        lease = partition.leases.get(ticket)
+        if lease is None:
             return None
         lease.cancelled += (offset,)
         if (message := self.ready.remove(lease, offset)) is not None:
@@ -641,7 +684,9 @@ class Tier:
             if suspect.is_cancelled:
                 del self.suspects[index]
                 return suspect
-        return None if partition.order is None else partition.order.remove(offset)
+        if partition.order is None:
+            return None
+        return partition.order.remove(offset)
 
     @property
     def is_settled(self) -> bool:
@@ -650,13 +695,25 @@ class Tier:
         return is_sent and not any(stream.sent for stream in self.streams.values())
 
 
+def _acknowledge_gaps(lease: Lease) -> None:
+    """Acknowledge the offsets of a new lease that have no record, such as those that compaction leaves."""
+    partition = lease.partition
+    with_record = {offset for batch in partition.batches for offset in batch.offsets}
+    for offset in range(lease.start, lease.end):
+        if offset not in with_record:
+            partition.outcomes.append(Outcome(lease, offset, offset + 1, Verdict.ACK))
+
+
 def _decode_batch(partition: Partition, batch: Batch, reading: Reading) -> list[RecordBatch[Any, Any]]:
+    """Decode a stored batch as a consumer would. A record that cannot be read comes with its error."""
     parts = []
-    for part in open_batch(
-        FetchedBatch(partition.cursor, 0, 0, batch, batch.header.base_offset, None), reading
-    ):
+    fetched = FetchedBatch(partition.cursor, 0, 0, batch, batch.header.base_offset, None)
+    for part in open_batch(fetched, reading):
         assert not isinstance(part, Refused), "what cannot be read is delivered with its error"
-        parts.append(_with_all_offsets(part, batch.header) if part.errors else part)
+        if part.errors:
+            parts.append(_with_all_offsets(part, batch.header))
+        else:
+            parts.append(part)
     return parts
 
 

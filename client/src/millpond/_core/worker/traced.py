@@ -68,7 +68,9 @@ class TracedMessage(MessageInTrace[K, V]):
         is_first = self.outcome is None
         settlement = super()._settle(verdict, delay, reason)
         if is_first:
-            failure = (reason or verdict.value) if verdict in FAILURES else ""
+            failure = ""
+            if verdict in FAILURES:
+                failure = reason or verdict.value
             self.span.end(failure, outcome=verdict.value)
         return settlement
 
@@ -80,7 +82,10 @@ def traced(
 
     def taking() -> Message[Any, Any] | None:
         message = take()
-        if message is None or message[6] is NO_HEADERS or (context := context_in(message[6])) is None:
+        if message is None or message[6] is NO_HEADERS:  # the headers, by index for speed
+            return message
+        context = context_in(message.headers)
+        if context is None:
             return message
         span = tracer.delivered(message, group=group, attempt=message.attempt)
         # Change the class in place, because others already refer to this object.

@@ -237,14 +237,19 @@ class MessageSource:
         self._prefetcher.waiting += 1
         try:
             handlers.start()
-            while not (self.is_over or handlers.failure or self._streams.refusal):
+            while not self._must_stop(handlers):
                 self._over.clear()
                 await self._over.wait()
         finally:
             self._prefetcher.waiting -= 1
             await self._finish(handlers, grace)
-        if (failure := handlers.failure or self._streams.refusal) is not None:
+        failure = handlers.failure or self._streams.refusal
+        if failure is not None:
             raise failure
+
+    def _must_stop(self, handlers: Handlers) -> bool:
+        """Whether the worker was ended, its handlers cannot go on, or brokers refuse it for good."""
+        return bool(self.is_over or handlers.failure or self._streams.refusal)
 
     async def _finish(self, handlers: Handlers, grace: float) -> None:
         is_last = len(self._running) == 1
@@ -290,7 +295,10 @@ class MessageSource:
             while self._running:
                 self._changed.clear()
                 await self._changed.wait()
-            await self.flush(DURABLE_SECONDS if deadline is None else max(0.0, deadline - self._loop.time()))
+            if deadline is None:
+                await self.flush(DURABLE_SECONDS)
+            else:
+                await self.flush(max(0.0, deadline - self._loop.time()))
         finally:  # also if this call is cancelled
             await self._streams.close()
             await self._tasks.stop()
@@ -301,13 +309,22 @@ class MessageSource:
 
     def health_problems(self) -> list[str]:
         """Describe what blocks the worker. May be called in any thread."""
-        found = [each for handlers in list(self._running) for each in handlers.health_problems]
-        found += [f"topic {name!r} was deleted" for name in self._streams.missing]
-        if self._pulse is not None and (blocked_s := self._pulse.blocked_s):
-            found.append(f"the event loop has been blocked for {blocked_s:.0f} s")
-        elif (apart_s := self._loop.time() - self._streams.heard_at) >= DISCONNECTED_SECONDS:
+        problems = [problem for handlers in list(self._running) for problem in handlers.health_problems]
+        problems += [f"topic {name!r} was deleted" for name in self._streams.missing]
+        if (stall := self._describe_stall()) is not None:
+            problems.append(stall)
+        return problems
+
+    def _describe_stall(self) -> str | None:
+        """Say why messages or outcomes do not flow. Only the first cause counts: it leads to the others."""
+        blocked_s = 0.0 if self._pulse is None else self._pulse.blocked_s
+        if blocked_s:
+            return f"the event loop has been blocked for {blocked_s:.0f} s"
+        disconnected_s = self._loop.time() - self._streams.heard_at
+        if disconnected_s >= DISCONNECTED_SECONDS:
             reason = self._streams.last_error or "some partitions have no leader"
-            found.append(f"no messages for {apart_s:.0f} s: {reason}")
-        elif (stuck_s := self._loop.time() - self._streams.settled_at) >= STUCK_SECONDS:
-            found.append(f"no outcome has become durable for {stuck_s:.0f} s")
-        return found
+            return f"no messages for {disconnected_s:.0f} s: {reason}"
+        stuck_s = self._loop.time() - self._streams.settled_at
+        if stuck_s >= STUCK_SECONDS:
+            return f"no outcome has become durable for {stuck_s:.0f} s"
+        return None

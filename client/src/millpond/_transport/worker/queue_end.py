@@ -66,22 +66,29 @@ class QueueEnd:
             for partition, end in list(unfinished.items()):
                 if await self._count_unsettled(*partition, end) == _NOTHING:
                     del unfinished[partition]
-            pause_s = POLL_SECONDS if len(unfinished) < count_before else min(POLL_SECONDS_MAX, 1.5 * pause_s)
+            if len(unfinished) < count_before:
+                pause_s = POLL_SECONDS
+            else:
+                pause_s = min(POLL_SECONDS_MAX, 1.5 * pause_s)
             if unfinished:
                 await asyncio.sleep(pause_s)
-        with suppress(Forbidden):  # dead letters with rights of their own, from which it gets nothing
+        # A dead-letter topic may have rights of its own. A worker without them gets nothing from it.
+        with suppress(Forbidden):
             await self._wait_for_redriven()
 
     async def _wait_for_redriven(self) -> None:
+        """Wait until no redriven dead letter is ready or leased, or none has moved for REDRIVEN_SECONDS."""
         clock = self._connection.loop.time
         unfinished: dict[tuple[bytes, int], _UnsettledCounts | None] = dict.fromkeys(self._letters)
         pause_s = POLL_SECONDS
         moved_at = clock()
         while unfinished and clock() < moved_at + REDRIVEN_SECONDS:
             counts = {partition: await self._count_unsettled(*partition, None) for partition in unfinished}
-            if counts != unfinished or any(count is None or count.leased for count in counts.values()):
+            may_be_in_work = any(count is None or count.leased for count in counts.values())
+            if counts != unfinished or may_be_in_work:
                 moved_at = clock()
-            if unfinished := {partition: count for partition, count in counts.items() if count != _NOTHING}:
+            unfinished = {partition: count for partition, count in counts.items() if count != _NOTHING}
+            if unfinished:
                 await asyncio.sleep(pause_s)
                 pause_s = min(POLL_SECONDS_MAX, 1.5 * pause_s)
 
@@ -115,8 +122,11 @@ async def queue_end(
 
     def ask() -> Questions:
         known = connection.view.topics
-        found = [known[name] for tier in prefetcher.tiers for name in topics_of(topics, tier.priority, known)]
-        return {TopicPartition(each.topic.name, each.partition): each for each in _offset_questions(found)}
+        views = [known[name] for tier in prefetcher.tiers for name in topics_of(topics, tier.priority, known)]
+        return {
+            TopicPartition(question.topic.name, question.partition): question
+            for question in _offset_questions(views)
+        }
 
     deadline = connection.deadline(None)
     if stops:
@@ -126,11 +136,13 @@ async def queue_end(
         questions = ask()
         answers = await list_offsets(connection, questions.values(), deadline)
     offsets = {
-        (questions[key].topic.topic_id, key.partition): each.high_watermark for key, each in answers.items()
+        (questions[key].topic.topic_id, key.partition): answer.high_watermark
+        for key, answer in answers.items()
     }
-    known, names = connection.view.topics, dict.fromkeys(key.topic for key in questions)
-    of_letters = [known[name] for name in dead_letters_of(names, known)]
-    letters = [(topic.topic_id, number) for topic in of_letters for number in range(len(topic.partitions))]
+    known = connection.view.topics
+    names = dict.fromkeys(key.topic for key in questions)
+    letter_topics = [known[name] for name in dead_letters_of(names, known)]
+    letters = [(topic.topic_id, number) for topic in letter_topics for number in range(len(topic.partitions))]
     return QueueEnd(connection, group, offsets, letters)
 
 

@@ -62,9 +62,7 @@ class Replies:
                 "request %s wants its reply in %r, which is not for replies", message.id, topic[:100]
             )
             return
-        value, reason = (
-            (None, message.reason) if message.outcome is Verdict.REJECT else reply_of(result, error)
-        )
+        value, reason = _contents_of_reply(message, result, error)
         try:
             try:
                 await self._send(message, int(partition), value, reason, left_s)
@@ -95,3 +93,12 @@ class Replies:
         if self._sender is not None:
             with suppress(DeliveryFailed):  # it was logged, or nobody waits for it
                 await self._sender.close(CLOSE_SECONDS)
+
+
+def _contents_of_reply(
+    message: Message[Any, Any], result: object, error: BaseException | None
+) -> tuple[bytes | None, str | None]:
+    """Return a reply's value and error text. A rejected request gets the reason of the rejection."""
+    if message.outcome is Verdict.REJECT:
+        return None, message.reason
+    return reply_of(result, error)

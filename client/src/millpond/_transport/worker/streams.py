@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from millpond._core.cluster_view import ClusterView
 from millpond._core.queue_topics import dead_letters_of, topics_of
 from millpond._core.worker.messages import Verdict
 from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
@@ -37,13 +38,30 @@ from millpond.wire.fair import FAIR_LEVEL
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 
+
+class _Pauses(NamedTuple):
+    """The pauses between two requests on a stream, for workers of a certain speed."""
+
+    pace_min: float
+    """They apply from this many handled messages per second."""
+    short_s: float
+    """The pause if a caller, a handler or a message may be waiting for the next request."""
+    long_s: float
+    """The pause while the broker has credit, and there are only acknowledgements that nobody awaits."""
+
+
 POLL_SECONDS: Final = 0.1
 """The interval of checks for prefetched messages that have waited too long, while there are some."""
 LATE_SECONDS: Final = 0.05
 """A check that is this late shows that the process is overloaded. Releasing messages would add load."""
 IDLE_POLL_SECONDS: Final = 1.0
 """The interval of checks for new partitions, for silent brokers, and whether a ping is due."""
-GATHER_SECONDS: Final = ((10_000, 0.03, 0.03), (200, 0.02, 0.04), (100, 0.01, 0.04), (0, 0.003, 0.003))
+GATHER_SECONDS: Final = (
+    _Pauses(pace_min=10_000, short_s=0.03, long_s=0.03),
+    _Pauses(pace_min=200, short_s=0.02, long_s=0.04),
+    _Pauses(pace_min=100, short_s=0.01, long_s=0.04),
+    _Pauses(pace_min=0, short_s=0.003, long_s=0.003),
+)
 """By the messages that the worker handles per second: the pause between two requests on a stream, and the
 pause while the broker has credit and there are only acknowledgements that nobody awaits. Each request costs
 both ends processor time, and brokers gather outcomes anyway before they store them.
@@ -208,22 +226,17 @@ class WorkerStreams:
 
     async def _supervise(self) -> None:
         prefetcher = self._prefetcher
-        planned = None
+        planned_view: ClusterView | None = None
         while not self._closing:
-            before = planned
-            planned = self._connection.view
-            may_subscribe = planned is not before or self._wake.is_set() or not prefetcher.is_connected
+            has_news = self._connection.view is not planned_view or self._wake.is_set()
+            planned_view = self._connection.view
+            may_subscribe = has_news or not prefetcher.is_connected
             self._wake.clear()
             now = self._loop.time()
             if self.pulse is not None:
                 self.pulse.beat()
-            for tier in prefetcher.tiers if may_subscribe else ():
-                for stream in tier.plan(self._connection.view, self._topics_of_tier(tier), now, self.begin):
-                    self._writers[stream] = MessageWriter(self._requests(stream))
-                    running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
-                    running.add_done_callback(partial(self._on_stream_ended, stream))
-                if any(stream.start for stream in tier.streams.values()):
-                    self.hurry()
+            if may_subscribe:
+                self._subscribe(now)
             check_at = now + self._seconds_until_next_check(now)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(check_at):
@@ -239,11 +252,25 @@ class WorkerStreams:
                 self._progress()
             self._update_health_and_warn(now)
 
+    def _subscribe(self, now: float) -> None:
+        """Subscribe to the partitions that have no subscription, and open the streams that they need."""
+        for tier in self._prefetcher.tiers:
+            for stream in tier.plan(self._connection.view, self._topics_of_tier(tier), now, self.begin):
+                self._writers[stream] = MessageWriter(self._requests(stream))
+                running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
+                running.add_done_callback(partial(self._on_stream_ended, stream))
+            if any(stream.start for stream in tier.streams.values()):
+                self.hurry()
+
     def _seconds_until_next_check(self, now: float) -> float:
         if self._prefetcher.ready:
             return POLL_SECONDS
-        partitions = (each for tier in self._prefetcher.tiers for each in tier.partitions.values())
-        times = [each.retry_at for each in partitions if each.broker is None and each.retry_at > now]
+        partitions = (partition for tier in self._prefetcher.tiers for partition in tier.partitions.values())
+        times = [
+            partition.retry_at
+            for partition in partitions
+            if partition.broker is None and partition.retry_at > now
+        ]
         if (begins_at := self._prefetcher.begins_at()) is not None:
             times.append(begins_at)
         return max(0.001, min([IDLE_POLL_SECONDS, *(at - now for at in times)]))
@@ -263,7 +290,8 @@ class WorkerStreams:
         for name in set(missing).difference(self.missing):
             _log.warning("topic %r was deleted; a worker of group %r waits for it", name, self._group)
         self.missing = missing
-        if (unfair := self._why_unfair()) and unfair != self._unfair_reason:
+        unfair = self._why_unfair()
+        if unfair and unfair != self._unfair_reason:
             _log.warning("a worker of group %r goes on, but %s", self._group, unfair)
         self._unfair_reason = unfair
         if self._prefetcher.is_settled:
@@ -324,9 +352,11 @@ class WorkerStreams:
         self._worker.weight = stream.tier.weight
         yield pb.WorkRequest(worker=self._worker).SerializeToString()
         while not self._closing:
-            ready = prefetcher.ready
+            ready_before = prefetcher.ready
             request = prefetcher.request(stream, now())
-            if request.outcomes or prefetcher.ready > ready:  # in order, outcomes and time make others ready
+            if (
+                request.outcomes or prefetcher.ready > ready_before
+            ):  # in order, outcomes and time make others ready
                 self._progress()
             if request:
                 yield _encode_request(request).SerializeToString()
@@ -346,10 +376,10 @@ class WorkerStreams:
             return  # they begin only with the next request
         now = self._loop.time
         pace = self._prefetcher.pace
-        _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])
+        _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row.pace_min)
         would_run_dry = stream.credit + self._prefetcher.ready < pace * short_s
         if would_run_dry:
-            short_s = GATHER_SECONDS[-1][1]
+            short_s = GATHER_SECONDS[-1].short_s
         if stream.tier.is_fair:
             short_s = FAIR_GATHER_SECONDS
         if self.are_acks_idle:
@@ -357,15 +387,21 @@ class WorkerStreams:
         began = now()
         is_hurried = self._closing or self._prefetcher.inbox.is_hurried or stream.start
         self._gathering[stream] = not (is_hurried or _holds_up_messages(stream))
-        if self._gathering[stream] and self._prefetcher.inbox.is_empty and not stream.tier.has_backlog:
+        may_rest = self._gathering[stream] and not stream.tier.has_backlog
+        if may_rest and self._prefetcher.inbox.is_empty:
             self._resting.add(stream)
             yield None
             self._resting.discard(stream)
-        while now() < (until := began + (long_s if self._gathering[stream] else short_s)):
+        while True:
+            pause_s = long_s if self._gathering[stream] else short_s  # `hurry` may shorten it meanwhile
+            until = began + pause_s
+            if now() >= until:
+                break
             yield until
         del self._gathering[stream]
 
     def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
+        """Pass one response of a broker to the prefetcher, and wake those who wait for its contents."""
         prefetcher = self._prefetcher
         tier = stream.tier
         now = Now(self._loop.time(), time.time() * 1000)
@@ -373,47 +409,55 @@ class WorkerStreams:
         stream.is_answered = True
         if response.pong and response.pong == stream.ping:
             stream.confirmed_at = stream.pinged_at
+
+        # Confirmations come before leases, because the same response may lease a released message again.
         if response.settled:
             self.settled_at = now.s
-        for settled in response.settled:  # first, because a message that was given back may come again
-            lost = _decode_ranges(settled.lost) if settled.lost else ()
-            if lost and (sent := stream.sent.get(settled.number)) and sent[1].verdict not in _NO_WORK_DONE:
-                _log_lost_leases(sent[0], lost)
+        for settled in response.settled:
+            lost: Sequence[tuple[int, int]] = ()
+            if settled.lost:
+                lost = _decode_ranges(settled.lost)
+                _log_lost_outcome(stream, settled.number, lost)
             dead = _decode_ranges(settled.dead) if settled.dead else ()
             tier.answered(stream, Settled(settled.number, lost, dead), now.s)
-        ready = prefetcher.ready
-        for each in response.leased:
-            wait_s = each.wait_ms / 1000
+
+        ready_before = prefetcher.ready
+        for lease in response.leased:
+            wait_s = lease.wait_ms / 1000
+            # An older broker does not say which attempt is the last.
+            is_last = lease.last if lease.HasField("last") else lease.failures >= self._retries
+            slot = lease.slot if lease.HasField("slot") else None
             leased = Leased(
-                *(each.handle, each.ticket, each.start, each.end, each.failures, each.batches),
+                lease.handle,
+                lease.ticket,
+                lease.start,
+                lease.end,
+                lease.failures,
+                lease.batches,
                 wait_s=wait_s,
-                deaths=each.deaths,
-                ttl_ms=each.ttl_ms,
-                order=_ORDER_NAMES[each.order],
-                is_last=each.last if each.HasField("last") else each.failures >= self._retries,
-                is_fresh=each.fresh,
-                slot=each.slot if each.HasField("slot") else None,
-                is_spent=each.spent,
-                is_fair=each.fair,
+                deaths=lease.deaths,
+                ttl_ms=lease.ttl_ms,
+                order=_ORDER_NAMES[lease.order],
+                is_last=is_last,
+                is_fresh=lease.fresh,
+                slot=slot,
+                is_spent=lease.spent,
+                is_fair=lease.fair,
             )
-            if each.deaths and (partition := stream.partitions.get(each.handle)) is not None:
-                # Now, since the next attempt may hold up the answer to the last outcome.
-                held = (part for lease in partition.leases.values() for part in lease.held)
-                _log_lost_leases(
-                    partition, [(max(start, each.start), min(end_, each.end)) for start, end_ in held]
-                )
+            if leased.deaths:
+                _log_leased_again(stream, leased)
             prefetcher.leased(stream, leased, now)
             if wait_s:
-                self._wake.set()
+                self._wake.set()  # the supervisor has to check again when the wait is over
         if response.returned:
             tier.returned(stream, response.returned)
-        # Gaps and markers of transactions make no message ready, and are settled at once.
-        if response.leased and (
-            prefetcher.ready == ready
-            or response.returned
-            or (_holds_up_messages(stream) and stream in self._gathering)
-        ):
-            self._hurry(stream)
+
+        if response.leased:
+            # Gaps and markers of transactions use up credit, but make no message ready. So no handler will
+            # cause the request that settles them and grants new credit.
+            needs_request = prefetcher.ready == ready_before or response.returned
+            if needs_request or (_holds_up_messages(stream) and stream in self._gathering):
+                self._hurry(stream)
         self._receive_notices(stream, response, now.s)
         if response.leased or response.settled:
             self._progress()
@@ -425,13 +469,8 @@ class WorkerStreams:
             for cancelled in response.cancelled:
                 self._prefetcher.cancel(stream, cancelled.handle, cancelled.ticket, cancelled.offset)
             self._cancelled()
-        for handle, count in response.missed.items() if response.missed else ():
-            if (partition := stream.partitions.get(handle)) is not None:
-                _log.warning(
-                    "up to %d messages of %s-%d were removed before the first worker of group %r came;"
-                    " retention keeps messages for a queue once it exists, as after `millpond queue alter`",
-                    *(count, *partition.key, self._group),
-                )
+        if response.missed:
+            self._warn_of_missed(stream, response.missed)
         for ended in response.ended:
             stream.tier.ended(stream, ended.handle, now, random.random())  # noqa: S311 - spreads attempts
             self.last_error = error_of(ended.error)
@@ -443,6 +482,19 @@ class WorkerStreams:
             if (partition := stream.partitions.get(handle)) is not None:
                 self._redriven[partition.key.topic] = None
                 self._wake.set()
+
+    def _warn_of_missed(self, stream: Stream, counts: Mapping[int, int]) -> None:
+        """Warn of messages that were gone before the first worker came (rule Q12). `counts`: by handle."""
+        for handle, count in counts.items():
+            if (partition := stream.partitions.get(handle)) is not None:
+                _log.warning(
+                    "up to %d messages of %s-%d were removed before the first worker of group %r came;"
+                    " retention keeps messages for a queue once it exists, as after `millpond queue alter`",
+                    count,
+                    partition.key.topic,
+                    partition.key.partition,
+                    self._group,
+                )
 
     def _check_prefetched(self) -> None:
         """Wake the supervisor if prefetched messages may have waited too long."""
@@ -456,14 +508,45 @@ def _holds_up_messages(stream: Stream) -> bool:
     return not stream.credit or stream.tier.is_ordered or bool(stream.tier.suspects)
 
 
+def _log_lost_outcome(stream: Stream, number: int, lost: Sequence[tuple[int, int]]) -> None:
+    """Log that the outcome with this number came too late for some ranges, if work was done on them."""
+    sent = stream.sent.get(number)
+    if sent is None:
+        return
+    partition, outcome = sent
+    if outcome.verdict not in _NO_WORK_DONE:
+        _log_lost_leases(partition, lost)
+
+
+def _log_leased_again(stream: Stream, leased: Leased) -> None:
+    """Log the messages of a new lease that the worker still holds under an earlier, lost one.
+
+    The answer to their outcome would show the loss too, but the new attempt may hold that answer up.
+    """
+    partition = stream.partitions.get(leased.handle)
+    if partition is None:
+        return
+    held = (part for lease in partition.leases.values() for part in lease.held)
+    overlaps = [(max(start, leased.start), min(end, leased.end)) for start, end in held]
+    _log_lost_leases(partition, overlaps)
+
+
 def _log_lost_leases(partition: Partition, ranges: Sequence[tuple[int, int]]) -> None:
-    """Log that brokers have taken these messages from the worker."""
-    if offsets := [offset for each in ranges for offset in range(*each)]:
-        _log.warning(
-            "the lease of message %s-%d-%d%s was lost, so its outcome does not count, and it is delivered"
-            " again; the worker was out of touch, or a handler held up the whole process",
-            *(*partition.key, offsets[0], f" and {len(offsets) - 1} more" if len(offsets) > 1 else ""),
-        )
+    """Log that brokers have taken these messages from the worker. Empty ranges are ignored."""
+    offsets = [offset for start, end in ranges for offset in range(start, end)]
+    if not offsets:
+        return
+    and_more = ""
+    if len(offsets) > 1:
+        and_more = f" and {len(offsets) - 1} more"
+    _log.warning(
+        "the lease of message %s-%d-%d%s was lost, so its outcome does not count, and it is delivered"
+        " again; the worker was out of touch, or a handler held up the whole process",
+        partition.key.topic,
+        partition.key.partition,
+        offsets[0],
+        and_more,
+    )
 
 
 def _decode_ranges(ranges: Iterable[pb.OffsetRange]) -> list[tuple[int, int]]:

@@ -94,11 +94,10 @@ class _Watchdog:
                     pulse.at = max(pulse.at, now)
             checked_at = now
             for pulse in list(self.pulses):
-                if (
-                    not pulse.is_reported
-                    and (blocked_s := pulse.blocked_s)
-                    and _warn_if_program_blocks(pulse, blocked_s)
-                ):
+                if pulse.is_reported:
+                    continue
+                blocked_s = pulse.blocked_s
+                if blocked_s and _warn_if_program_blocks(pulse, blocked_s):
                     for other in list(self.pulses):  # one line is enough for all workers of the loop
                         other.is_reported = other.is_reported or other.thread == pulse.thread
 
