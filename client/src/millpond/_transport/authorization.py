@@ -115,7 +115,12 @@ def authorization_of(
         return _basic_header(*user)
     if token is not None and not isinstance(token, str):
         raise TypeError(f"token must be a str, not {type(token).__name__}")
-    key, text = ("token", token) if token is not None else (TOKEN_VARIABLE, environ.get(TOKEN_VARIABLE, ""))
+    if token is not None:
+        key = "token"
+        text = token
+    else:
+        key = TOKEN_VARIABLE
+        text = environ.get(TOKEN_VARIABLE, "")
     if text := text.removeprefix("\ufeff").strip():  # as from `$(cat FILE)`
         return _bearer_header(key, text, "is not a token")
     if token is None and (path := environ.get(TOKEN_FILE_VARIABLE)):

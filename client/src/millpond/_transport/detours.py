@@ -178,8 +178,10 @@ class Detours:
         return found
 
     def _member_of(self, link: Link) -> int | None:
-        there = (its for its, each in self._view().brokers.items() if each.address == link.address)
-        return next((its for its in there if link.broker_id in (0, its)), None)
+        for broker_id, broker in self._view().brokers.items():
+            if broker.address == link.address and link.broker_id in (0, broker_id):
+                return broker_id
+        return None
 
     async def _answers(
         self, link: Link, broker: int, dial: Dial | None = None, *, retry_for_s: float = 0.0

@@ -58,7 +58,9 @@ class ProxySigns:
         if self._cut_at and now - self._cut_at[-1] < TOGETHER_SECONDS:
             return
         self._cut_at.append(now)
-        if len(self._cut_at) == CUTS and self._warned_at <= now - CUTS_SECONDS <= self._cut_at[0]:
+        window_start = now - CUTS_SECONDS
+        keeps_happening = len(self._cut_at) == CUTS and self._cut_at[0] >= window_start
+        if keeps_happening and self._warned_at <= window_start:
             self._warned_at = now
             _log.warning(
                 "streams to %s keep being cut (%s: %s). If a proxy is in between, lift its limits on the size"

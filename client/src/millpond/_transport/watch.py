@@ -116,8 +116,10 @@ class Watch:
     @property
     def is_misdirected(self) -> bool:
         """Whether no known address can ever be used with the settings of this client."""
-        if self._view().version >= 0 or self.search.refusal is not None:
-            return self._view().version < 0
+        if self._view().version >= 0:
+            return False
+        if self.search.refusal is not None:
+            return True
         return all(is_permanent_failure(self.search.tried.get(each)) for each in self.known_addresses())
 
     def tried(self) -> dict[str, str]:
@@ -146,7 +148,9 @@ class Watch:
                     found = await search.first(known)
                 else:
                     found = await search.again(known, self._view().cluster_id)
-                before, last = last, last if found is None else found.address
+                before = last
+                if found is not None:
+                    last = found.address
                 if found is not None and await self._watch(found):
                     failures = 0
                     self._is_warned = False
@@ -160,9 +164,8 @@ class Watch:
                 failures += 1
                 if self.is_misdirected:
                     self._on_misdirected()
-                elif (
-                    self._view().version < 0
-                ):  # while `open` waits; later, waiting calls log their own warning
+                elif self._view().version < 0:
+                    # `Connection.open` is still waiting. Later, calls that wait log their own warning.
                     self.warn_unreachable(self.tried(), began)
                 delay_s = RETRY.delay_s(failures, random.random())  # noqa: S311 - only jitter
                 await self._pause(delay_s if search.refusal is None else REFUSED_AGAIN_SECONDS)

@@ -54,10 +54,14 @@ def checked_version(version: object, name: str) -> int:
 
 def outcomes_of(results: Sequence[int | MillpondError]) -> list[int | VersionConflict]:
     """Return the result of `set_many`. Raises its writes' error, or PartialDelivery if some have none."""
-    decided = [each if isinstance(each, int | VersionConflict) else None for each in results]
-    failed = {
-        at: each for at, each in enumerate(results) if decided[at] is None and not isinstance(each, int)
-    }
+    decided: list[int | VersionConflict | None] = []
+    failed: dict[int, MillpondError] = {}
+    for position, result in enumerate(results):
+        if isinstance(result, int | VersionConflict):
+            decided.append(result)
+        else:
+            decided.append(None)
+            failed[position] = result
     if failed and len(failed) == len(results):
         raise max(failed.values(), key=lambda error: error.outcome is Outcome.UNKNOWN)
     if failed:

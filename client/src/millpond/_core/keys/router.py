@@ -187,8 +187,15 @@ class Router:
         place = topic.key_placer
         partitions = len(topic.partitions)
         for call in calls:
-            kind = Kind.WRITE if call.write else Kind.READ if call.unless_version is None else Kind.WAIT
-            self._enqueue(call, topic, place(call.key, partitions), Kind.COMMAND if call.command else kind)
+            if call.command:
+                kind = Kind.COMMAND
+            elif call.write:
+                kind = Kind.WRITE
+            elif call.unless_version is None:
+                kind = Kind.READ
+            else:
+                kind = Kind.WAIT
+            self._enqueue(call, topic, place(call.key, partitions), kind)
 
     def adopt(self, topic: TopicView, call: RoutedCall, lost: LostRound) -> None:
         """Go on with a write as if its round had been sent from here, and its result were lost."""
@@ -324,7 +331,10 @@ class Router:
             return 0
         positions: dict[RoutedCall, int] = {}
         for call in route.queue:
-            size = len(call.key) + len(call.write.value or b"" if call.write else call.command)
+            if call.write:
+                size = len(call.key) + len(call.write.value or b"")
+            else:
+                size = len(call.key) + len(call.command)
             if positions and (size_bytes + size > ROUND_BYTES_MAX or len(positions) == ROUND_WRITES_MAX):
                 break
             positions[call] = len(positions)
@@ -333,11 +343,12 @@ class Router:
             del route.queue[call]
         self._number(positions, len(positions))
         if route.kind is not Kind.WRITE:
-            (message.commands if route.kind is Kind.COMMAND else message.reads).append(
-                Reads(*place, list(positions))
-            )
+            section = message.commands if route.kind is Kind.COMMAND else message.reads
+            section.append(Reads(*place, list(positions)))
             return size_bytes
-        route.undecided, route.round_size, route.round = positions, len(positions), route.round + 1
+        route.undecided = positions
+        route.round_size = len(positions)
+        route.round += 1
         if route.round >= ROUNDS_MAX:
             route.writer_id = self._new_writer_id()
             route.round = 0
@@ -360,12 +371,10 @@ class Router:
             for step in range(min(result.more, ROUND_WRITES_MAX) + 1):
                 if (call := self._sent.pop(result.id + step, None)) is not None:
                     call.id = 0
-                    its = (
-                        KeyResult(0, result.outcome, result.version + step, error=result.error)
-                        if step
-                        else result
-                    )
-                    self._decide(call, its, now)
+                    own_result = result
+                    if step:
+                        own_result = KeyResult(0, result.outcome, result.version + step, error=result.error)
+                    self._decide(call, own_result, now)
 
     def _decide(self, call: RoutedCall, result: KeyResult, now: float) -> None:
         route = call.route
