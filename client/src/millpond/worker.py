@@ -2,6 +2,10 @@
 
 Any number of workers with the same `group` share the messages of their topics, however many partitions there
 are. A message that a worker does not settle, because it failed or died, is redelivered.
+
+`Worker` checks the options and connects the parts: `_transport/worker/message_source.py` gets the messages,
+and `_runner/` calls the handler. `client.py` creates it; `sync/worker.py`, the workers of tasks and the MQTT
+gateway build on it.
 """
 
 from __future__ import annotations
@@ -159,22 +163,27 @@ class Worker(Openable, HasPart[WorkerPart], Generic[K, V]):
         )
         if connection.telemetry.tracer is not None:
             self._source.take = traced(self._source.take, connection.telemetry.tracer, group)
+        # Saves a look-up for each message.
         self._take = self._source.take
         self._replies = Replies(lambda: Producer(connection)._opened())  # noqa: SLF001 - the equivalent of awaiting it
         self._part = WorkerPart(self.run, self._source.end)
         self._calls_since_yield = 0
+        """Calls of `__anext__` since it last let other tasks run; see YIELD_MESSAGES."""
         self._is_closed = False
         self._is_close_pending = False
-        """Whether a handler has called `close`, which `run` then completes."""
+        """Whether a handler has called `close`. A handler cannot wait for itself, so `run` closes instead."""
         self._has_ended = asyncio.Event()
+        """Set when closing has finished."""
 
     async def _open(self) -> None:
         self._connection.adopt(self)
         deadline = self._connection.deadline(None)
-        if self._stops_at_end:  # the end includes partitions that were just added
+        # The end must include partitions that were added a moment ago.
+        if self._stops_at_end:
             await catch_up(self._connection, deadline)
         for topic in self._topics:
             await self._connection.topic(topic, deadline)
+        # Older brokers cannot store where a group starts. They get the end offsets with each subscription.
         sends_end_offsets = False
         if self._begins_at_end:
             is_start_stored = await begin_at_end(self._connection, self._group, self._topics)

@@ -1,5 +1,11 @@
 """Runs message handlers, for the workers of a cluster and of an embedded queue, and contains their failures.
 
-`running` chooses where: `tasks`, `threads`, or a `pool` of processes, each of which runs `child`. `handlers`
-has their base class, and `job` the call of a handler. Nothing here uses grpc.
+- `running` checks the options, and chooses where the handler runs: in `tasks`, in `threads`, or in a `pool`
+  of processes. `handlers` has the base class of those three.
+- `spawning` starts a process of the pool, which runs `child`. The two exchange `frames`.
+- `job` calls a handler, `failures` logs what it raises, and `variables` frees what the exception keeps alive.
+- `termination` handles SIGTERM, and `forks` a handler that forks.
+- `calls` and `process_calls` run plain function calls instead of messages, for `millpond.Runner`.
+
+Nothing here uses grpc.
 """

@@ -1,4 +1,8 @@
-"""The calls of a `Runner`, and the threads that run them. `process_calls` runs them in a pool."""
+"""The calls of a `Runner`, and the threads that run them. `process_calls` runs them in a pool.
+
+`runner.py` adds the calls. Each ends once: with its result or exception, at its time limit, or when the
+runner closes. The threads only run the function. All other state changes on the event loop.
+"""
 
 from __future__ import annotations
 
@@ -63,12 +67,18 @@ class ThreadCalls:
         self._running: dict[RunnerCall, float] = {}
         """The calls in threads, with the time at which each is overdue."""
         self._timer: asyncio.TimerHandle | None = None
-        """Fires no later than the first call is overdue. A timer for each call would slow short calls."""
+        """Fires no later than the first running call is overdue. A timer for each call would slow short
+        calls.
+        """
         self._abandoned: dict[RunnerCall, None] = {}
+        """The calls that have exceeded their time limit. Each still occupies a thread, until it returns."""
         self._inbox: SimpleQueue[tuple[RunnerCall, Context] | None] = SimpleQueue()
+        """The calls that threads are to start. None tells one thread to exit."""
         self._threads = 0
         self._ended: deque[tuple[RunnerCall, Any, BaseException | None]] = deque()
+        """The calls that threads have finished, with result and exception, until `_collect` takes them."""
         self._is_woken = False
+        """Whether a call of `_collect` is scheduled."""
 
     @property
     def has_ready(self) -> bool:
@@ -81,7 +91,9 @@ class ThreadCalls:
         self._start_waiting()
 
     async def cancel(self, call: RunnerCall) -> None:
-        """Return at once: a thread cannot be stopped, and starts no call whose caller has gone."""
+        """Return at once. A running thread cannot be stopped, and no thread starts a call whose caller has
+        gone.
+        """
 
     async def close(self) -> None:
         """Fail the unfinished calls, and let each thread end after its call."""
@@ -99,6 +111,7 @@ class ThreadCalls:
             call, _ = item
             if call.done.done():
                 continue
+            # Every thread is busy, so the call needs a new one.
             if self._threads == len(self._running) + len(self._abandoned):
                 try:
                     self._start_thread(call)
@@ -118,6 +131,7 @@ class ThreadCalls:
         self._threads += 1
 
     def _check_by(self, overdue_at: float) -> None:
+        """Make sure that the timer fires no later than `overdue_at`."""
         timer = self._timer
         fires_at = math.inf if timer is None else timer.when()
         if overdue_at < fires_at:
@@ -126,6 +140,7 @@ class ThreadCalls:
             self._timer = self._loop.call_at(overdue_at, self._abandon_overdue, overdue_at, context=Context())
 
     def _abandon_overdue(self, timer_at: float) -> None:
+        """Fail the calls that are overdue at `timer_at`, and give their places to waiting calls."""
         self._timer = None
         for call in [call for call, overdue_at in self._running.items() if overdue_at <= timer_at]:
             del self._running[call]
@@ -169,7 +184,7 @@ class ThreadCalls:
         return self._function(call.argument)
 
     def _call_on_loop(self, function: Callable[..., object], *arguments: object) -> None:
-        with suppress(RuntimeError):  # the loop has not waited for this thread
+        with suppress(RuntimeError):  # the loop was closed without waiting for this thread
             self._loop.call_soon_threadsafe(function, *arguments)
 
 

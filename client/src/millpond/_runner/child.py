@@ -1,4 +1,9 @@
-"""The main program of a pool's child process: runs handlers, and reports their outcomes to the worker."""
+"""The main program of a pool's child process: runs handlers, and reports their outcomes to the worker.
+
+`spawning.py` starts the process with `main`, and `pool.py` is the other end of its socket; `frames.py` lists
+the messages. The child has no client. It runs the same task or thread handlers as a worker without a pool,
+with `_Child` as their source of messages.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,7 @@ class _Message(Message[Any, Any]):
     """A copy of the worker's message."""
 
     own_id = ""
+    """The id that the message has in the worker's process."""
     lease: _RemoteLease
 
     @property
@@ -46,7 +52,10 @@ class _Message(Message[Any, Any]):
 
 
 class _RemoteLease:
-    """A proxy for a message's lease, which the worker's process holds."""
+    """A proxy for a message's lease, which the worker's process holds. Implements `Holder`.
+
+    `number` identifies the job in both processes.
+    """
 
     def __init__(self, child: _Child, number: int, facts: LeaseFacts) -> None:
         self.number = number
@@ -123,8 +132,10 @@ class _Child:
         self._frames = frames
         self._setup = setup
         self._sending = threading.Lock()
+        """Keeps the frames of several threads apart, and guards `_last_question`."""
         self._ready: deque[_Message] = deque()
         self._questions: dict[int, Future[None]] = {}
+        """The futures of the questions that the worker has not answered yet, by number."""
         self._leases: dict[int, _RemoteLease] = {}
         """The leases of the jobs that have not ended, by number."""
         self._last_question = 0
@@ -163,7 +174,7 @@ class _Child:
 
     @property
     def ahead_max(self) -> int:
-        """No more messages come than there are handlers."""
+        """0, because the worker sends no more messages than there are handlers."""
         return 0
 
     @property
@@ -185,6 +196,7 @@ class _Child:
 
     @contextmanager
     def _report_job_end(self, message: Any) -> Iterator[None]:
+        """The outermost hook around the handler: tells the worker that the handler has returned or raised."""
         try:
             yield
         finally:
@@ -203,6 +215,7 @@ class _Child:
     def send(self, *items: object) -> None:
         """Send a message to the worker's process. May be called in any thread."""
         data = frame(*items)
+        # A process that a handler has forked must not speak for this one.
         if forks.is_forked():
             return
         with self._sending, suppress(OSError):  # the worker has gone, which `_read_from_worker` notices
@@ -219,7 +232,8 @@ class _Child:
         return answer
 
     def _read_from_worker(self, selector: selectors.BaseSelector, handlers: Handlers) -> None:
-        # The socket blocks. And after SystemExit in a task, the loop calls this twice for the same data.
+        # The socket is blocking, so check that there is data. After a SystemExit in a task, the loop calls
+        # this twice for the same data, and the second `recv` would hang.
         if not selector.select(0):
             return
         try:
@@ -227,7 +241,9 @@ class _Child:
         except OSError:
             data = b""
         if not data:
-            if self._leases:  # the worker has died; an ordinary exit would leave these jobs' processes behind
+            # With jobs still running, the worker has died. An ordinary exit would leave the processes behind
+            # that those jobs have started.
+            if self._leases:
                 _system.kill_own_family()
             self.failed()
         for what, *items in self._frames.add(data):
@@ -259,7 +275,7 @@ class _Child:
     def _add_job(self, number: int, data: bytes) -> None:
         try:
             record, headers, attributes, lease_facts = _Unpickler(data, self._setup.main).load()
-        except Exception as error:  # the program's own value
+        except Exception as error:  # unpickling the program's own value may raise anything
             self.send("settle", number, "nack", None, reason_of(error))
             self.send("ended", number, 0)
             return
@@ -274,7 +290,9 @@ def _ignore_stop_signal(_number: int, _frame: object) -> None:
 
 
 def main(*from_parent: str) -> None:
-    """Run jobs for the worker that has started this process as a `Family`, with these last arguments."""
+    """Run jobs for the worker that has started this process. `from_parent`: what `_system.Family` has
+    appended to the command line.
+    """
     signal.signal(_system.TERMINATE, _ignore_stop_signal)
     signal.signal(signal.SIGINT, _ignore_stop_signal)
     with forks.guarded(), ExitStack() as stack:
@@ -286,6 +304,7 @@ def main(*from_parent: str) -> None:
         connection.setblocking(True)
         frames = Frames()
         first_messages: list[tuple[Any, ...]] = []
+        # The worker's first message is the setup. It sends no other before this process is ready.
         while not first_messages:
             if not (data := connection.recv(READ_BYTES)):
                 return
@@ -295,9 +314,11 @@ def main(*from_parent: str) -> None:
         try:
             handler, arounds, on_start = _Unpickler(setup.functions, setup.main).load()
             if on_start is not None and running.may_block(handler, on_start):
-                on_start = partial(finished, on_start())  # in the main thread, where it can handle signals
+                # Call it now, in the main thread, where it can install signal handlers. If it returns
+                # something awaitable, the event loop awaits that later.
+                on_start = partial(finished, on_start())
             run_to_end(partial(_Child(connection, frames, setup).run, handler, arounds, on_start))
-        except BaseException:  # the worker reports it
+        except BaseException:  # the worker logs or raises it
             connection.sendall(frame("unable", traceback.format_exc()))
             connection.close()  # Windows resets a connection that is left open, and drops what was sent
             os._exit(1)

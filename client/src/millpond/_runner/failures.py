@@ -1,4 +1,8 @@
-"""Logs handler failures: the first at each source location with its traceback, and later ones as a count."""
+"""Logs handler failures: the first at each source location with its traceback, and later ones as a count.
+
+`handlers.py` and `tasks/dispatch.py` each keep a `Failures`. A process of the pool logs nothing itself, and
+sends a `DescribedError` to its worker.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ from millpond._core.worker.messages import Message, safe_text
 AGAIN_SECONDS: Final = 10.0
 """The time after which a failure at the same place is logged again."""
 PLACES_MAX: Final = 100
+"""How many places are remembered. With more, all are forgotten."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -34,7 +39,7 @@ class DescribedError(NamedTuple):
 def described(error: BaseException) -> DescribedError:
     """Convert an exception to its location and traceback text, so that another process can log it."""
     text = type(error).__name__
-    with suppress(BaseException):  # the program's own
+    with suppress(BaseException):  # formatting runs the exception's own code, which may raise anything
         text = safe_text("".join(traceback.format_exception(error))).rstrip()
     return DescribedError(_raise_location(error), text)
 
@@ -48,8 +53,11 @@ class Failures:
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._logged_at: dict[Place, float] = {}
+        """When a failure at each place was last logged in full."""
         self._counts: Counter[Place] = Counter()
-        """The failures that were not logged. While there are any, `log_counts` is due."""
+        """By place, the failures that were only counted. While there are any, a call of
+        `log_counts` is due.
+        """
         self._timer: asyncio.TimerHandle | None = None
 
     def tell(self, message: Message[Any, Any], error: BaseException) -> None:

@@ -1,7 +1,11 @@
-"""A forked process inherits neither the connections of clients nor the signal handling of a running worker.
+"""Keeps a forked process from inheriting the connections of clients and the signal handling of a worker.
 
-Otherwise brokers would not notice the parent's death while the child keeps its connections open. And SIGTERM
-to the child would end the worker, through the socket by which its event loop hears of signals.
+- If the child kept the connections open, brokers would not notice the parent's death.
+- If it kept the signal handling, a SIGTERM to the child would end the parent's worker: both would share the
+  socket by which the event loop hears of signals.
+
+Importing this module installs the hooks, and `_transport/channel.py` does so for every client. Workers run
+inside `guarded`, and the owners of other sockets wrap them in `private`.
 """
 
 from __future__ import annotations
@@ -21,8 +25,13 @@ from millpond._runtime import process
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 _guards: Final[dict[object, None]] = {}
+"""One entry for each `guarded` block that is open."""
 _private: Final[dict[socket.socket, None]] = {}
+"""The sockets of the open `private` blocks."""
 _forking: Final = threading.local()
+"""What `_before_fork` leaves for the hooks after the fork. It is by thread, since several may fork
+at once.
+"""
 _is_forked = False
 
 
@@ -62,6 +71,7 @@ def _resolve_address(address: str) -> frozenset[tuple[str, int]]:
 
 
 def _before_fork() -> None:
+    """Note the brokers' addresses, and block the signals if a worker runs."""
     _forking.blocked = None
     links = [link for each in list(process.connections) for link in list(each.links.values())]
     addresses = {address for link in links for address in (link.address, link.direct_address)}
@@ -77,6 +87,7 @@ def _restore_signal_mask() -> None:
 
 
 def _after_fork_in_child() -> None:
+    """Restore the default signal handlers if a worker ran, and take the inherited sockets away."""
     global _is_forked  # noqa: PLW0603 - one per process, like the fork itself
     try:
         if getattr(_forking, "blocked", None) is not None:

@@ -1,8 +1,25 @@
-"""The messages between a worker and a process of its pool: pickled tuples with a length prefix.
+"""The messages between a worker (`pool.py`) and a process of its pool (`child.py`).
 
-To the process: its setup, ("job", number, pickled message), ("cancel", number), ("answer", number, error or
-None), and ("ping",). From it: ("ready",), ("unable", traceback), ("pong",), and about the job with a number:
-"settle", "park", "failed", "ended", "note", and the questions "reply" and "durable".
+Each is a pickled tuple with a length prefix. `number` identifies a job. To the process:
+
+    (setup,)                          the first message
+    ("job", number, pickled message)
+    ("cancel", number)
+    ("ping", number)                  is the process blocked?
+    ("answer", question, error)       to "reply" or "durable"; the error is None after success
+
+From the process:
+
+    ("ready", is_async)               it has started
+    ("unable", traceback)             it cannot start, or cannot go on
+    ("settle", number, verdict, delay, reason)
+    ("park", number, limit)           the message has to wait for a slot
+    ("ended", number, memory_bytes)   the handler has returned or raised
+    ("failed", message id, attempt, described error)    for the log
+    ("note", number, *items)          for `Work.on_note`
+    ("pong", number)
+    ("reply", question, number, value, reason)          send this reply to the requester
+    ("durable", question, number)     answer once the job's outcome is durable
 """
 
 from __future__ import annotations
@@ -16,6 +33,7 @@ from millpond._core.receipts import Receipt
 
 _LENGTH: Final = struct.Struct(">Q")
 READ_BYTES: Final = 1 << 18
+"""The most that either end reads from the socket at once."""
 
 
 class Setup(NamedTuple):
@@ -26,9 +44,12 @@ class Setup(NamedTuple):
     functions: bytes
     """Pickled: the handler, its hooks, and `on_start`."""
     concurrency: int
+    """How many jobs this one process runs at a time."""
     limit_s: float | None
     has_requests: bool
+    """Whether messages may be requests, whose replies the worker sends."""
     tells_memory: bool
+    """Whether the process reports its size after each job."""
 
 
 class LeaseFacts(NamedTuple):
@@ -40,7 +61,9 @@ class LeaseFacts(NamedTuple):
     may_have_run: bool
     receipt: Receipt | None
     slots: list[int | str | None]
-    """`Holder.slot_key` without a rate and with one, or the reason of its refusal."""
+    """What `Holder.slot_key` returns without a rate (index 0) and with one (index 1). A text is the reason of
+    the InvalidRequest that it raises.
+    """
 
 
 def frame(*items: object) -> bytes:

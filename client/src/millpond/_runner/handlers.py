@@ -2,6 +2,11 @@
 
 A message is acknowledged when its handler returns, and fails when the handler raises, unless the handler has
 settled it. The result of handling a request is sent to the requester.
+
+`tasks.py`, `threads.py` and `pool.py` each have a subclass of `Handlers`, and `running.py` chooses one. Its
+owner is the `Source` of the messages, such as `_transport/worker/message_source.py` or
+`embedded/handling.py`. The owner calls `start`, then `progress` whenever there may be messages, and `finish`
+at the end.
 """
 
 from __future__ import annotations
@@ -25,7 +30,9 @@ from millpond.wire.errors import DeserializationError, OperationTimeout
 from millpond.wire.record import NO_HEADERS
 
 ABANDONED_MAX: Final = 100
-"""How many handlers may keep running past their time limit, beyond `concurrency`. More end the worker."""
+"""The worker ends with an error if more than `concurrency` plus this many handlers run past their
+time limit.
+"""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -46,8 +53,9 @@ class Source(Protocol):
 
     @property
     def has_ready(self) -> bool:
-        """Whether `take` may have a message. If not, `Handlers.progress` is called once it may. Read in any
-        thread.
+        """Whether `take` may have a message. May be read in any thread.
+
+        If it is False, the source calls `Handlers.progress` once that changes.
         """
 
     @property
@@ -95,7 +103,7 @@ class Work:
     on_start: Callable[[], object] | None = None
     pool: Pool | None = None
     on_failure: Callable[[Message[Any, Any], BaseException], None] | None = None
-    """Takes a failure in place of the log. Called in any thread."""
+    """Called with a handler's exception, instead of logging it. May be called in any thread."""
     on_note: Callable[..., None] | None = None
     """Called with a message, and the note that its handler has sent from a process of the pool."""
 
@@ -106,7 +114,9 @@ class Executor:
 
     name: str
     message: Message[Any, Any] | None = None
+    """The message that is being handled; None while the executor is idle."""
     began: float = 0.0
+    """When the handling of `message` began, on the loop's clock."""
     overdue: Message[Any, Any] | None = None
     """The message that exceeded the time limit. Its handler may still be running."""
     cancelled: Message[Any, Any] | None = None
@@ -116,8 +126,10 @@ class Executor:
     done: int = 0
     """The number of messages handled."""
     claims: dict[int, bool] = field(default_factory=dict)
-    """Holds the `id` of a thread's message. Whoever removes it first, the thread or the timer, sets the
-    outcome.
+    """Has the `id()` of the message that a thread is handling.
+
+    The thread and the time limit race to settle that message. Whichever pops the entry first, which is
+    atomic, sets the outcome.
     """
 
 
@@ -134,10 +146,12 @@ class Handlers:
         self._failures = Failures()
         self._on_failure = work.on_failure or self._failures.tell
         self._executor_ended = asyncio.Event()
-        """Set when an executor has ended."""
+        """Set when an executor has ended, or `_deadline` has changed."""
         self._is_finishing = False
         self._deadline = math.inf
+        """When `finish` stops waiting for handlers, on the loop's clock."""
         self.executors: dict[Executor, None] = {}
+        """The executors in service. Abandoned ones are not among them."""
         self._abandoned: dict[Executor, None] = {}
         """The executors whose handlers cannot be stopped, and which were replaced."""
         self.failure: BaseException | None = None
@@ -185,12 +199,18 @@ class Handlers:
                 self._cancel(executor)
 
     def _cancel(self, executor: Executor) -> None:
-        """Stop a cancelled message's handler. A thread cannot be stopped, and only sees the flag."""
+        """Stop a cancelled message's handler. By default this does nothing: a thread cannot be stopped, and
+        its handler has to read `message.is_cancelled`.
+        """
 
     # --- time limits ------------------------------------------------------------------------------------
 
     async def _enforce_time_limit(self, limit_s: float) -> None:
-        """Stop handlers that exceed their time limit."""
+        """Stop handlers that exceed their time limit.
+
+        This sleeps until the first running handler is due, so that a message costs no timer. A handler that
+        starts meanwhile is due later than that.
+        """
         while True:
             now = self._loop.time()
             due = now + limit_s
@@ -207,6 +227,7 @@ class Handlers:
             await asyncio.sleep(due - now)
 
     def _stop(self, executor: Executor, message: Message[Any, Any]) -> None:
+        """Stop a handler that has exceeded its time limit, and see to it that its message fails."""
         raise NotImplementedError
 
     def _time_limit_error(self) -> TimeoutError:
@@ -243,6 +264,7 @@ class Handlers:
     async def _reply_and_ack(
         self, message: Message[Any, Any], result: object, error: BaseException | None
     ) -> None:
+        """Reply to a request, and acknowledge it. A failed request is not retried: the error is its reply."""
         assert self._work.reply is not None, "it asks"
         if error is not None:
             self._report(message, error)
@@ -265,6 +287,7 @@ class Handlers:
         self._report(message, error)
 
     def _report(self, message: Message[Any, Any], error: BaseException) -> None:
+        """Log a handler's exception, and free the local variables that its traceback keeps alive."""
         self._on_failure(message, error)
         free_variables(error)
 
@@ -284,6 +307,7 @@ class Handlers:
         self._on_executor_ended(failure)
 
     def _on_executor_ended(self, failure: BaseException | None) -> None:
+        """Wake `finish`. A `failure` ends the worker; only the first one is kept."""
         self._executor_ended.set()
         if failure is not None and self.failure is None:
             self.failure = failure
@@ -295,7 +319,7 @@ class Handlers:
         self._executor_ended.set()
 
     async def _wait_for_executors(self, seconds: float) -> None:
-        """Wait until all executors have ended."""
+        """Wait until all executors have ended, for at most `seconds`. `hurry` may shorten that."""
         self._deadline = min(self._deadline, self._loop.time() + seconds)
         with suppress(TimeoutError):
             while self.executors:
@@ -304,7 +328,7 @@ class Handlers:
                     await self._executor_ended.wait()
 
     async def _close(self) -> None:
-        """End `finish`."""
+        """The last step of `finish`: log the counted failures, and stop the background tasks."""
         self._failures.log_counts()
         await self._tasks.stop()
 

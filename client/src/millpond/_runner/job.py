@@ -1,4 +1,8 @@
-"""One call of a handler: awaiting its result, running its hooks, and classifying its exceptions."""
+"""One call of a handler: awaiting its result, running its hooks, and classifying its exceptions.
+
+The executors in `tasks.py` and `threads.py` use these functions, and so do `tasks/body.py` and
+`processing.py`, which also call the program's functions.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +125,7 @@ def is_from_signal(error: BaseException) -> bool:
     """Whether an exception comes from a signal, such as Ctrl-C, and only happened to hit a handler."""
     if isinstance(error, Exception) or threading.current_thread() is not threading.main_thread():
         return False
+    # A signal handler that is written in Python has its frame in the traceback.
     codes = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
     if any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__)):
         return True
@@ -129,7 +134,8 @@ def is_from_signal(error: BaseException) -> bool:
         trace = trace.tb_next
     if trace is None or not isinstance(error, KeyboardInterrupt):
         return False
-    # Python's own handler of Ctrl-C has no frame. It raises in the middle of any other statement.
+    # Python's own handler of Ctrl-C has no frame, and raises in the middle of whatever runs. So the
+    # KeyboardInterrupt is from the signal unless the innermost instruction is a `raise`.
     return dis.opname[trace.tb_frame.f_code.co_code[trace.tb_lasti]] != "RAISE_VARARGS"
 
 
@@ -140,7 +146,11 @@ def _code_of(function: object) -> object:
 
 
 def end_forked_child(error: BaseException | None) -> NoReturn:
-    """Exit a process that a handler has forked and that returned from it, so that no second worker runs."""
+    """Exit a process that a handler has forked, once the handler has returned or raised in that process.
+
+    Otherwise the child would go on as a second worker. The status is that of a SystemExit, 1 after another
+    exception, and 0 without one.
+    """
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):
             stream.flush()

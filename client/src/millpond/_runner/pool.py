@@ -2,6 +2,12 @@
 
 A process that dies, or is killed at a time limit, costs its job an attempt. If it had several jobs, the
 culprit is unknown: each job is then run again alone, which counts as the same attempt.
+
+A process that is to be replaced is *retired*: it gets no more jobs, its replacement starts at once, and it
+ends when its jobs have.
+
+`running.py` creates the pool for a worker, and `process_calls.py` for a `Runner`. The processes run
+`child.py`, and `frames.py` lists the messages.
 """
 
 from __future__ import annotations
@@ -33,17 +39,21 @@ START_SECONDS: Final = 300.0
 RESTART_SECONDS: Final = (0.0, 1.0, 2.0, 5.0, 10.0, 30.0)
 """The delay before a process is started, by the number of consecutive failed starts."""
 SETTLED_MAX: Final = 1000
-"""How many messages of finished jobs a process can still ask about."""
+"""The most finished jobs of one process whose messages are kept; see `_Child.ended_messages`."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 @dataclass(slots=True, eq=False)
 class _Job(Executor):
+    """One message in a process. It ends when its handler has ended and its outcome has come, in
+    either order.
+    """
+
     child: _Child | None = None
     number: int = 0
     has_ended: bool = False
-    """Whether the handler has returned. Its outcome arrives later."""
+    """Whether the handler has returned or raised. The outcome may still be on its way."""
     has_failed: bool = False
     """Whether the handler failed. The outcome may not show it: failed requests are acknowledged."""
     is_to_be_killed: bool = False
@@ -57,8 +67,12 @@ class _Child:
         self.process: Process | None = None
         self.jobs: dict[int, _Job] = {}
         self.ended_messages: dict[int, Message[Any, Any]] = {}
+        """The messages of the latest finished jobs, by number. The process may still ask whether their
+        outcomes are durable.
+        """
         self.jobs_begun = 0
         self.is_ready = False
+        """Whether the process has imported the program and run `on_start`."""
         self.is_async = False
         """Whether the handler is async, so that the process itself cancels it at the time limit."""
         self.is_alone = False
@@ -66,10 +80,15 @@ class _Child:
         self.is_retired = False
         """Whether the process was replaced, and gets no more jobs."""
         self.has_hung_jobs = False
+        """Whether a handler does not stop, so that the process must be killed instead of asked to exit."""
         self.overrunning: set[int] = set()
-        """Jobs that exceeded their time limit, and keep running until the other jobs have ended."""
+        """The numbers of jobs that have failed at their time limit, but whose handlers keep running until the
+        process's other jobs have ended. They are no longer in `jobs`.
+        """
         self.start_error = ""
+        """The traceback with which the process has reported that it cannot work."""
         self.pongs: dict[int, asyncio.Event] = {}
+        """For each job whose time limit has caused a ping: the event that the answer sets."""
 
     def send(self, *items: object) -> None:
         assert self.process is not None, "it has started"
@@ -87,10 +106,14 @@ class ProcessHandlers(Handlers):
         """How many jobs one process runs at a time."""
         self._setup = setup_of(work, self._jobs_per_process)
         self._children: dict[_Child, asyncio.Task[None]] = {}
+        """The processes, also starting and retired ones, each with the task that runs it."""
         self._suspects: deque[Message[Any, Any]] = deque()
+        """The messages that shared a process when it died. Each runs again, alone in a process."""
         self._numbers = count(1)
         self._has_started = False
+        """Whether any process has ever become ready."""
         self._failed_starts = 0
+        """How many starts in a row have failed."""
         self._start_error = ""
 
     def start(self) -> None:
@@ -110,6 +133,7 @@ class ProcessHandlers(Handlers):
             self._children[child] = self._tasks.start(self._run_child(child), "process")
 
     async def _run_child(self, child: _Child) -> None:
+        """Start a process, handle its messages until it has ended, and then deal with its unfinished jobs."""
         how = ""
         try:
             await asyncio.sleep(RESTART_SECONDS[min(self._failed_starts, len(RESTART_SECONDS) - 1)])
@@ -126,6 +150,7 @@ class ProcessHandlers(Handlers):
         self._on_child_exit(child, how)
 
     def _on_child_exit(self, child: _Child, how: str) -> None:
+        """Settle or requeue the jobs of a process that has ended, and replace it. `how`: the way it ended."""
         if not child.is_ready:
             self._on_start_failure(child.start_error or f"it {how}")
         jobs = list(child.jobs.values())
@@ -155,11 +180,14 @@ class ProcessHandlers(Handlers):
         self.progress()
 
     def _on_start_failure(self, why: str) -> None:
+        """End the worker if no process has ever started. Otherwise only warn, since the start is
+        tried again.
+        """
         self._start_error = why.strip().splitlines()[-1]  # the last line of a traceback names the error
         self._failed_starts += 1
         if self._is_finishing:
             return
-        if self._has_started:  # the program's files may be changing just now
+        if self._has_started:  # a deploy may be changing the program's files just now
             _log.warning("a process of the pool could not start; trying again\n%s", why)
         else:
             self._on_executor_ended(
@@ -167,6 +195,7 @@ class ProcessHandlers(Handlers):
             )
 
     def _retire(self, child: _Child) -> None:
+        """Replace a process, and end it if no job is left to wait for. Call it again whenever a job ends."""
         if not child.is_retired:
             child.is_retired = True
             self._start_child()
@@ -198,6 +227,7 @@ class ProcessHandlers(Handlers):
             child = min(free, key=lambda candidate: len(candidate.jobs), default=None)
             if child is None or len(child.jobs) >= self._jobs_per_process:
                 return
+            # A suspect needs an idle process, which gets no other job until the suspect has ended.
             child.is_alone = bool(self._suspects) and not child.jobs
             message: Message[Any, Any] | None
             if child.is_alone:
@@ -209,6 +239,7 @@ class ProcessHandlers(Handlers):
             self._send_job(child, message)
 
     def _send_job(self, child: _Child, message: Message[Any, Any]) -> None:
+        """Give a message to a process, or settle the message here if it is cancelled or cannot be sent."""
         if message.is_cancelled:  # while it waited to run alone
             message.release()
             return
@@ -294,7 +325,9 @@ class ProcessHandlers(Handlers):
     async def _answer_child_request(
         self, child: _Child, question: int, number: int, reply: list[Any]
     ) -> None:
-        """Send a reply on behalf of a process, or wait until an outcome is durable."""
+        """Send a reply on behalf of a process or, if `reply` is empty, wait until the job's outcome is
+        durable.
+        """
         job = child.jobs.get(number)
         error = None
         if job is None:
@@ -325,7 +358,9 @@ class ProcessHandlers(Handlers):
         self._tasks.start(self._kill_cancelled_job(executor.child, executor), "cancel")
 
     async def _kill_cancelled_job(self, child: _Child, job: _Job) -> None:
-        """Kill the process of a cancelled job that does not end, as soon as its other jobs have."""
+        """If a cancelled job does not end, have its process killed as soon as the other jobs there have
+        ended.
+        """
         await asyncio.sleep(CANCEL_SECONDS if child.is_async else 0.0)
         if job in self.executors:
             job.is_to_be_killed = True
@@ -338,7 +373,12 @@ class ProcessHandlers(Handlers):
         self._tasks.start(self._stop_job(executor.child, executor, message), "time-limit")
 
     async def _stop_job(self, child: _Child, job: _Job, message: Message[Any, Any]) -> None:
-        """Stop a job. The other jobs of its process may finish first, unless the process is blocked."""
+        """Stop a job at its time limit, by ending its process.
+
+        If the process has other jobs and still answers a ping, they may finish first. Otherwise it is killed
+        at once.
+        """
+        # An async handler is cancelled by its own process, which needs a moment.
         await asyncio.sleep(CANCEL_SECONDS if child.is_async else 0.0)
         pong = asyncio.Event()
         if job in self.executors and len(child.jobs) > 1:

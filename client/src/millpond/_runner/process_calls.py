@@ -1,4 +1,8 @@
-"""Runs the calls of a `Runner` in the workers' pool of processes, where each call is a message."""
+"""Runs the calls of a `Runner` in the workers' pool of processes, where each call is a message.
+
+`runner.py` adds the calls. Results, exceptions and the function's own notes come back as notes of the message
+(`Work.on_note`). A call ends when the pool settles its message.
+"""
 
 from __future__ import annotations
 
@@ -31,15 +35,16 @@ class _CallLease(LocalHolder):
         self._end = end
         self.ended = asyncio.Event()
         self.outcome: tuple[Any, BaseException | None] | None = None
+        """The result and the exception that the caller will get, once one of them is known."""
         self.is_stopped = False
+        """Whether the call is to stop. The pool sees that as a cancelled message."""
 
     def is_cancelled(self, _message: Message[Any, Any]) -> bool:
         return self.is_stopped
 
     def settle(self, message: Message[Any, Any]) -> None:
-        self.call.done.get_loop().call_soon(
-            self._end, message
-        )  # after `Work.on_failure`, which follows a failure
+        # Not at once: at a failure, the pool settles the message before it calls `Work.on_failure`.
+        self.call.done.get_loop().call_soon(self._end, message)
 
 
 class ProcessCalls:
@@ -118,7 +123,7 @@ class ProcessCalls:
 
     @property
     def ahead_max(self) -> int:
-        """No more messages come than there are handlers."""
+        """0, because a pool takes no message before a process is free for it."""
         return 0
 
     @property
@@ -148,6 +153,7 @@ class ProcessCalls:
         _lease_of(message).outcome = None, error
 
     def _on_note(self, message: Message[Any, Any], kind: str, data: Any) -> None:
+        """Take what a process has sent for a call. `kind` is "result", "error" or "note"."""
         lease = _lease_of(message)
         if lease.is_stopped:
             return
@@ -159,7 +165,7 @@ class ProcessCalls:
             return
         try:
             value = pickle.loads(data)  # noqa: S301 - from our own child
-        except Exception as error:  # the program's own value
+        except Exception as error:  # unpickling the program's own value may raise anything
             lease.outcome = None, error
             self._stop(lease)
             return
@@ -187,7 +193,7 @@ def _run_plain(function: Callable[[Any], Any], message: Any) -> None:
 async def _run_async(function: Callable[[Any], Any], message: Any) -> None:
     try:
         _send(message, "result", await finished(function(_argument_of(message))))
-    except BaseException as error:  # raised in the caller, unless that has cancelled the call
+    except BaseException as error:  # raised in the caller, unless the call was cancelled
         if message.is_cancelled:
             raise
         _send_error(message, error)

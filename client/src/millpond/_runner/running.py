@@ -1,4 +1,8 @@
-"""Validates the arguments of `worker.run` and creates its handlers, for cluster and embedded workers."""
+"""Validates the arguments of `worker.run` and creates its handlers, for cluster and embedded workers.
+
+`worker.py`, `embedded/worker.py` and `runner.py` call `validate_run_arguments`. Whoever supplies the messages
+calls `create_handlers`: `_transport/worker/message_source.py`, `embedded/handling.py`, and `child.py`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,9 @@ from millpond._runner.threads import ThreadHandlers
 from millpond.wire.errors import InvalidConfig
 
 is_importing_main = False
-"""This is a process of a pool, which imports the program's main module just now."""
+"""Whether this is a process of a pool that is importing the program's main module. A worker that started now
+would start processes without end.
+"""
 
 
 class RunOptions(TypedDict, total=False):
@@ -92,7 +98,7 @@ async def create_handlers(source: Source, work: Work) -> Handlers:
         context = copy_context()
         on_start = work.on_start
         await finished(await _call_in_daemon_thread(lambda: context.run(on_start)))
-        return context.run(ThreadHandlers, source, work)  # jobs begin with the variables that it has set
+        return context.run(ThreadHandlers, source, work)  # jobs get the context variables of `on_start`
     if work.on_start is not None:
         await finished(work.on_start())
     if is_asynchronous(work.handler):

@@ -1,6 +1,8 @@
 """Starts a process of a pool, exchanges messages with it, and ends it.
 
 The process is a new interpreter. A fork would lack the threads of gRPC and of the program.
+
+`pool.py` has a `Process` for each child.
 """
 
 from __future__ import annotations
@@ -27,13 +29,16 @@ END_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 0.5
 """The interval of checks whether a process is alive. One of its children may keep its socket open."""
 REAP_SECONDS: Final = 0.005
+"""The interval of checks for the exit status, once the process's socket has closed."""
 
 _PROGRAM: Final = (
     "import json, sys; sys.path[:] = json.loads(sys.argv[1]);"
     "from millpond._runner.child import main; "
     "main(*sys.argv[2:])"
 )
+"""What the new interpreter runs: it adopts this process's `sys.path`, and calls `child.main`."""
 _MAIN_MODULE_KEYS: Final = ("sys_argv", "init_main_from_name", "init_main_from_path")
+"""The parts of `multiprocessing`'s preparation data that a child needs to import the main module."""
 
 
 def setup_of(work: Work, concurrency: int) -> Setup:
@@ -41,13 +46,14 @@ def setup_of(work: Work, concurrency: int) -> Setup:
     assert work.pool is not None, "that is why"
     try:
         functions = pickle.dumps((work.handler, work.arounds, work.on_start))
-    except Exception as error:  # of the program's own objects
+    except Exception as error:  # pickling the program's own objects may raise anything
         raise TypeError(
             f"for run_in='process', the handler and its hooks must be functions of a module: {error}"
         ) from error
     has_method = multiprocessing.get_start_method(allow_none=True) is not None
     preparation = multiprocessing.spawn.get_preparation_data("millpond")
-    if not has_method:  # that call has fixed it, and the program may want to choose
+    # `get_preparation_data` has fixed the start method. Undo that, since the program may want to choose.
+    if not has_method:
         multiprocessing.set_start_method(None, force=True)
     main: dict[str, Any] = {name: preparation[name] for name in _MAIN_MODULE_KEYS if name in preparation}
     has_requests = work.reply is not None
@@ -68,6 +74,7 @@ class Process:
         self._writer = writer
         self._loop = asyncio.get_running_loop()
         self._kill_at: float | None = None
+        """When the process is killed unless it has exited. None until it is asked to exit."""
 
     @classmethod
     @asynccontextmanager
@@ -76,6 +83,8 @@ class Process:
         ours, theirs = socket.socketpair()
         with ours, forks.private(ours), ExitStack() as stack:
             with theirs:
+                # Nothing is sent on this pair. The child is killed when `held` closes, as at this process's
+                # death.
                 held, lifeline = map(stack.enter_context, socket.socketpair())
                 stack.enter_context(forks.private(held))
                 with lifeline:
@@ -121,7 +130,9 @@ class Process:
         def poll_process() -> None:
             nonlocal poll_timer
             if self._process.poll() is not None:
-                with suppress(OSError):  # what it has said can still be read
+                # End the reading below, even if a grandchild keeps the socket open. What the process has sent
+                # can still be read.
+                with suppress(OSError):
                     self._writer.get_extra_info("socket").shutdown(socket.SHUT_RD)
             elif self._kill_at is not None and self._loop.time() >= self._kill_at:
                 self.kill()
@@ -139,7 +150,9 @@ class Process:
                 await asyncio.sleep(REAP_SECONDS)
         finally:
             poll_timer.cancel()
-        if not was_told_to_end:  # what its jobs have started would go on beside their next attempts
+        # After a crash, the processes that its jobs have started would go on beside those jobs' next
+        # attempts.
+        if not was_told_to_end:
             self._family.kill()
         if status >= 0:
             return f"ended with status {status}"

@@ -1,7 +1,10 @@
 """Runs an `async def` handler, in one task for each executor.
 
-A task for each job would cost more than all the rest. So a task does one job after the other, and is replaced
-after one that has left something behind: a context variable, or a cancellation.
+A new task for each message would cost more than all the rest of its handling. So a task handles one message
+after the other. It is replaced after a message that has left something behind which the next one must not
+see: a context variable, or a request to cancel the task.
+
+`running.py` creates the `TaskHandlers`.
 """
 
 from __future__ import annotations
@@ -31,10 +34,16 @@ class TaskHandlers(Handlers):
         super().__init__(source, work)
         self._handler = surrounded(work.handler, work.arounds) if work.arounds else work.handler
         self._jobs = Tasks("worker")
+        """The executors' tasks. They are apart from `_tasks`, whose `stop` would wait for a handler that
+        hangs.
+        """
         self._owner = asyncio.current_task()
+        """The task that runs the worker."""
         self._cancelling = 0 if self._owner is None else self._owner.cancelling()
+        """How often `_owner` had been cancelled at the start; see `_is_ending`."""
         self._forks = process.forks
         self._yield_at = 0.0
+        """When an executor next has to let the event loop run; see YIELD_SECONDS."""
 
     def start(self) -> None:
         super().start()
@@ -65,6 +74,10 @@ class TaskHandlers(Handlers):
         return self._is_finishing or (self._owner is not None and self._owner.cancelling() > self._cancelling)
 
     async def _run(self, executor: Executor) -> None:
+        """Handle one message after the other, until the worker ends or this task has to be replaced.
+
+        The loop runs for every message, and Ctrl-C can interrupt it anywhere.
+        """
         source = self._source
         loop = self._loop
         handler = self._handler
@@ -91,39 +104,47 @@ class TaskHandlers(Handlers):
                 try:
                     if (result := await handler(message)) is not None:
                         result = await finished(result)
-                except BaseException as failed:  # raised again, unless the message has failed
+                except BaseException as failed:  # fails the message, or is raised again
                     await self._on_handler_ended(executor, message, None, failed)
                 else:
+                    # Only a message with headers (`message[6]`) can be a request. Any other is acknowledged
+                    # right here, unless the handler has forked.
                     if message[6] is not NO_HEADERS or process.forks != forks:
                         await self._on_handler_ended(executor, message, result, None)
                     elif message.outcome is None and not message.is_deferred:
                         message.ack()
                 executor.message = None
+                # The handler has left something behind, so `_on_executor_task_done` starts a new task.
                 if is_cancelled() or executor.overdue is not None or _context_differs(fresh):
                     return
         except (asyncio.CancelledError, GeneratorExit):
             raise
-        except BaseException as failure:  # of the source, or a signal: `Worker.run` raises it
+        except BaseException as failure:  # from the source or a signal; `Worker.run` raises it
             self._on_executor_ended(failure)
 
     async def _on_handler_ended(
         self, executor: Executor, message: Message[Any, Any], result: object, error: BaseException | None
     ) -> None:
-        """Process the end of a handler, which has returned or raised."""
+        """Settle the message of a handler that has returned or raised, or reply to it.
+
+        An exception that was not meant for this message is raised again, and the message is released.
+        """
         if process.forks != self._forks:
             end_forked_child(error)
         executor.message = None
         if executor in self._abandoned:
-            return
+            return  # the message has failed already, at its time limit
         is_cancelled = isinstance(error, asyncio.CancelledError)
         if is_cancelled and executor.overdue is not None:
             error = self._time_limit_error()
         elif error is not None and (
             (is_cancelled and self._is_ending) or not self._loop.is_running() or is_from_signal(error)
         ):
+            # The worker is ending, the loop has stopped, or a signal has hit the handler by chance.
             message.release()
             raise error
         elif is_cancelled and message is executor.cancelled:
+            # Somebody has cancelled the message, so any outcome settles it (rule Q15).
             message.release()
             return
         if self._expects_reply(message):
@@ -143,6 +164,7 @@ class TaskHandlers(Handlers):
         self._tasks.start(self._replace_if_cancel_ignored(executor, message), "stubborn")
 
     async def _replace_if_cancel_ignored(self, executor: Executor, message: Message[Any, Any]) -> None:
+        """Abandon and replace an executor whose handler still runs STUBBORN_SECONDS after its time limit."""
         assert executor.task is not None, "handlers are tasks"
         await asyncio.wait([executor.task], timeout=STUBBORN_SECONDS)
         if executor.message is message and not self._is_finishing:
@@ -158,6 +180,7 @@ class TaskHandlers(Handlers):
             for executor in (*self.executors, *self._abandoned):
                 if executor.task is not None:
                     executor.task.cancel()
+            # The grace period is over. The cancelled handlers get a new deadline, in which to clean up.
             self._deadline = math.inf
             await self._wait_for_executors(STUBBORN_SECONDS)
             self._release_unfinished_messages()
@@ -165,8 +188,8 @@ class TaskHandlers(Handlers):
 
 
 def _context_differs(fresh: Context) -> bool:
-    """Whether the caller's context differs from this one. The check is cheap if no variable was set."""
+    """Whether the current context variables differ from `fresh`. This is cheap if none was set."""
     try:
         return copy_context() != fresh
-    except Exception:  # the program's own values
+    except Exception:  # comparing the program's own values may raise anything
         return True

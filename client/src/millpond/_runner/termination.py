@@ -3,6 +3,8 @@ takes its place.
 
 This applies only while a worker runs in the main thread, and unless the program handles the signal itself. A
 program that keeps running after its workers have ended is terminated END_SECONDS later.
+
+`worker.py` and its counterparts in `sync/`, `embedded/` and `tasks/` run inside `on_sigterm`.
 """
 
 from __future__ import annotations
@@ -20,21 +22,27 @@ from typing import Final
 from millpond import _system
 
 END_SECONDS: Final = 10.0
-"""For a program to end by itself after its workers."""
+"""How long a program may take to end by itself, after a signal has ended its workers."""
 
 _ends: Final[dict[object, Callable[[], None]]] = {}
-"""What is to be called for each worker that runs."""
+"""For each worker that runs, the function that ends it."""
 
 
 _has_come = threading.Event()
+"""Set once the signal has told the workers to end."""
 _noted: Final[set[int]] = set()
-"""Has the signal as soon as the main thread runs Python. An event's lock must not be taken in a handler."""
+"""The signal's number, added as soon as the main thread runs Python code, even if the event loop is blocked.
+It is a set and no event, because a signal handler must not take a lock.
+"""
 
 
 def has_signal(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether the workers on this loop are to end, even if it is too blocked to tell them. For any thread."""
+    """Whether a signal has come that ends the workers on this loop, even if the loop is too blocked to tell
+    them. May be called in any thread.
+    """
     unread = b""
-    # A call into C, as of a database driver, holds up Python's handlers too. Only asyncio's socket knows.
+    # A call into C, as of a database driver, delays Python's signal handlers too. The signal then shows only
+    # as a byte in asyncio's wake-up socket.
     if _ends and (wakeups := getattr(loop, "_ssock", None)) is not None:
         with suppress(OSError):
             unread = wakeups.recv(1 << 16, socket.MSG_PEEK)
@@ -42,6 +50,7 @@ def has_signal(loop: asyncio.AbstractEventLoop) -> bool:
 
 
 def _note_signal_first() -> None:
+    """Wrap the event loop's signal handler in one that first adds the signal to `_noted`."""
     of_loop = signal.getsignal(_system.TERMINATE)
 
     def note(number: int, frame: FrameType | None) -> None:
@@ -60,13 +69,17 @@ def _end_all_workers() -> None:
 
 
 def _end_program() -> None:
+    """Send SIGTERM again. The workers' handler is removed by now, so the signal has its default effect."""
     os.kill(os.getpid(), signal.SIGTERM)
 
 
 @contextmanager
 def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None = None) -> Iterator[None]:
-    """Call `end` when the signal comes: in the event loop if one is given, otherwise in the main thread."""
+    """Within this block, call `end` when the signal comes: in the event loop if one is given, otherwise in
+    the main thread. The first such block installs the signal handler, and the last one removes it.
+    """
     is_main = threading.current_thread() is threading.main_thread()
+    # Only the main thread can install a handler, and a handler of the program is left alone.
     if not is_main or (not _ends and signal.getsignal(_system.TERMINATE) is not signal.SIG_DFL):
         yield
         return
@@ -81,7 +94,7 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
     try:
         yield
     finally:
-        if _ends.pop(key, None) is not None and not _ends:  # a forked child has none
+        if _ends.pop(key, None) is not None and not _ends:  # in a forked child, `_ends` was cleared
             _system.remove_signal_handler(loop, _system.TERMINATE)
             _noted.clear()
             if _has_come.is_set():

@@ -1,6 +1,9 @@
 """Runs a synchronous handler in threads, which are started on demand.
 
 A thread cannot be cancelled. If it exceeds the time limit, its message fails and a new thread replaces it.
+
+The event loop takes messages from the source and puts them into an inbox, from which the threads take them. A
+thread settles its messages itself. `running.py` creates the `ThreadHandlers`.
 """
 
 from __future__ import annotations
@@ -39,16 +42,19 @@ class ThreadHandlers(Handlers):
         self._inbox: SimpleQueue[Message[Any, Any] | None] = SimpleQueue()
         """The messages that threads are to start. None tells one thread to exit."""
         self._given = 0
-        """The number of messages put into the inbox so far."""
+        """The number of messages put into the inbox so far, without those that were taken back as surplus."""
         self._done = 0
-        """The number of messages handled by threads that have exited."""
+        """The number of messages handled by threads that have exited or were abandoned."""
         self._threads = 0
+        """How many thread starts were tried so far, which numbers their names."""
         self._ahead = 0
+        """How many messages the threads have recently handled in AHEAD_SECONDS."""
         self._done_at_sample = 0
+        """How many messages were handled by `_sampled_at`, when `_ahead` was last measured."""
         self._sampled_at = self._loop.time()
         self._release_timer: asyncio.TimerHandle | None = None
         self._awaited: dict[int, Future[Any]] = {}
-        """By thread: what it waits for on the event loop."""
+        """By thread id: the coroutine on the event loop that the thread is waiting for."""
 
     def start(self) -> None:
         super().start()
@@ -82,6 +88,7 @@ class ThreadHandlers(Handlers):
         while len(self.executors) < min(concurrency, unfinished):
             if not self._start_thread():
                 break
+        # Some messages have no thread yet. Check later that they do not wait for long.
         if unfinished > len(self.executors) and self._release_timer is None:
             self._release_timer = self._loop.call_later(GIVE_BACK_SECONDS, self._release_inbox_if_slow, done)
 
@@ -108,13 +115,14 @@ class ThreadHandlers(Handlers):
         executor = Executor(f"thread {name}")
         try:
             threading.Thread(target=self._run, args=(executor,), name=name, daemon=True).start()
-        except RuntimeError as error:  # it is tried again
+        except RuntimeError as error:  # a later `progress` tries again
             _log.warning("the worker has %d threads, and gets no more: %s", len(self.executors), error)
             return False
         self.executors[executor] = None
         return True
 
     def _stop(self, executor: Executor, message: Message[Any, Any]) -> None:
+        # Without the claim, the handler has just returned, and its thread settles the message.
         if executor.claims.pop(id(message), False):
             if (awaited := self._awaited.get(executor.thread or 0)) is not None:
                 awaited.cancel()
@@ -148,6 +156,7 @@ class ThreadHandlers(Handlers):
     # --- in the threads ---------------------------------------------------------------------------------
 
     def _run(self, executor: Executor) -> None:
+        """A thread's main function: handle messages until the inbox has None, or the thread is abandoned."""
         executor.thread = threading.get_ident()
         work = self._work
         fresh = self._context.copy
@@ -169,12 +178,13 @@ class ThreadHandlers(Handlers):
                 try:
                     if error is None:
                         result = fresh().run(call, message)
-                except BaseException as failed:  # it is the message's failure, and told to the broker
+                except BaseException as failed:  # even SystemExit is only a failure of the message
                     error = failed
                 if process.forks != forks:
                     end_forked_child(error)
                 if not claims.pop(claim, False):
-                    break  # its time was over
+                    break  # the time limit has failed the message, and this thread was replaced
+                # The common case: without headers (`message[6]`), the message cannot be a request.
                 if error is None and message[6] is NO_HEADERS and not message.is_deferred:
                     message.ack()
                 else:
@@ -183,16 +193,18 @@ class ThreadHandlers(Handlers):
                 executor.done += 1
         except BaseException as failed:  # a defect of ours: `Worker.run` raises it
             failure = failed
-        with suppress(RuntimeError):  # the loop has not waited for this thread
+        with suppress(RuntimeError):  # the loop was closed without waiting for this thread
             self._loop.call_soon_threadsafe(self._leave, executor, failure)
 
     def _next_message(self) -> Message[Any, Any] | None:
+        """Block until the inbox has an entry. If it is empty, ask the event loop to refill it."""
         try:
             return self._inbox.get_nowait()
         except Empty:
-            # Read after `Executor.done`, so a later `progress` sees the idle thread.
+            # If no message is ready, the source calls `progress` when one comes. This thread has updated
+            # `Executor.done` before this test, so that later call sees that the thread is idle.
             if self._source.has_ready:
-                with suppress(RuntimeError):  # the loop has not waited for this thread
+                with suppress(RuntimeError):  # the loop was closed without waiting for this thread
                     self._loop.call_soon_threadsafe(self.progress)
             return self._inbox.get()
 
@@ -216,6 +228,9 @@ class ThreadHandlers(Handlers):
             message.ack()
 
     def _run_on_loop(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine on the event loop, and block for its result. The time limit and `finish`
+        cancel it.
+        """
         thread = threading.get_ident()
         self._awaited[thread] = awaited = asyncio.run_coroutine_threadsafe(
             _result_or_exception(work), self._loop

@@ -2,6 +2,9 @@
 
 Dropping the exception is not enough. Its frames usually refer back to it, and Python collects such cycles by
 the number of objects, whatever their size.
+
+`handlers.py` calls `free_variables` after it has logged a failure. So do `tasks/body.py` and others that
+catch the program's exceptions.
 """
 
 from __future__ import annotations
@@ -38,8 +41,9 @@ def _finished_frames(errors: Iterable[BaseException]) -> set[FrameType]:
 
 
 def _has_finished(frame: FrameType) -> bool:
-    """Clearing the frame of a suspended coroutine would close it, and it may serve other jobs. The collector
-    tracks a frame only once its call has ended.
+    """Whether a frame's call has ended. The garbage collector tracks a frame only from then on.
+
+    Clearing the frame of a suspended coroutine would close that coroutine, which may serve other jobs.
     """
     return gc.is_tracked(frame)
 

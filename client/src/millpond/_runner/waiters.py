@@ -1,4 +1,7 @@
-"""Tasks that wait for a message. Each message wakes one of them, not all."""
+"""Tasks that wait for a message. Each message wakes one of them, not all.
+
+The sources of messages use it: `_transport/worker/message_source.py`, `embedded/handling.py` and `child.py`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ class Waiters:
         try:
             await future
         except asyncio.CancelledError:
-            if future.done() and not future.cancelled():  # what it was woken for is another one's
+            # This task was woken for a message that it will not take, so pass the wake-up on.
+            if future.done() and not future.cancelled():
                 self.wake(1)
             raise
 

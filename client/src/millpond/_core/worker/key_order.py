@@ -2,6 +2,9 @@
 
 A message may start once all earlier ones with the same key are settled. Different keys do not wait for each
 other. A failed message blocks its key until it is redelivered and settled, or becomes a dead letter.
+
+This is the worker's part of rule Q7. `tier.py` keeps a `KeyOrder` for each ordered partition, and
+`prefetcher.py` tells it of outcomes.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ class _KeyQueue(Generic[T]):
         self.offsets: list[int] = []
         """The offsets of the unsettled messages, in order."""
         self.unstarted: dict[int, tuple[float, T]] = {}
-        """Messages that have not started, each with its earliest start time."""
+        """The messages that have not started, by offset, each with its earliest start time. A failed message
+        that awaits its redelivery is only in `offsets`.
+        """
         self.started_offset: int | None = None
         """The offset of the one message that has started, until it is settled or its failure is durable."""
 
@@ -33,16 +38,17 @@ class KeyOrder(Generic[T]):
 
     def __init__(self) -> None:
         self._queues: dict[Hashable, _KeyQueue[T]] = {}
+        """The queue of each key that has unsettled messages. No queue is empty."""
         self._keys: dict[int, Hashable] = {}
         """The keys of all unsettled messages, by offset."""
         self._changed: dict[Hashable, None] = {}
         """Keys whose first message may now be able to start."""
         self._delayed: list[tuple[float, int]] = []
-        """A heap of times and offsets of messages that wait for their next attempt."""
+        """A heap of (start time, offset) of messages that are first of their key, but are not due yet."""
 
     @property
     def has_successors(self) -> bool:
-        """Whether some key has several messages."""
+        """Whether some message waits behind an earlier one of its key."""
         return len(self._keys) > len(self._queues)
 
     def add(self, offset: int, key: Hashable, message: T, begin_at: float = 0.0) -> None:
@@ -105,9 +111,12 @@ class KeyOrder(Generic[T]):
             key_queue = self._queues[self._keys[offset]]
             if key_queue.started_offset == offset:
                 key_queue.started_offset = None
-            if key_queue.unstarted:  # later messages wait for it, or it was redelivered already
+            if key_queue.unstarted:
+                # Successors wait here for the failed message, or it has been redelivered already.
                 self._changed[self._keys[offset]] = None
-            else:  # another worker may get the message; if this one does, it arrives first of its key
+            else:
+                # Forget the key, since another worker may get the message. If this worker gets it, the
+                # message arrives before all others of its key.
                 self.settled(offset)
 
     def remove(self, offset: int) -> T | None:

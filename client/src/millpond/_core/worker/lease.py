@@ -1,4 +1,15 @@
-"""Leases: messages that a worker received together, and which of their outcomes are durable."""
+"""Leases: messages that a worker received together, and which of their outcomes are durable.
+
+An outcome takes this way:
+
+1. The handler sets it on the message, in any thread. `Lease.settle` notes that in the worker's `Inbox`.
+2. `Prefetcher.collect` empties the inbox on the event loop, and merges equal outcomes into ranges
+   (`Outcome`).
+3. `Tier.request` sends them. When the broker has stored them, `Tier.answered` calls `Lease.answered`.
+
+Only step 1 and the queries of `Holder` run in handlers' threads. They take no lock, so the order of
+statements in `settle` and `collect` matters. Offsets are those of the leased partition; see `Lease.shift`.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +29,9 @@ if TYPE_CHECKING:
 
 _ACK: Final = Verdict.ACK
 SLOTS_LEVEL: Final = 10
-"""The feature level from which brokers park messages."""
+"""The feature level from which brokers grant slots, and park the messages that wait for one (rule Q16)."""
 RATES_LEVEL: Final = 11
-"""The one from which they know rates by key."""
+"""The feature level from which brokers know rates by key (rule Q20)."""
 
 
 class Loop(Protocol):
@@ -37,7 +48,7 @@ class Loop(Protocol):
 
 
 class Inbox:
-    """Messages whose outcome is to be sent. Any thread may add to it."""
+    """Outcomes that handlers have given, until the event loop collects them. Any thread may add to it."""
 
     def __init__(self, loop: Loop, wake: Callable[[], None], hurry: Callable[[], None]) -> None:
         """`wake` is called after an acknowledgement, and `hurry` after any other outcome or when a caller
@@ -47,9 +58,13 @@ class Inbox:
         self.messages: deque[Message[Any, Any]] = deque()
         """Messages with an outcome other than ack."""
         self.leases: deque[Lease] = deque()
-        """Leases with newly acknowledged messages."""
+        """Leases with newly acknowledged messages. Acknowledgements are the common case, so a lease gathers
+        their offsets and is queued here only once.
+        """
         self.deferred: deque[Message[Any, Any]] = deque()
-        """Messages whose handlers have deferred their outcomes, until those are collected."""
+        """Messages whose handlers have called `defer`. Each stays until `Prefetcher.collect` sees its
+        outcome.
+        """
         self._wake = wake
         self.is_woken = False
         """Whether `wake` was called since messages were collected last."""
@@ -80,7 +95,11 @@ class Inbox:
 
 
 class Lease:
-    """The messages from `start` to `end` of a partition, under one ticket."""
+    """The messages from `start` up to `end` of a partition, which a broker has leased under one ticket.
+
+    It implements `Holder`. `Tier.leased` creates it, and drops it when all its outcomes are durable.
+    `failures`: how many earlier attempts of its messages count as failed.
+    """
 
     __slots__ = (
         "_acknowledged",
@@ -116,13 +135,17 @@ class Lease:
         self.is_last = False
         """Whether a failure of this attempt is final."""
         self.shift = 0
-        """The offset in `partition` minus the message's. A redriven dead letter has its original offset."""
+        """What to add to a message's offset to get its offset in `partition`. It is 0 except for a redriven
+        dead letter, which is leased from the dead-letter topic but shows its original offset (rule Q10).
+        """
         self.is_suspect = False
-        """Whether several workers have died with these messages."""
+        """Whether several workers have died with these messages, so that each is handled alone (rule Q6)."""
         self.message_bytes = 0
-        """About the memory that one of the messages takes."""
+        """An estimate of the memory that one of the messages takes."""
         self.fresh_until = -math.inf
-        """Until when it is certain that no handler has begun the messages under another lease."""
+        """Until this time on the loop's clock, it is certain that no handler has begun the messages under
+        another lease (rule Q15). Minus infinity if that never was certain.
+        """
         self.slot: int | None = None
         """The key of the limit for which the message has a slot."""
         self.cancelled: tuple[int, ...] = ()
@@ -133,16 +156,17 @@ class Lease:
         self.is_in_inbox = False
         """Whether the lease is in `Inbox.leases`."""
         self._acknowledged: list[int] = []
-        """Acknowledged offsets, until they are collected."""
+        """The messages' own offsets (without `shift`) that were acknowledged since the last `collect`."""
         self._durable = OffsetSet()
+        """The offsets whose outcomes the broker has answered, including those in `_lost`."""
         self._lost: OffsetSet | None = None
         """Offsets whose outcomes arrived after the lease had ended."""
         self._waiting: dict[int, Any] | None = None
-        """Futures by offset."""
+        """The futures of callers that await an outcome, by offset. None until there is such a caller."""
 
     @property
     def held(self) -> list[Range]:
-        """Ranges without a durable outcome."""
+        """The ranges without a durable outcome. The worker names them when it subscribes again (rule Q2)."""
         return list(self._durable.missing(self.start, self.end))
 
     @property
@@ -170,6 +194,7 @@ class Lease:
 
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
         """Whether the broker has reported the message as cancelled."""
+        # `message[2]` is the offset, by index for speed.
         return message[2] + self.shift in self.cancelled
 
     def defer(self, message: Message[Any, Any]) -> None:
@@ -181,21 +206,23 @@ class Lease:
         """Queue a message's outcome to be sent to the broker. May be called in any thread."""
         # Store the outcome before signalling, so that a concurrent `collect` cannot miss it.
         if message.outcome is _ACK:
-            self._acknowledged.append(message[2])
+            self._acknowledged.append(message[2])  # the offset, by index for speed
             if self.is_in_inbox:
                 return
             self.is_in_inbox = True
             self._inbox.leases.append(self)
             if self.slot is None:
                 self._inbox.wake()
-            else:  # a message of the same key may wait for it
+            else:  # another message may be waiting for this one's slot
                 self._inbox.hurry()
         else:
             self._inbox.messages.append(message)
             self._inbox.hurry()
 
     def collect(self) -> list[int]:
-        """Take the offsets that were acknowledged since the last time. Threads may add to them meanwhile."""
+        """Remove and return the offsets that were acknowledged since the last call, with `shift` added."""
+        # Threads may acknowledge meanwhile. The flag is cleared first, so that an offset which the copy
+        # misses queues the lease again. For the same reason, only the copied offsets are removed.
         self.is_in_inbox = False
         offsets = self._acknowledged[:]
         del self._acknowledged[: len(offsets)]
@@ -215,7 +242,7 @@ class Lease:
         waiting = None
         if self._waiting is not None:
             waiting = self._waiting.get(offset)
-        if waiting is None or waiting.cancelled():  # cancelled with the task that awaited it
+        if waiting is None or waiting.cancelled():  # a future is cancelled with the task that awaits it
             waiting = self._inbox.loop.new_future()
             if self._lost is not None and offset in self._lost:
                 waiting.set_exception(LeaseLost(id=message.id))
@@ -262,7 +289,10 @@ class Lease:
 
 
 class Outcome(NamedTuple):
-    """One verdict for consecutive messages of a lease."""
+    """One verdict for the consecutive messages from `start` up to `end` of a lease.
+
+    The other fields are those of `Message`, and are equal for all these messages.
+    """
 
     lease: Lease
     start: int

@@ -1,4 +1,9 @@
-"""A message of a work queue, as a handler gets it."""
+"""A message of a work queue, as a handler gets it.
+
+A `Message` is a record with a lease behind it. Its first outcome counts, and later calls of `ack`, `nack`,
+`reject` or `release` change nothing. The lease is a `Holder`, so that one class serves a cluster's worker
+(`lease.py`), the embedded queue, and the processes of a pool (`_runner/child.py`).
+"""
 
 from __future__ import annotations
 
@@ -41,18 +46,22 @@ _ACK: Final = Verdict.ACK
 
 DELAY_SECONDS_MAX: Final = 100 * 365 * 86_400
 SLOTS_MAX: Final = 1_000_000
+"""The greatest limit by key. `take_token` without a limit asks for this many slots."""
 ANY_KEY: Final = -1
+"""What `Holder.slot_key` returns if the message has a slot for whichever key it asks for."""
 REASON_CHARACTERS_MAX: Final = 1000
 """Brokers store no more of a reason than this."""
 
 
 class Limit(NamedTuple):
-    """At most `slots` messages of a group are in work for the key with this hash."""
+    """A limit by key (rule Q16): at most `slots` messages of a group are in work for the key whose hash is
+    `key`.
+    """
 
     key: int
     slots: int
     rate: float = 0.0
-    """How many may begin each second; 0: any number."""
+    """How many messages of the key may begin each second (rule Q20); 0: any number."""
 
 
 class Holder(Protocol):
@@ -149,12 +158,13 @@ class Message(Record[K, V], Generic[K, V]):
     """The delay passed to `nack` or `release`."""
     reason: str = ""
     """The reason passed to `nack` or `reject`."""
-    bad: MillpondError | None = None
+    bad: MillpondError | None = None  # what `error` returns
     expires_at: float | None = None
     """When the message expires, on the clock of the event loop."""
     is_deferred = False
     """Whether `defer` was called."""
-    is_in_work = False  # although it is deferred, so that the death of its worker counts against it
+    # Set if a deferred message's work still runs, so that the death of its worker counts against it.
+    is_in_work = False
     is_unstarted = False
     """Whether the message was released before a handler had begun it."""
     limit: Limit | None = None
@@ -225,6 +235,7 @@ class Message(Record[K, V], Generic[K, V]):
         return self._take(Limit(hashed, slots, float(rate)))
 
     def _take(self, wanted: Limit) -> bool:
+        """Return True if the lease came with the wanted slot. Otherwise have the broker park the message."""
         if self.granted is not None and self.granted.rate != wanted.rate:
             raise InvalidRequest(reason="a message can ask only once: use take_token(rate, key, limit=...)")
         leased_slot = self.lease.slot_key(wanted.rate > 0)
@@ -251,7 +262,9 @@ class Message(Record[K, V], Generic[K, V]):
         """Mark the message as done, so that it is never delivered again. Takes effect at once; await the
         result to know that it is durable.
         """
-        if self.outcome is None:  # no call between test and assignment, so no thread switch either
+        # Python switches threads only at calls and loops, so no other thread can settle the message between
+        # this test and the assignment.
+        if self.outcome is None:
             self.outcome = _ACK
             self.lease.settle(self)
         return Settlement(self)
@@ -308,7 +321,7 @@ class Message(Record[K, V], Generic[K, V]):
                 self.ack()
         elif isinstance(error, Exception):
             self.nack(reason=reason_of(error))
-        else:  # cancelled, or the program ends
+        else:  # the task is cancelled or the program ends, which is no failure of the message
             self.release()
 
     async def __aenter__(self) -> Self:
@@ -350,6 +363,7 @@ def checked_reason(reason: str | BaseException | None) -> str:
 
 
 def _limit_of(slots: int, key: str | bytes) -> Limit:
+    """Check the arguments of `take_slot`, and hash the key. Raises TypeError and ValueError."""
     if type(slots) is not int or not 1 <= slots <= SLOTS_MAX:
         raise ValueError(f"limit must be a whole number from 1 to {SLOTS_MAX}, not {slots!r}")
     if not isinstance(key, str | bytes):

@@ -1,7 +1,13 @@
 """A worker's buffers: messages to be handled, by priority, and outcomes to be sent.
 
-`Prefetcher` decides how many messages to ask for and which one is next. `Tier` has the streams on which they
-arrive. Times are seconds of the caller's clock.
+`Prefetcher` decides how many messages to ask for, and which one is next. It has a `Tier` for each priority,
+with the streams on which the messages arrive.
+
+A prefetched message is leased, so no other worker can have it. The worker therefore asks only for what its
+handlers can start within AHEAD_SECONDS at their recent pace, and releases messages if the handlers slow down.
+
+`_transport/worker/message_source.py` takes messages from it, and `_transport/worker/streams.py` sends its
+requests and passes on the answers. Both do so on the event loop. Times are seconds of that loop's clock.
 """
 
 from __future__ import annotations
@@ -20,7 +26,10 @@ from millpond.wire.ranges import ranges_of
 from millpond.wire.turns import STARVATION_SECONDS
 
 AHEAD_SECONDS: Final = 0.2
-"""Messages that cannot start within this time are released, so that other workers get them."""
+"""The worker prefetches what its handlers can start within this time. Messages that have waited longer are
+released, so that other workers get them, unless SOON_SECONDS applies. The pace is measured over this time
+too.
+"""
 SOON_SECONDS: Final = 5.0
 """Messages that handlers will start within this time, at their current pace, are kept. Released messages must
 be leased again one by one, so a brief stall must not release thousands. The pace of handlers that hang falls
@@ -31,13 +40,17 @@ HOLD_SECONDS: Final = 30.0
 AHEAD_MAX: Final = 20_000
 """The most messages that are prefetched."""
 FAIR_AHEAD_MAX: Final = 32
-"""The same with fair turns, since a new key's first message waits behind all of them."""
+"""The most that are prefetched with fair turns (rule Q19). A new key's first message waits behind
+them all.
+"""
 READY_BYTES_MAX: Final = 8 << 20
-"""With this many bytes of messages that may start, only tiers that have none ask for more. Those that wait
-behind their key do not count, since other keys and the awaited retry must still come. Brokers bound them.
+"""Once the ready messages of all tiers take this many bytes, only tiers without any ask for more.
+
+Messages that wait behind their key do not count, because the messages of other keys, and the retry that they
+wait for, must still arrive. Brokers bound those (rule Q18).
 """
 CREDIT_BYTES: Final = 12 << 20
-"""What all streams together may bring with one grant each. A stream gets at most `READY_BYTES_MAX`."""
+"""The credit in bytes of all streams together, in equal parts. One stream gets at most READY_BYTES_MAX."""
 BYTES_LEVEL: Final = 11
 """The feature level from which all brokers keep to a credit in bytes."""
 
@@ -71,39 +84,51 @@ class Prefetcher:
         self.looks_ahead = True
         """Whether messages are wanted before a handler is free for them."""
         self.asked = 0
-        """The number of messages that the program waits for, which may exceed `concurrency`."""
+        """How many messages the waiting calls of `poll` want in all, which may exceed `concurrency`."""
         self.waiting = 0
         """How many handlers or loops wait for a message."""
         self._is_suspended = False
-        """Whether messages were released since the program last waited for one. Prefetching stops then."""
+        """Whether prefetched messages were released since the program last waited for a message. No more are
+        asked for until it waits again, or they would only be released again.
+        """
         self._taken_outside_ready = 0
-        """The number of messages taken that no `Tier.taken` counts."""
+        """How many messages were taken that no `Tier.taken` counts: suspects, and messages that were released
+        while they waited behind their key.
+        """
         self._settled = 0
+        """How many outcomes were collected so far."""
         self.outcomes: Counter[str] = Counter()
         """The number of messages with each verdict."""
         self._pace = 0.0
         """The recent rate of messages taken, per second."""
         self._pace_baseline = 0
+        """`_taken` when the pace was last measured, plus the ready messages that were released since."""
         self._pace_updated_at = 0.0
         self._only_tier: Tier | None = None
-        """If not None, no other tier has messages."""
+        """If not None, no other tier has ready messages, so `take` need not choose."""
         self.has_suspects = False
         """Whether there may be messages that several workers have died with."""
         self._running_suspect: Message[Any, Any] | None = None
-        """The suspected message that was taken last. Nothing else begins before it has an outcome."""
+        """The suspect that was taken last. No other message starts before it has an outcome."""
         self._held_since: float | None = None
-        """Since when other messages are held back because a suspected message is next."""
+        """Since when the next suspect has waited for running handlers to finish. Nothing starts meanwhile."""
         self._tier_to_ask: Tier | None = None
-        """The tier with a backlog that is asked next, when handlers are too slow to ask for all tiers."""
+        """The tier with a backlog that gets the next credit, while handlers are too slow to
+        prefetch for all.
+        """
         self._overdue_tier: Tier | None = None
         """The tier that is next whatever its weight; see STARVATION_SECONDS."""
         self._overdue_after_served = 0
-        """How many messages must have reached handlers before a tier can be overdue again."""
+        """How many messages must have reached handlers before another tier can be overdue."""
 
     # --- what handlers do -----------------------------------------------------------------------------
 
     def take(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
-        """Return a handler's next message, or None. `clock` is called only if the message can expire."""
+        """Return a handler's next message, or None. Messages past their time to live are expired and skipped.
+
+        This runs for every message. `clock` is called only if the message can expire, or if there are
+        suspects.
+        """
         if self.has_suspects:
             return self._take_with_suspects(clock)
         while True:
@@ -118,7 +143,7 @@ class Prefetcher:
             message = ready.made.popleft()  # as `Ready.popleft`, without its call for each message
             ready.count -= 1
             tier.taken += 1
-            if tier is self._tier_to_ask:
+            if tier is self._tier_to_ask:  # it has had its turn
                 self._tier_to_ask = self._overdue_tier = None
             if not ready.may_expire or message.expires_at is None:
                 return message
@@ -128,7 +153,7 @@ class Prefetcher:
 
     def _take_with_suspects(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
         """Take a message while there are suspects. A suspect is handled alone, so that no other message is
-        affected if it kills this worker too.
+        affected if it kills this worker too (rule Q6).
         """
         if self._running_suspect is not None and self._running_suspect.outcome is None:
             return None
@@ -157,6 +182,7 @@ class Prefetcher:
             return self._only_tier
         if self._overdue_tier in tiers:
             return self._overdue_tier
+        # Each tier earns its weight, and the richest pays the sum of all. That spreads the turns evenly.
         for tier in tiers:
             tier.turn += tier.weight
         best = max(tiers, key=lambda tier: tier.turn)
@@ -172,6 +198,7 @@ class Prefetcher:
         if self.is_paused:  # the messages were in flight; other workers must not wait for them
             self._release_all(stream.tier)
             return
+        # An older broker may send its whole credit, however large the messages are. Cancel the rest.
         may_overflow = stream.credit and self._may_ignore_byte_credit
         if may_overflow and stream.tier.ready.size_bytes() > READY_BYTES_MAX:
             stream.tier.revoke()
@@ -179,12 +206,17 @@ class Prefetcher:
 
     @property
     def _may_ignore_byte_credit(self) -> bool:
-        """Whether brokers may ignore the credit in bytes."""
+        """Whether some brokers may be too old for a credit in bytes, so that the worker bounds
+        memory itself.
+        """
         return self.inbox.feature_level() < BYTES_LEVEL
 
     @property
     def ahead_max(self) -> int:
-        """How many messages may be taken before handlers are free for them."""
+        """How many messages a runner may take before its handlers are free for them.
+
+        Taken messages no longer count as ready, so this bounds their memory, or with fair turns their number.
+        """
         tiers = [tier for tier in self.tiers if tier.ready.count]
         if any(tier.is_fair for tier in tiers):
             return FAIR_AHEAD_MAX // 4
@@ -220,6 +252,9 @@ class Prefetcher:
     def give_back(self, now: float, *, all_of_them: bool = False) -> None:
         """Release messages that have waited too long for a handler. Keep those that handlers will start soon
         at their current pace, since other workers would get them no earlier.
+
+        With an order, no message is released for being late. `all_of_them`: release every message that has
+        not started.
         """
         self._update_pace(now)
         starting_soon = self._pace * SOON_SECONDS
@@ -242,6 +277,9 @@ class Prefetcher:
         tier.ready.popleft().put_back()
 
     def _release_all(self, tier: Tier) -> None:
+        """Release all messages of a tier that have not started: ready ones, suspects, and those
+        behind a key.
+        """
         while tier.ready.count:
             self._release_next(tier)
         while tier.suspects:
@@ -257,15 +295,22 @@ class Prefetcher:
     # --- outcomes -------------------------------------------------------------------------------------
 
     def collect(self, now: float) -> None:
-        """Collect the outcomes that handlers gave. Consecutive equal outcomes of a lease are merged."""
+        """Move the outcomes that handlers gave from the inbox to their partitions, from where they are sent.
+
+        Equal outcomes of consecutive messages of a lease are merged.
+        """
+        # Threads may add to the inbox meanwhile. The flags are cleared first, so that they signal again, and
+        # each loop takes only what was there when it began.
         self.inbox.is_woken = self.inbox.is_hurried = False
         for _ in range(len(self.inbox.leases)):
             self._collect_acknowledged(self.inbox.leases.popleft())
+        # Keep only the deferred messages that still have no outcome.
         deferred = self.inbox.deferred
         for _ in range(len(deferred)):
             message = deferred.popleft()
             if message.outcome is None:
                 deferred.append(message)
+        # Group the other outcomes. A key has the fields of an `Outcome`, without `start` and `end`.
         messages = self.inbox.messages
         offsets_by_outcome: dict[tuple[Any, ...], list[int]] = {}
         previous_key: tuple[Any, ...] | None = None
@@ -278,6 +323,7 @@ class Prefetcher:
             if key != previous_key:
                 previous_key = key
                 offsets = offsets_by_outcome.setdefault(key, [])
+            # `message[2]` is the offset, by index for speed.
             offsets.append(message[2] + lease_of(message).shift)
             self._settled += 1
             if verdict is not None:
@@ -287,6 +333,7 @@ class Prefetcher:
             lease.partition.outcomes += [
                 Outcome(lease, start, end, verdict, *details) for start, end in ranges_of(equal_offsets)
             ]
+            # A message that will be redelivered goes on blocking its key; see `Tier.answered`.
             if lease.partition.order is not None and verdict not in (Verdict.NACK, Verdict.RELEASE):
                 for offset in equal_offsets:
                     lease.partition.order.settled(offset)
@@ -294,6 +341,9 @@ class Prefetcher:
             self.begin(now)
 
     def _collect_acknowledged(self, lease: Lease) -> None:
+        """Add a lease's new acknowledgements to its partition's outcomes, extending the last one if
+        possible.
+        """
         partition = lease.partition
         offsets = lease.collect()
         count = len(offsets)
@@ -345,7 +395,7 @@ class Prefetcher:
     # --- what is asked for ----------------------------------------------------------------------------
 
     def request(self, stream: Stream, now: float) -> Request:
-        """Return the next request of a stream."""
+        """Return the next request of a stream: its subscriptions, the outcomes so far, and new credit."""
         self.collect(now)
         tier = stream.tier
         room = self._prefetch_capacity(stream.tier, now)
@@ -358,6 +408,7 @@ class Prefetcher:
         if ready_bytes >= READY_BYTES_MAX and tier.ready.count:
             room = 0
         elif room * tier.message_bytes > credit_bytes and self._may_ignore_byte_credit:
+            # Convert the credit in bytes to messages, by the size of the latest ones.
             room = max(1, credit_bytes // tier.message_bytes)
         return tier.request(stream, room, credit_bytes, now)
 
@@ -413,9 +464,11 @@ class Prefetcher:
         return room
 
     def _update_pace(self, now: float) -> None:
+        """Measure how fast messages are taken, at most once in AHEAD_SECONDS."""
         if now - self._pace_updated_at >= AHEAD_SECONDS:
             pace = (self._taken - self._pace_baseline) / (now - self._pace_updated_at)
-            self._pace = max(pace, self._pace / 2)  # a process may be without processor time for a moment
+            # The pace falls by half at most, since a process may be without processor time for a moment.
+            self._pace = max(pace, self._pace / 2)
             self._pace_baseline = self._taken
             self._pace_updated_at = now
             self._find_overdue_tier(now)
@@ -461,7 +514,10 @@ class Prefetcher:
 
     @property
     def is_hungry(self) -> bool:
-        """Whether handlers wait, so that other brokers are to be asked soon."""
+        """Whether handlers are free while a tier has a backlog but no ready message.
+
+        The tier's streams then check again after HUNGRY_SECONDS, when another broker may be asked.
+        """
         has_room = self.asked > 0 or self.working < self.concurrency
         if self.is_paused or self._is_suspended:
             return False

@@ -1,6 +1,8 @@
 """The queue of messages that may start. `Message` objects are created a few at a time, as they are needed.
 
 Thousands of waiting objects would keep Python's garbage collector busy.
+
+Each `Tier` (`tier.py`) fills a `Ready`, and `prefetcher.py` takes from it.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ class Now(NamedTuple):
 
 
 class Part(NamedTuple):
-    """Records of a batch, from index `first` up to `last`, which arrived at `now`."""
+    """The records of a batch from index `first` up to `last` (exclusive), which arrived at `now`."""
 
     batch: RecordBatch[Any, Any]
     first: int
@@ -61,7 +63,10 @@ class Ready:
         self.count = 0
         """The number of messages in `made` and `_parts`."""
         self._sizes: deque[tuple[int, int]] = deque()
-        """How many messages were added, and the bytes of each. `size_bytes` removes those that have left."""
+        """A (number of messages, bytes of each) for each addition, oldest first. Taking a message does not
+        update this, to keep that cheap. `size_bytes` catches up.
+        """
+        # The messages and the bytes that `_sizes` adds up to.
         self._sized_count = self._sized_bytes = 0
 
     def _count_in(self, count: int, lease: Lease) -> None:
@@ -100,7 +105,7 @@ class Ready:
         self._count_in(1, lease_of(message))
 
     def fill(self) -> None:
-        """Create the next messages. There must be some."""
+        """Create the next messages from the first part. There must be a part."""
         part = self._parts.popleft()
         if part.last - part.first > MESSAGES_PER_FILL:
             self._parts.appendleft(part._replace(first=part.first + MESSAGES_PER_FILL))
@@ -146,7 +151,11 @@ def lease_of(message: Message[Any, Any]) -> Lease:
 def _create_messages(
     batch: RecordBatch[Any, Any], first: int, last: int, lease: Lease, now: Now
 ) -> list[Message[Any, Any]]:
-    """Some records of a batch as messages. They are created in C, like records."""
+    """Return the records of a batch from index `first` up to `last` as messages.
+
+    `zip` and `map` build the tuples in C, without a call of Python code for each, as for a consumer's
+    records.
+    """
     part = batch
     if last - first != len(batch.offsets):
         part = batch.slice(first, last)

@@ -1,7 +1,16 @@
 """One priority of a worker's topics: its streams to brokers, and the messages received on them.
 
-There is a stream to each broker that leads partitions. After a stream breaks, the tier lists its leases on
-the next one and resends unanswered outcomes, so that no message is handled twice.
+There is a stream to each broker that leads partitions. On it, the tier subscribes to those partitions, grants
+*credit* (the number of messages that the broker may send), receives leases, and sends outcomes.
+
+- A partition is subscribed on at most one stream, where a *handle* identifies it.
+- A lease stays in `Partition.leases` until all its outcomes are durable, or its topic is deleted.
+- An outcome waits in `Partition.outcomes`, and then in `Stream.sent` until the broker answers it.
+
+After a stream breaks, the tier lists its leases on the next one and resends unanswered outcomes, so that no
+message is handled twice (rules Q2 and Q3).
+
+`prefetcher.py` owns the tiers. `_transport/worker/streams.py` runs their streams.
 """
 
 from __future__ import annotations
@@ -36,36 +45,45 @@ its pings.
 SILENT_SECONDS: Final = 8.0
 """A stream is given up after this time without an answer from its broker."""
 OVERRUN_SECONDS: Final = 40.0
-"""The time for a stream's first answer, if the stream before it got none. If thousands of workers kept
-starting over, a busy broker would only ever reach streams that were given up.
+"""The time for a stream's first answer, if the previous stream to that broker got none at all.
+
+The broker may be overrun. If thousands of workers kept starting over, it would only ever get to streams that
+were given up already.
 """
 HUNGRY_SECONDS: Final = 0.02
-"""After this time without a message, all brokers are asked for messages."""
+"""A broker that has credit and sends nothing for this long is assumed to have no messages, so others are
+asked.
+"""
 REFILL: Final = 0.25
 """The smallest grant of credit, as a fraction of the window, since many small leases are expensive."""
 LARGE_ROOM: Final = 1_000
 """With room for this many messages, all brokers are asked at once, each for its share."""
 FAIR_LARGE_ROOM: Final = 12
-"""The same with fair turns, where the keys of one broker must not wait for a whole credit of another."""
+"""LARGE_ROOM with fair turns, where the keys at one broker must not wait for a whole credit of another."""
 CREDIT_MAX: Final = 10_000
 """The most credit on one stream. A broker ignores more, and the worker would wait for it in vain."""
 RETRY_SECONDS: Final = 0.1
-"""The pause before a partition is subscribed again after a refusal or a broken stream."""
+"""The shortest pause before a partition is subscribed again after a refusal or a broken stream."""
 RETRY_SECONDS_MAX: Final = 3.0
+"""The longest such pause. It grows to half the time for which the leader has been failing, so that thousands
+of workers do not overrun a broker that starts. Jitter adds up to as much again.
+"""
 HOLDER_RETRY_SECONDS_MAX: Final = 0.25
-"""The pause grows to half the time for which one leader has been failing, up to these, so that thousands of
-workers do not overrun a broker that starts. One that holds messages has to reclaim them in time (rule Q2).
-Jitter adds up to as much again.
+"""The longest pause while the worker holds messages of the partition, which it must reclaim in time (rule
+Q2).
 """
 STABLE_SECONDS: Final = 2.0
-"""A subscription ends a series of failures if it lasts this long at a broker that has
-answered. Under overload, attempts take long too.
+"""A subscription ends a series of failures if it lasts this long and the broker has answered. Lasting alone
+is not enough, because attempts at an overloaded broker take long too.
 """
 HELD_SECONDS: Final = 4.0
 """A lease lasts at least this long after it has arrived: a broken stream leaves five seconds (rule Q2)."""
 HELD_AFTER_PING_SECONDS: Final = 9.0
-"""The same after an answered ping was sent: silence and fail-overs take ten seconds (rules Q2 and Q3). This
-covers leases that arrive late, because the process stood still.
+"""A lease also lasts at least this long after the sending of a ping that the broker has answered: silence and
+fail-overs take ten seconds (rules Q2 and Q3).
+
+A lease counts as fresh only within both bounds. This one covers leases that arrive late, because the process
+stood still.
 """
 
 SUSPECT_DEATHS: Final = 2
@@ -74,6 +92,7 @@ SUSPECT_DEATHS: Final = 2
 ORDERS: Final = ("none", "key", "strict")
 
 RAW: Final = Reading(deliver_bad=True)
+"""Decodes without the program's deserializers, for `Partition.keys`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -87,15 +106,18 @@ class Partition:
     is_redriven: bool = False
     """Whether to take only dead letters that were redriven."""
     leader_epoch: int | None = None
-    """As known when it was last subscribed to."""
+    """The partition's leader epoch when it was last subscribed to. A new epoch ends the pause for retries."""
     has_letters: bool = False
     """Whether the partition belongs to a dead-letter topic."""
     broker: int | None = None
     """The broker of the current subscription; None if there is none."""
     handle: int = 0
+    """The number that identifies the current subscription on its stream."""
     retry_at: float = 0.0
+    """No new subscription is tried before this time, unless the leader epoch changes."""
     subscribed_at: float = 0.0
     failing_since: float | None = None
+    """When the current series of failed subscriptions began; None if there is none."""
     leases: dict[int, Lease] = field(default_factory=dict)
     """Leases by ticket, until all their outcomes are durable."""
     outcomes: list[Outcome] = field(default_factory=list)
@@ -103,13 +125,15 @@ class Partition:
     is_awaited: bool = False
     """Whether to tell the broker that a caller is waiting for an outcome."""
     batches: list[RecordBatch[Any, Any]] = field(default_factory=list)
-    """The most recently received batches, in order."""
+    """The most recently received batches, in order. A lease that brings no batches refers to these."""
     message_bytes: int = 0
     """The mean memory of a record in `batches`."""
     is_fair: bool = False
+    """Whether the queue's keys take turns (rule Q19)."""
     keys: dict[int, bytes | None] = field(default_factory=dict)
     """The raw keys of `batches` by offset, for order by key: deserialized keys may not be hashable."""
     order: KeyOrder[Message[Any, Any]] | None = None
+    """Holds messages back behind their keys. None if `order_name` is "none"."""
     order_name: str = "none"
     earlier: Sequence[Lease] = ()
     """Leases from before the order changed. No message starts in the new order until they are settled."""
@@ -135,18 +159,22 @@ class WorkStart(NamedTuple):
 
 
 class Request(NamedTuple):
-    """One message to a broker; false if there is nothing to send. Outcomes have numbers and handles."""
+    """One message to a broker. It is false if there is nothing to send."""
 
     start: Sequence[WorkStart] = ()
     credit: int = 0
     outcomes: Sequence[tuple[int, int, Outcome]] = ()
+    """Each is (the number that the answer will name, the partition's handle, the outcome)."""
     ping: int = 0
+    """The number that the broker's answer will name; 0: no ping."""
     revoke: bool = False
     """Whether to cancel the broker's remaining credit."""
     is_awaited: bool = False
     """Whether a caller is waiting for an outcome in this or an earlier request to become durable."""
     credit_bytes: int = 0
-    """With `credit`: the decoded bytes after which all credit ends."""
+    """With `credit`: how many decoded bytes the broker may send. After that, it returns the rest of the
+    credit.
+    """
 
     def __bool__(self) -> bool:
         return any(self)
@@ -161,6 +189,7 @@ class Leased(NamedTuple):
     end: int
     failures: int
     batches: bytes
+    """The stored batches with these messages. Empty if they are in `Partition.batches` already."""
     wait_s: float = 0.0
     """How long the messages must wait before they start."""
     deaths: int = 0
@@ -178,6 +207,7 @@ class Leased(NamedTuple):
     is_spent: bool = False
     """Whether no later lease needs the partition's latest batches."""
     is_fair: bool = False
+    """Whether the queue's keys take turns (rule Q19)."""
 
 
 class Settled(NamedTuple):
@@ -197,6 +227,7 @@ class Stream:
     tier: Tier
     broker: int
     heard_at: float
+    """When the broker last showed a sign of life; at first, when the stream began."""
     partitions: dict[int, Partition] = field(default_factory=dict)
     """The subscribed partitions, by handle."""
     sent: dict[int, tuple[Partition, Outcome]] = field(default_factory=dict)
@@ -206,6 +237,7 @@ class Stream:
     is_revoked: bool = False
     """Whether the next request must cancel the broker's credit."""
     start: list[Partition] = field(default_factory=list)
+    """The partitions that the next request subscribes to."""
     asked_at: float = 0.0
     """When the broker was last given credit while it had none."""
     pinged_at: float = 0.0
@@ -214,7 +246,7 @@ class Stream:
     is_answered: bool = False
     """Whether the broker has sent anything."""
     confirmed_at: float = field(init=False)
-    """When the latest ping was sent that the broker has answered; before that, when the stream began."""
+    """When the latest answered ping was sent; before the first answer, when the stream began."""
 
     def __post_init__(self) -> None:
         self.confirmed_at = self.heard_at
@@ -233,7 +265,9 @@ class Stream:
         )
 
     def is_deserted(self, view: ClusterView) -> bool:
-        """Whether the cluster has given the broker up, and another one leads in its place."""
+        """Whether the broker is fenced or gone, and another one leads a partition of this stream
+        (rule N4).
+        """
         broker = view.brokers.get(self.broker)
         if broker is not None and broker.state != "fenced":
             return False
@@ -265,18 +299,21 @@ class Tier:
         self.turn = self.ask_turn = 0.0
         """Weighted round-robin counters, for taking and for asking. The tier with the highest is next."""
         self.has_backlog = False
-        """Whether brokers probably have more messages than credit."""
+        """Whether brokers probably have more messages: the latest lease has used up its stream's credit."""
         self.ready: Final = Ready()
         """Messages that may start."""
         self.suspects: deque[Message[Any, Any]] = deque()
         """Messages that may start, but with which several workers have died."""
         self.streams: dict[int, Stream] = {}
+        """The streams by broker id."""
         self.partitions: dict[tuple[bytes, int], Partition] = {}
+        """The partitions by topic id and number."""
         self.overrun: set[int] = set()
-        """The brokers that have left a stream without any answer, and have answered none since."""
+        """The brokers whose latest stream timed out without any answer; see OVERRUN_SECONDS."""
         self.asked: Stream | None = None
         """The stream that was last given credit while it had none."""
         self.hungry_since = 0.0
+        """Since when free handlers have waited for this tier although its brokers have credit."""
         self._reading = reading
         self._inbox = inbox
         self._order = order
@@ -285,19 +322,23 @@ class Tier:
         self.is_fair = False
         """Whether some partition takes fair turns."""
         self.message_bytes = 0
-        """About the memory of each message that came last."""
+        """The mean memory of a record in the batches that came last."""
         self.released = 0
         """How many of `taken` were released, and reached no handler."""
         self.served = 0
+        """How many messages had reached handlers at `served_at`."""
         self.served_at = 0.0
-        """When the tier last had a turn or no messages, and how many had reached handlers by then."""
+        """When the tier was last seen to have had a turn, or to have no messages."""
         self._is_keyless_free = not keyless_order
+        """Whether, with order by key, messages without a key do not wait for each other."""
         self._arrivals: deque[tuple[float, int]] = deque()
-        """(time, total number of messages received by then), for each arrival."""
+        """For each arrival, oldest first: its time, and the value of `_arrived` after it."""
         self.taken = 0
         """The number of messages taken from `ready`."""
         self._arrived = 0
+        """How many messages had entered `ready` by the latest arrival. `taken` counts the same messages."""
         self._last_number = 0
+        """The latest number of a handle, an outcome or a ping. They share one sequence."""
 
     # --- streams --------------------------------------------------------------------------------------
 
@@ -308,8 +349,10 @@ class Tier:
         now: float,
         begin: Mapping[tuple[bytes, int], int] | None = None,
     ) -> list[Stream]:
-        """Subscribe to partitions at their leaders, and return the new streams to open. `topics` maps each
-        name to whether only redriven dead letters are wanted.
+        """Subscribe to partitions at their leaders, and return the new streams to open.
+
+        `topics` maps each name to whether only redriven dead letters are wanted. Partitions of other topics
+        are dropped. `begin`: where a new group begins, by topic id and partition.
         """
         wanted = {}
         for name in topics:
@@ -332,6 +375,7 @@ class Tier:
             if partition.broker is not None or leader is None:
                 continue
             epoch = view.topics[key.topic].partitions[key.partition].leader_epoch
+            # A new leader is tried at once: the pause was for the failures of the previous one.
             if epoch != partition.leader_epoch:
                 partition.failing_since = None
             elif now < partition.retry_at:
@@ -390,6 +434,9 @@ class Tier:
             self._detach(stream, partition, now, jitter)
 
     def _detach(self, stream: Stream, partition: Partition, now: float, jitter: float) -> None:
+        """End a partition's subscription: set the pause before the next one, and queue its unanswered
+        outcomes again. `jitter` is from 0 to 1.
+        """
         was_stable = stream.is_answered and now - partition.subscribed_at >= STABLE_SECONDS
         if partition.failing_since is None or was_stable:
             partition.failing_since = now
@@ -404,10 +451,12 @@ class Tier:
                 partition.outcomes.append(outcome)
                 partition.is_awaited = True  # a caller may be waiting, and the outcome is late already
         if partition.order is not None:
-            for message in partition.order.reset():  # the broker redelivers what is not reclaimed
+            # Messages that wait behind their key are not reclaimed, so the broker redelivers them.
+            for message in partition.order.reset():
                 self._abandon_message(message)
 
     def _abandon_message(self, message: Message[Any, Any]) -> None:
+        """Drop a message from its lease as lost, so that the next subscription does not name it."""
         lease = lease_of(message)
         offset = message.offset + lease.shift
         lease.answered(offset, offset + 1, [(offset, offset + 1)])
@@ -508,12 +557,13 @@ class Tier:
             may_still_deliver = asked.credit and now - asked.asked_at < HUNGRY_SECONDS
             if may_still_deliver:
                 return False
+        # Of the brokers without credit, the one that was asked longest ago is next.
         return all(other.credit or other.asked_at >= stream.asked_at for other in self.streams.values())
 
     # --- what is received -----------------------------------------------------------------------------
 
     def leased(self, stream: Stream, leased: Leased, now: Now) -> None:
-        """Handle a lease from a broker."""
+        """Handle a lease from a broker: queue its messages as ready, as suspects, or behind their keys."""
         partition = stream.partitions.get(leased.handle)
         # Messages may have been in flight when the credit was revoked.
         stream.credit = max(0, stream.credit - (leased.end - leased.start))
@@ -537,6 +587,8 @@ class Tier:
         self.has_backlog = stream.credit <= 0
         record_count = 0
         batches = partition.batches
+        # From the last batch that begins at or before `start` (or else the first), to the last that begins
+        # before `end`.
         first_batch = bisect_right(batches, start, 1, key=_first_offset) - 1
         end_batch = bisect_left(batches, end, key=_first_offset)
         for batch in batches[first_batch:end_batch]:
@@ -576,7 +628,7 @@ class Tier:
             partition.order.add(offset, key, message, begin_at)
 
     def _adopt_queue_settings(self, partition: Partition, leased: Leased) -> str:
-        """Adopt the order and the turns that a lease names, and return the order."""
+        """Adopt the order and the fairness that a lease names, and return the partition's order."""
         order = self._order if leased.order == "none" else leased.order
         if order != partition.order_name:
             # A broker ends the subscription when the setting changes, so no message is still queued in the
@@ -586,7 +638,8 @@ class Tier:
             partition.earlier = list(partition.leases.values())
             self.is_ordered = any(other.order is not None for other in self.partitions.values())
         if leased.is_fair != partition.is_fair:
-            for other in self.partitions.values():  # idle ones would never hear of a change
+            # Set it for the whole topic, since an idle partition gets no lease that would tell it.
+            for other in self.partitions.values():
                 if other.topic_id == partition.topic_id:
                     other.is_fair = leased.is_fair
             self.is_fair = any(other.is_fair for other in self.partitions.values())
@@ -613,9 +666,8 @@ class Tier:
         """Record the arrival time of the messages that have just become ready."""
         arrived_before = self._arrived
         self._arrived = self.taken + self.ready.count
-        if (
-            self._arrived > arrived_before and not self.is_ordered
-        ):  # with an order, none is released for being late
+        # With an order, no message is released for being late, so the time is of no use.
+        if self._arrived > arrived_before and not self.is_ordered:
             self._arrivals.append((now, self._arrived))
 
     def waits_since(self, now: float) -> float:
@@ -628,6 +680,7 @@ class Tier:
         return now
 
     def _decode_batches(self, partition: Partition, data: bytes, order: str) -> list[RecordBatch[Any, Any]]:
+        """Decode the batches of a lease. Also sets `partition.keys`, and the size of a message."""
         reading = self._reading
         partition.keys = {}
         batches = []
@@ -660,6 +713,8 @@ class Tier:
         lease.answered(outcome.start, outcome.end, settled.lost)
         if not lease.left:
             partition.leases.pop(lease.ticket, None)
+        # A failed or released message has blocked its key so far. If it is lost or dead, it will not come
+        # back, and its successors may start. Otherwise they wait for its redelivery.
         if partition.order is not None and outcome.verdict in (Verdict.NACK, Verdict.RELEASE):
             for start, end in (*settled.lost, *settled.dead):
                 for offset in range(start, end):
@@ -741,6 +796,7 @@ def _first_offset(batch: RecordBatch[Any, Any]) -> int:
 
 
 def _held_ranges(partition: Partition) -> list[tuple[int, int, int]]:
+    """Return (ticket, start, end) of each range that a new subscription reclaims (rule Q2)."""
     return [
         (ticket, start, end)
         for ticket, lease in sorted(partition.leases.items())

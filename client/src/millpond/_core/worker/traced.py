@@ -1,4 +1,8 @@
-"""Messages that are part of a trace. Other messages pay nothing for tracing."""
+"""Messages that are part of a trace. Other messages pay nothing for tracing.
+
+`worker.py` wraps its `take` in `traced` if the client has a tracer. `tasks/_working/spans.py` uses the span
+of a `TracedMessage`.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,9 @@ class MessageInTrace(Message[K, V]):
     trace: TraceContext
     around: Surroundings
     _blocks: tuple[ExitStack, ...] = ()
+    """For each open `with message:` block, what restores the previous trace context; the innermost
+    is last.
+    """
 
     def __enter__(self) -> Self:
         block = ExitStack()

@@ -1,4 +1,11 @@
-"""Hands out the messages of a worker: to handlers, to loops and to polls."""
+"""Hands out the messages of a worker: to handlers, to loops and to polls.
+
+`worker.py` creates one `MessageSource` for each worker, and `tasks/backends/cluster.py` tunes that of a task
+worker. It is used on the event loop, except where a method says otherwise.
+
+A worker ends in two steps. `end` stops taking messages, and releases those that have not started. `close`
+then waits for the running handlers and for their outcomes, and ends the streams.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +38,7 @@ STUCK_SECONDS: Final = 30.0
 
 
 class _Loop:
-    """The parts of the event loop that leases use."""
+    """The parts of the event loop that leases use. Implements `Loop` of `_core/worker/lease.py`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -88,12 +95,17 @@ class MessageSource:
         self.name_process = self._streams.name_process
         self._waiters = Waiters(self._loop)
         self._running: dict[Handlers, None] = {}
+        """The handlers of each call of `run` that is under way."""
         self._changed = asyncio.Event()
+        """Set when outcomes may have become durable, or a `run` has ended. `flush` and `close` wait
+        for it.
+        """
         self._over = asyncio.Event()
-        """Set when there will be no more messages, or the handlers cannot go on."""
+        """Wakes `run` when there will be no more messages, or the handlers cannot go on."""
         self._tasks = Tasks("worker")
         self._pulse: Pulse | None = None
         self.is_over = False
+        """Whether `end` was called."""
 
     async def open(self, *, begins_at_end: bool, stops_at_end: bool) -> None:
         """Start the streams to brokers, after finding the end offsets if the worker starts or stops there."""
@@ -116,7 +128,9 @@ class MessageSource:
 
     @property
     def is_shared(self) -> bool:
-        """Whether another worker can start a released message. With ordering, it blocks later ones."""
+        """Whether another worker can start a released message. With an order, a partition has only one
+        worker.
+        """
         return not self._prefetcher.is_ordered
 
     @property
@@ -130,8 +144,12 @@ class MessageSource:
         return self._prefetcher.ahead_max
 
     async def wait(self) -> None:
-        """Wait until there may be a message, or `wake_all` is called. Raises ClientClosed."""
+        """Wait until there may be a message, or `wake_all` is called.
+
+        Raises ClientClosed, and the error with which brokers have refused the worker for good.
+        """
         self._prefetcher.waiting += 1
+        # There may be room for new credit now.
         self._streams.wake()
         try:
             if self._streams.refusal is None:
@@ -159,8 +177,9 @@ class MessageSource:
         """Return up to this many messages, and at least one unless `timeout` seconds pass without any."""
         messages: list[Message[Any, Any]] = []
         if self._prefetcher.ready or self.is_over:
-            # A program that polls constantly must not keep outcomes from being sent. A caller cancelled here
-            # has taken nothing yet: messages that no caller gets would stay with this worker.
+            # Let the loop run, since a program that polls constantly must not keep outcomes from being sent.
+            # This comes before taking: if the caller were cancelled afterwards, nobody would get the taken
+            # messages, and they would stay leased to this worker.
             await asyncio.sleep(0)
             messages = self._take(messages_max)
             if messages or self.is_over:
@@ -184,7 +203,10 @@ class MessageSource:
         return messages
 
     def let_acks_wait(self) -> None:
-        """Say that a message is recognized if it comes again, so that plain acknowledgements may wait."""
+        """Let acknowledgements that nobody awaits gather for longer.
+
+        For callers that recognize a finished message if it comes again, so that a lost ack repeats no work.
+        """
         self._streams.are_acks_idle = True
 
     def look_ahead(self, is_wanted: bool) -> None:
@@ -192,13 +214,15 @@ class MessageSource:
         self._prefetcher.looks_ahead = is_wanted
 
     def pause(self, is_paused: bool) -> None:
-        """Release the messages that have not started and ask for no more, or ask again."""
+        """With True, release the messages that have not started, and ask for no more. With False,
+        ask again.
+        """
         self._prefetcher.is_paused = is_paused or self.is_over
         if is_paused:
             self._prefetcher.give_back(self._loop.time(), all_of_them=True)
         self._streams.hurry()
 
-    # --- news -----------------------------------------------------------------------------------------
+    # --- callbacks ------------------------------------------------------------------------------------
 
     def _call_on_loop(self, function: Callable[[], None]) -> None:
         """Call a function in the event loop's thread. Called in any thread."""
@@ -228,12 +252,16 @@ class MessageSource:
     # --- handlers -------------------------------------------------------------------------------------
 
     async def run(self, work: Work, grace: float) -> None:
-        """Handle messages until there are no more. Raises why the worker cannot go on."""
+        """Handle messages until there are no more, and then give running handlers `grace` seconds.
+
+        Raises the error for which the worker cannot go on, if there is one.
+        """
         with forks.guarded():
             await self._run(await create_handlers(self, work), grace)
 
     async def _run(self, handlers: Handlers, grace: float) -> None:
         self._running[handlers] = None
+        # Handlers want messages for as long as they run, so prefetching is never suspended.
         self._prefetcher.waiting += 1
         try:
             handlers.start()
@@ -252,6 +280,7 @@ class MessageSource:
         return bool(self.is_over or handlers.failure or self._streams.refusal)
 
     async def _finish(self, handlers: Handlers, grace: float) -> None:
+        """Let one `run` end. Prefetched messages are released only if no other `run` can take them."""
         is_last = len(self._running) == 1
         try:
             if is_last:
@@ -263,7 +292,7 @@ class MessageSource:
             self._changed.set()
 
     def is_from_handler(self, thread: int | None) -> bool:
-        """Whether this is called by a handler. `thread`: that of the caller, if it is not the loop's."""
+        """Whether a handler is the caller. `thread`: the caller's thread, if that is not the event loop's."""
         task = asyncio.current_task()
         return any(handlers.runs_handler_in(task, thread) for handlers in self._running)
 

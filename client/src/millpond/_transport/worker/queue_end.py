@@ -1,4 +1,8 @@
-"""Finds the end offsets of a worker's topics, for `start="end"` and `stop="end"`."""
+"""Finds the end offsets of a worker's topics, for `start="end"` and `stop="end"`.
+
+`worker.py` calls `begin_at_end`. `message_source.py` calls `queue_end`, and ends the worker when
+`QueueEnd.reached` returns.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +25,13 @@ from millpond.wire.errors import Forbidden, MillpondError
 from millpond.wire.record import TopicPartition
 
 POLL_SECONDS: Final = 0.05
-"""Between two questions to a leader, at first."""
+"""The pause between two rounds of questions to the leaders. It grows while no partition finishes."""
 POLL_SECONDS_MAX: Final = 1.0
 ASK_SECONDS: Final = 5.0
-"""For a leader to answer."""
+"""How long a leader may take to answer."""
 REDRIVEN_SECONDS: Final = 10.0
-"""For dead letters that are ready to be leased. They never are if the group has workers that name
-the topic of the dead letters (rule Q10).
+"""How long to wait for dead letters that are ready, while none of them is leased. They never will be if the
+group has workers that name the dead-letter topic itself (rule Q10).
 """
 
 
@@ -156,12 +160,14 @@ async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]
     for name in topics:
         known = connection.view.topics
         priority_topics = [known[tier] for tier in tiers(name, known) if tier in known]
-        # The ends come first: they then lie before all that is sent after another worker has begun.
+        # Ask for the ends before asking whether the group has begun. If it has not, these ends lie before
+        # every message that is sent after another worker has begun.
         answers = await list_offsets(connection, _offset_questions(priority_topics), deadline)
         ends = {key: answer.high_watermark for key, answer in answers.items()}
         states = (await work.describe(connection, group, dict.fromkeys(ends, 0), deadline)).values()
         if not any(state.begun for state in states):
             await work.begin(connection, group, ends, deadline)
+            # An older broker leaves the field out.
             is_done = is_done and all(state.HasField("begun") for state in states)
     return is_done
 

@@ -1,4 +1,8 @@
-"""Sends the results of handlers as replies to the requesters."""
+"""Sends the results of handlers as replies to the requesters.
+
+A request is a message whose headers name a partition of the topic for replies, where `requests.py` reads.
+`worker.py` gives `Replies.send` to the runner, which calls it before it acknowledges the request.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +17,9 @@ from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_I
 from millpond.wire.errors import DeliveryFailed, MillpondError, RecordTooLarge
 
 REPLY_SECONDS: Final = 30.0
-"""The time allowed for a reply to be acknowledged, if the request does not say how long its sender waits."""
+"""How long sending a reply may take. A request that expires sooner leaves less."""
 CLOSE_SECONDS: Final = 1.0
-"""For the producer to close. Handlers have ended by then: what is left is a reply that came too late."""
+"""How long the producer may take to close. Handlers have ended by then, so only late replies can be left."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -91,7 +95,8 @@ class Replies:
     async def close(self) -> None:
         """Close the producer, if there is one."""
         if self._sender is not None:
-            with suppress(DeliveryFailed):  # it was logged, or nobody waits for it
+            # `send` has logged the failure, or nobody waits for that reply.
+            with suppress(DeliveryFailed):
                 await self._sender.close(CLOSE_SECONDS)
 
 

@@ -1,4 +1,11 @@
-"""Runs a worker's prefetcher: opens a stream to each leader, writes its requests and reads the answers."""
+"""Runs a worker's prefetcher: opens a stream to each leader, writes its requests and reads the answers.
+
+A supervisor task subscribes to partitions as the metadata change, and runs the prefetcher's timed checks.
+Each stream has a task that watches its broker, a generator of its requests (`_requests`), and a callback for
+its responses (`_receive`). A stream that fails just ends, and the supervisor opens the next.
+
+`message_source.py` owns a worker's `WorkerStreams`.
+"""
 
 from __future__ import annotations
 
@@ -62,19 +69,19 @@ GATHER_SECONDS: Final = (
     _Pauses(pace_min=100, short_s=0.01, long_s=0.04),
     _Pauses(pace_min=0, short_s=0.003, long_s=0.003),
 )
-"""By the messages that the worker handles per second: the pause between two requests on a stream, and the
-pause while the broker has credit and there are only acknowledgements that nobody awaits. Each request costs
-both ends processor time, and brokers gather outcomes anyway before they store them.
+"""The pauses in which outcomes gather, for the fastest workers first. Each request costs both ends processor
+time, and brokers gather outcomes anyway before they store them.
 """
 
 IDLE_ACKS_SECONDS: Final = 0.04
-"""The longer pause at any pace, for jobs whose results are stored before their acknowledgements."""
+"""Replaces `long_s` at any pace, for jobs whose results are stored before their acknowledgements."""
 FAIR_GATHER_SECONDS: Final = 0.001
-"""The shorter pause with fair turns, where a request can ask for only a few messages."""
+"""Replaces `short_s` with fair turns, where a request can ask for only a few messages."""
 
 WARN_AFTER_SECONDS: Final = 5.0
 """How long a worker may lack a stream to some leader before a warning is logged."""
 WARN_AGAIN_SECONDS: Final = 60.0
+"""The shortest time between two such warnings."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -100,9 +107,9 @@ class WorkerOptions(NamedTuple):
     order: str = "none"
     rate: float | None = None
     keyless_order: bool = True
-    """Messages without a key have an order, as if they had the same one."""
+    """Whether messages without a key wait for each other, as if they had the same key."""
     dead_letters: bool = False
-    """The dead letters of the topics are wanted instead."""
+    """Whether the worker takes the dead letters of its topics, instead of the topics."""
     fair: str = ""
 
 
@@ -146,17 +153,25 @@ class WorkerStreams:
         self._tasks = Tasks("worker")
         self._writers: dict[Stream, MessageWriter] = {}
         self._gathering: dict[Stream, bool] = {}
-        """The streams that pause between two requests, and whether the longer pause applies."""
+        """The streams that are pausing between two requests. True: the long pause applies; False: the short
+        one.
+        """
         self._resting: set[Stream] = set()
-        """Those of them that have had no news during their pause, and so have set no timer."""
+        """The pausing streams that have had nothing to send yet. They set no timer until `wake` or
+        `hurry`.
+        """
         self.are_acks_idle = False
-        """Whether a message that comes again is known to be done, so that a lost ack repeats no work."""
+        """Whether acknowledgements may wait for IDLE_ACKS_SECONDS, because a lost one repeats no work."""
         self._wake = asyncio.Event()
+        """Wakes the supervisor."""
         self._loop = connection.loop
         self._view_changed: asyncio.Future[None] = self._loop.create_future()
+        """Completed, and then replaced, at each change of the metadata. The streams' tasks wait for it."""
         self._closing = False
         self._redriven: dict[str, None] = {}
-        """Topics with dead letters that are to be tried again."""
+        """The topics for which a broker has reported redriven dead letters, so that the worker subscribes to
+        their dead-letter topics too (rule Q10).
+        """
         self.begin: Mapping[tuple[bytes, int], int] = {}
         """Where a new group begins, by topic id and partition."""
         self.last_error: MillpondError | None = None
@@ -174,6 +189,7 @@ class WorkerStreams:
         self._warned_at = -WARN_AGAIN_SECONDS
         self._prefetch_timer: asyncio.TimerHandle | None = None
         self.pulse: Pulse | None = None
+        """The heartbeat that tells the watchdog that the event loop runs."""
 
     def name_process(self, name: str) -> None:
         """Tell brokers which process this worker is a part of. Call it before the streams open."""
@@ -187,21 +203,22 @@ class WorkerStreams:
     def wake(self) -> None:
         """Wake the writers, because handlers have room or there are outcomes to send."""
         for stream in self._writers:
+            # A stream that pauses with a timer sends when that fires.
             if stream in self._resting or stream not in self._gathering:
                 self._resting.discard(stream)
                 self._writers[stream].wake()
 
     def hurry(self) -> None:
-        """Wake the writers for an urgent request, which waits only the shorter of GATHER_SECONDS."""
+        """Wake the writers for an urgent request, which waits only for the short pause."""
         for stream in self._writers:
             self._hurry(stream)
 
     def _hurry(self, stream: Stream) -> None:
         self._resting.discard(stream)
         if self._gathering.get(stream):
-            self._gathering[stream] = False
+            self._gathering[stream] = False  # cut the long pause short
         elif stream in self._gathering:
-            return
+            return  # the timer of the short pause is set already
         self._writers[stream].wake()
 
     async def close(self) -> None:
@@ -225,6 +242,9 @@ class WorkerStreams:
     # --- partitions -----------------------------------------------------------------------------------
 
     async def _supervise(self) -> None:
+        """Keep all partitions subscribed, release messages that wait too long, and start those that
+        are due.
+        """
         prefetcher = self._prefetcher
         planned_view: ClusterView | None = None
         while not self._closing:
@@ -243,7 +263,7 @@ class WorkerStreams:
                     await self._wake.wait()
             now = self._loop.time()
             if prefetcher.has_suspects:
-                self._progress()  # its time may have come
+                self._progress()  # a suspect may have waited for HOLD_SECONDS, and can start now
             if now < check_at + LATE_SECONDS:
                 prefetcher.give_back(now)
             if prefetcher.is_ordered:
@@ -326,11 +346,13 @@ class WorkerStreams:
         except MillpondError as failed:
             error = failed
         self.last_error = error or self.last_error
+        # Another stream would be refused too.
         if isinstance(error, Unauthenticated | Forbidden):
             self.refusal = error
         self._progress()
 
     async def _stream(self, link: Link, stream: Stream) -> MillpondError | None:
+        """Run one stream until it ends, or its broker is silent or replaced. Return the error, if any."""
         async with StreamPump(self._tasks, link, QUEUES, "Work", partial(self._receive, stream)) as pump:
             pump.start_writer(self._writers[stream])
             while pump.is_running:
@@ -341,12 +363,16 @@ class WorkerStreams:
                     return InternalError(reason=f"broker {stream.broker} does not answer pings")
                 due = self._loop.time() + IDLE_POLL_SECONDS
                 await pump.wait(self._view_changed, timeout=IDLE_POLL_SECONDS)
-                # Nothing could be heard while the program blocked the event loop.
+                # If the wait ended late, the program has blocked the event loop. Nothing could be heard in
+                # that time, so it does not count as the broker's silence.
                 stream.heard_at += max(0.0, self._loop.time() - due)
                 self._writers[stream].flush()  # a ping may be due
             return await pump.result()
 
     def _requests(self, stream: Stream) -> Messages:
+        """Yield a stream's requests: who the worker is, then what the prefetcher has, and `done` at
+        the end.
+        """
         prefetcher = self._prefetcher
         now = self._loop.time
         self._worker.weight = stream.tier.weight
@@ -354,9 +380,8 @@ class WorkerStreams:
         while not self._closing:
             ready_before = prefetcher.ready
             request = prefetcher.request(stream, now())
-            if (
-                request.outcomes or prefetcher.ready > ready_before
-            ):  # in order, outcomes and time make others ready
+            # With an order, collecting outcomes can make messages ready, and so can the passing of time.
+            if request.outcomes or prefetcher.ready > ready_before:
                 self._progress()
             if request:
                 yield _encode_request(request).SerializeToString()
@@ -365,7 +390,7 @@ class WorkerStreams:
                 hungry_until = now() + HUNGRY_SECONDS
                 yield hungry_until
                 if now() >= hungry_until:
-                    self.wake()  # the others may be asked, too
+                    self.wake()  # the broker that was asked has sent nothing, so others may get credit
             else:
                 yield None
         yield pb.WorkRequest(done=True).SerializeToString()
@@ -373,7 +398,7 @@ class WorkerStreams:
     def _pause_between_requests(self, stream: Stream) -> Generator[float | None, None, None]:
         """Pause after a request, so that the next one carries more."""
         if stream.tier.is_ordered and stream.has_successors:
-            return  # they begin only with the next request
+            return  # a successor starts only when the next request collects the outcome before it
         now = self._loop.time
         pace = self._prefetcher.pace
         _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row.pace_min)
@@ -504,7 +529,9 @@ class WorkerStreams:
 
 
 def _holds_up_messages(stream: Stream) -> bool:
-    """Whether messages may be waiting for the stream's next request."""
+    """Whether messages may be waiting for the stream's next request: at the broker for credit, or here for
+    the outcomes that the request collects.
+    """
     return not stream.credit or stream.tier.is_ordered or bool(stream.tier.suspects)
 
 

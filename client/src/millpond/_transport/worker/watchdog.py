@@ -3,6 +3,8 @@
 Workers send heartbeats from their loops. One watchdog thread per process notices missing heartbeats, and
 inspects the stack of the loop's thread. A worker whose loop is blocked gets and settles nothing; it loses its
 messages to other workers after two minutes.
+
+`message_source.py` registers a worker's `Pulse`, and the supervisor in `streams.py` makes it beat.
 """
 
 from __future__ import annotations
@@ -22,17 +24,18 @@ from typing import Final
 from millpond import _system
 
 BLOCKED_SECONDS: Final = 2.0
-"""The time for which a loop must not have run to be named."""
+"""A loop counts as blocked once its heartbeat is this much overdue."""
 POLL_SECONDS: Final = 0.5
 """The time between two checks by the thread."""
 BEAT_SECONDS: Final = 1.0
-"""Between two signs of life of a loop, at most."""
+"""The longest time between two heartbeats of a loop that is not blocked."""
 
 _log: Final = logging.getLogger("millpond")
 
 _LIBRARY_DIRECTORIES: Final = tuple(
     f"{directory}{os.sep}" for directory in (Path(__file__).parents[2], Path(asyncio.__file__).parent)
 )
+"""Where the code of millpond and asyncio is. All other code is the program's."""
 
 
 @dataclass(slots=True, eq=False)
@@ -40,9 +43,12 @@ class Pulse:
     """The heartbeat of one worker's event loop."""
 
     what: str
+    """How the warning names the worker."""
     thread: int
     at: float
+    """The time of the latest heartbeat."""
     is_reported: bool = False
+    """Whether the current block was logged."""
 
     def beat(self) -> None:
         """Record that the event loop is running."""
@@ -89,7 +95,8 @@ class _Watchdog:
         checked_at = time.monotonic()
         while not end.wait(POLL_SECONDS):
             now = time.monotonic()
-            if now - checked_at > 2 * POLL_SECONDS:  # the process or the machine stood still
+            # If this thread is late too, the whole process or machine stood still, and no loop is to blame.
+            if now - checked_at > 2 * POLL_SECONDS:
                 for pulse in list(self.pulses):
                     pulse.at = max(pulse.at, now)
             checked_at = now
@@ -124,6 +131,7 @@ def _blocking_location(frame: FrameType | None) -> str | None:
     while frame is not None and not frame.f_code.co_filename.startswith(_LIBRARY_DIRECTORIES):
         outermost = frame
         frame = frame.f_back
+    # A loop that waits in `selectors` is idle, and not blocked.
     if outermost is None or outermost.f_code.co_filename == selectors.__file__:
         return None
     return f"{outermost.f_code.co_qualname} ({outermost.f_code.co_filename}, line {outermost.f_lineno})"
