@@ -7,7 +7,7 @@ An outcome takes this way:
    (`Outcome`).
 3. `Tier.request` sends them. When the broker has stored them, `Tier.answered` calls `Lease.answered`.
 
-Only step 1 and the queries of `Holder` run in handlers' threads. They take no lock, so the order of
+Handlers' threads and the event loop share the inbox and the leases without a lock, so the order of
 statements in `settle` and `collect` matters. Offsets are those of the leased partition; see `Lease.shift`.
 """
 
@@ -97,7 +97,7 @@ class Inbox:
 class Lease:
     """The messages from `start` up to `end` of a partition, which a broker has leased under one ticket.
 
-    It implements `Holder`. `Tier.leased` creates it, and drops it when all its outcomes are durable.
+    It implements `Holder`. A `Tier` creates the lease, and keeps it until all its outcomes are durable.
     `failures`: how many earlier attempts of its messages count as failed.
     """
 
