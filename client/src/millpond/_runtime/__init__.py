@@ -1,7 +1,12 @@
 """How the SDK lives in a program's process: its event loop and thread, forks, and the program's end.
 
-`tasks` owns background tasks, `opening` and `leaving` implement `async with`. `process` checks for forks and
-patched modules, and `at_exit` delivers records when the program ends. Nothing here talks to a broker.
+- `tasks` owns background tasks. `opening` and `leaving` implement `async with`.
+- `loop_thread` runs the event loop of synchronous clients, with `own_loop`, `crossing` and `thread_logs`; and
+  `green` under gevent.
+- `process` checks for forks and patched modules, and `at_exit` delivers records when the program ends.
+- `job_owner` runs the owner of tasks' jobs.
+
+Nothing here talks to a broker.
 """
 
 import os

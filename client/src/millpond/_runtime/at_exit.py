@@ -3,6 +3,8 @@
 A program should close its clients. If it did not, and records are lost, this module writes a line to standard
 error and sets the exit status 120, which is also Python's status for output that could not be flushed at
 exit.
+
+`_transport/connection.py` registers each connection with `opened`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ LOST_STATUS: Final = 120
 INTERRUPTED_SECONDS: Final = 1.0
 """The time for delivering records in a program that was interrupted or cancelled."""
 GRACE_SECONDS: Final = 2.0
-"""How long a client may exceed the time it was given."""
+"""How much longer than its time-out the exit waits for a client in another thread."""
 LAST: Final = -100
 """Priority that makes an exit handler run last in a process of `multiprocessing`."""
 
@@ -48,12 +50,16 @@ class OpenConnection(Protocol):
 _lost: DeliveryFailed | None = None
 """All failures that were not raised to the program, in one error."""
 _is_prepared = False
+"""Whether `opened` has run in this process, and so has added the exit handler for `multiprocessing` if
+needed.
+"""
 
 
 def opened(connection: OpenConnection) -> None:
     """Register a connection, whose records are delivered when the program ends unless it is closed before."""
     global _is_prepared  # noqa: PLW0603 - one per process
     process.connections.add(connection)
+    # A child process of `multiprocessing` may exit without running the handlers of `atexit`.
     multiprocessing = sys.modules.get("multiprocessing.process")
     if not _is_prepared and multiprocessing is not None and multiprocessing.parent_process() is not None:
         from multiprocessing.util import Finalize  # noqa: PLC0415 - only needed in child processes
@@ -82,6 +88,7 @@ def warn_unclosed() -> None:
 
 def _deliver_all(left_open: list[OpenConnection]) -> bool:
     """Deliver the remaining records and report lost ones. Returns whether all were delivered."""
+    # `sys.last_type` is the type of the uncaught exception that ends the program, if there is one.
     hurried = getattr(sys, "last_type", None) is KeyboardInterrupt
     ends_at = _system.monotonic() + max((each.timeout for each in left_open), default=0.0)
     for connection in left_open:
@@ -96,7 +103,7 @@ def _deliver_all(left_open: list[OpenConnection]) -> bool:
     told = _lost
     forgive()  # a process may run more than one of the exit handlers below
     if told is not None and sys.stderr is not None:
-        with suppress(OSError, ValueError):  # closed
+        with suppress(OSError, ValueError):  # standard error may be closed
             sys.stderr.write(f"millpond: {told}\n")
     return told is None
 

@@ -2,6 +2,8 @@
 
 Waking a loop from another thread costs a system call, and a switch between the threads. So the calls that
 begin together share one wake-up, and so do the calls that end in the same turn of the loop.
+
+`LoopThread.run_async` (`loop_thread.py`) is the only user.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ T = TypeVar("T")
 
 
 class _CrossingCall:
-    """`future` belongs to the caller's loop, and `task` to the other."""
+    """One coroutine on its way. `future` belongs to the caller's loop, and `task` to the loop that
+    runs it.
+    """
 
     __slots__ = ("context", "future", "task", "work")
 
@@ -32,17 +36,20 @@ class _CrossingCall:
 
 
 class Crossing:
-    """The way to one event loop. Calls begin there in the order in which they were made."""
+    """Passes coroutines to one event loop. They begin there in the order in which they were passed."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._inbox: deque[tuple[Callable[[_CrossingCall], None], _CrossingCall]] = deque()
         self._is_woken = False
+        """Whether a call of `_read_inbox` is scheduled."""
         self._ended: dict[asyncio.AbstractEventLoop, list[_CrossingCall]] = {}
         """The calls that have ended in this turn, by the loops of their callers."""
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return the result of a coroutine, or raise its error. Cancelling this cancels that."""
+        """Run a coroutine on the other loop, and return its result. Cancelling this call cancels the
+        coroutine.
+        """
         call = _CrossingCall(work)
         self._hand_to_loop(self._begin, call)
         try:
@@ -52,7 +59,7 @@ class Crossing:
                 self._hand_to_loop(_cancel, call)
             raise
         finally:
-            del call  # an error's traceback has this frame, and the call has that error
+            del call  # avoids a cycle: an error's traceback has this frame, and `call` has the error
         return result
 
     def _hand_to_loop(self, function: Callable[[_CrossingCall], None], call: _CrossingCall) -> None:
@@ -101,6 +108,7 @@ def _cancel(call: _CrossingCall) -> None:
 
 
 def _settle(calls: list[_CrossingCall]) -> None:
+    """On the callers' loop: copy the outcome of each call's task to its future."""
     for call in calls:
         future = call.future
         task = call.task

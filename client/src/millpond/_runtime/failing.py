@@ -1,4 +1,9 @@
-"""Tells `close` whether the program calls it because it has failed (rule 23)."""
+"""Tells `close` whether the program calls it because it has failed (rule 23).
+
+A consumer that is closed after a failure must not commit records whose transaction has not committed.
+`_transport/consumer/binding.py` asks `is_failing`. Synchronous clients close in another thread, so `sync/`
+passes the caller's exception on with `with_callers_error`.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +18,16 @@ _callers_error: Final[ContextVar[BaseException | None]] = ContextVar("callers_er
 
 
 def is_failing(error: BaseException | None = None) -> bool:
-    """Whether this error, or else the one being handled, is a failure, and not a request to stop."""
+    """Whether this error, or else the one being handled, is a failure.
+
+    Ctrl-C, a cancellation and `sys.exit(0)` are requests to stop, and no failures.
+    """
     error = error or _callers_error.get() or sys.exception()
     return bool(error.code) if isinstance(error, SystemExit) else isinstance(error, Exception)
 
 
 def with_callers_error(close: Close) -> Close:
-    """Let `close` know of the error that this thread handles, although it runs in another."""
+    """Wrap `close`, so that in another thread `is_failing` sees the error that this thread is handling."""
     error = sys.exception()
 
     async def knowing() -> None:

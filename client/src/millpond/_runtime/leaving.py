@@ -1,4 +1,7 @@
-"""The end of an `async with` block of a client or producer, which delivers buffered records in any case."""
+"""The end of an `async with` block of a client or producer, which delivers buffered records in any case.
+
+The classes in `client.py` and `producer.py` derive from `Delivering`.
+"""
 
 from __future__ import annotations
 
@@ -29,5 +32,6 @@ class Delivering(Openable):
             if error is None:
                 raise
             _log.warning("%s", failed)  # the block's own exception takes precedence
-            if not isinstance(error, Exception):  # SystemExit and the like do not tell of a failure
+            # SystemExit and the like do not show that anything has failed, so report the loss at exit too.
+            if not isinstance(error, Exception):
                 at_exit.lose(failed)

@@ -1,4 +1,7 @@
-"""A reentrant lock that an interrupt, such as Ctrl-C, cannot leave locked."""
+"""A reentrant lock that an interrupt, such as Ctrl-C, cannot leave locked.
+
+`loop_thread.py`, `table.py` and `_transport/producer/pipeline.py` use it.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,11 @@ _NATIVE: Final[Any] = _thread.RLock
 
 
 class _ReleasedAtInterrupt(_NATIVE):  # type: ignore[misc]  # the stubs call the class final
-    """Python 3.14 can run a signal's handler after a native `__enter__` has returned and before the `with`
-    block begins, so that `__exit__` is never called. It does not do so after an `__enter__` in Python.
+    """An RLock whose `__enter__` is written in Python.
+
+    Python 3.14 can run a signal handler after a native `__enter__` has returned and before the `with` block
+    begins. If the handler raises, `__exit__` is never called. After an `__enter__` in Python, there is no
+    such gap.
     """
 
     def __enter__(self) -> None:

@@ -3,6 +3,9 @@
 There is only one because grpc.aio has a single completion queue per process, and every further loop wakes the
 others for events that are not theirs. The thread starts with the first client and is joined when the last one
 is closed.
+
+The classes in `sync/`, and `tasks/backends/thread.py`, run their calls in it. Ctrl-C can interrupt a caller
+between any two statements, so their order matters.
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ that, gRPC prints an error and keeps every later loop of the process alive.
 """
 
 _guard = reentrant_lock()
+"""Guards `_shared` and its count of users."""
 _shared: LoopThread | None = None
+"""This process's thread; None while no synchronous client is open."""
 
 
 class _BlockingCall:
@@ -46,8 +51,9 @@ class _BlockingCall:
         self.error: BaseException | None = None
         self.task: asyncio.Task[None] | None = None
         self.cancelled = False
+        """Whether the caller was interrupted. If the call has not started yet, it never does."""
         self.is_over = False
-        """Set before `done` is released."""
+        """Whether the call has ended. It is set before `done` is released."""
         self.done = threading.Lock()
         self.done.acquire()
 
@@ -113,12 +119,14 @@ class LoopThread:
 
     def _main(self) -> None:
         self._ident = threading.get_ident()
-        if not self._loop.green:  # other greenlets might get it too
+        if not self._loop.green:  # under gevent, other greenlets might get this loop too
             asyncio.set_event_loop(self._loop)
         self._logs.start()
         try:
             while True:
-                with suppress(SystemExit, KeyboardInterrupt):  # of a task of a handler: that task has it
+                # asyncio lets these escape from a task, such as a handler's. That task has the exception as
+                # its result, and the loop goes on.
+                with suppress(SystemExit, KeyboardInterrupt):
                     self._loop.run_forever()
                     break
         finally:
@@ -150,7 +158,8 @@ class LoopThread:
             call.cancelled = True
             with suppress(ClientClosed):  # a signal handler may have closed the client
                 self._call_soon(_cancel, call)
-                if not call.is_over:  # otherwise the interrupted wait may have taken the lock already
+                # If the call is over, the interrupted wait may have taken the lock already.
+                if not call.is_over:
                     call.done.acquire(timeout=CANCEL_SECONDS)
             raise
         if call.error is not None:
@@ -232,7 +241,7 @@ async def _run(call: _BlockingCall, work: Callable[[], Coroutine[Any, Any, Any]]
     except asyncio.CancelledError as error:
         call.error = error
         raise
-    except BaseException as error:  # it is the caller's, and raised there
+    except BaseException as error:  # raised in the caller's thread
         call.error = error
     finally:
         call.is_over = True
@@ -246,7 +255,8 @@ def _cancel(call: _BlockingCall) -> None:
 
 def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     # If the program has another event loop that uses grpc.aio, both loops read the same events. The slower
-    # one gets BlockingIOError, and this one may get the last events of one that is closed. Both are harmless.
+    # loop gets BlockingIOError, and this loop may get the last events of a loop that is closed. Both are
+    # harmless.
     error = context.get("exception")
     is_for_closed_loop = isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
     is_from_grpc = "PollerCompletionQueue" in context.get("message", "")

@@ -1,5 +1,7 @@
-"""The event loop of synchronous clients, which uses the system's clock even if a test library replaces
-`time`.
+"""The event loop that the SDK runs itself: for synchronous clients, and in the processes of a pool.
+
+It uses the system's clock even if a test library replaces `time`, and it works under gevent (`green.py`).
+`loop_thread.py` keeps one running, and `run_to_end` makes a temporary one.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ class OwnLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self.green: Any = None
-        """The module for gevent, if that has patched threads."""
+        """The module `green` if gevent has patched threads; otherwise None."""
         if process.is_green():
             from millpond._runtime import green  # noqa: PLC0415 - it needs gevent
 
@@ -48,14 +50,19 @@ class OwnLoop(asyncio.SelectorEventLoop):
 
 
 def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
-    """The loop's clock. It is read for each record, so the one of asyncio's own loops is called directly."""
+    """Return a function that reads the loop's clock.
+
+    It is called for each record, so for asyncio's own loops this is `time.monotonic` itself, which saves a
+    call.
+    """
     return time.monotonic if type(loop).time is asyncio.BaseEventLoop.time else loop.time
 
 
 def run_to_end(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """As `asyncio.run`, for a loop that no signal interrupts and that runs other people's code: SystemExit in
-    one of their tasks is the result of that task, and does not end the loop. Tasks that are left are
-    cancelled, and have LEFT_SECONDS to end.
+    """As `asyncio.run`, for a loop that runs the program's code and that no signal interrupts.
+
+    SystemExit in a task is the result of that task, and does not end the loop. Tasks that are left at the end
+    are cancelled, and have LEFT_SECONDS to finish.
     """
     loop = OwnLoop()
     try:

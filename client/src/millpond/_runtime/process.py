@@ -1,5 +1,10 @@
-"""What a fork leaves of the clients of a process, and checks for processes in which a client cannot work:
-with eventlet's threads, or with a stopped clock. Such a client is refused at once, with the reason.
+"""What the clients of one process share: its count of forks, its open connections, and whether gRPC works.
+
+An object that must not be used after a fork notes `forks` when it is created, and compares it later. That
+needs no system call.
+
+`check` and `check_clock` refuse a client at once, with the reason, in a process where it could only hang:
+with eventlet's threads, or with a stopped clock. `_transport/connection.py` calls both.
 """
 
 from __future__ import annotations
@@ -17,14 +22,16 @@ CLOCK_SET_SECONDS: Final = 1.0
 """If `time.time()` differs by more than this from the system's clock, a test library has changed it."""
 
 forks = 0
-"""The number of forks between the first process and this one. Tells whether a connection was opened here."""
+"""The number of forks between the first process and this one."""
 connections: WeakSet[Any] = WeakSet()
 """The open connections of this process. A forked child cannot use them."""
 has_used_grpc = False
 """Whether gRPC's core has run in this process, or in one from which it was forked."""
 is_grpc_usable = True
-"""False if gRPC's core had run before a fork. Its threads may outlive the last client, so closing is not
-enough. Also False under gevent, where those threads would wait for ever.
+"""Whether gRPC's core can be used. If not, links use `_transport/http2/`.
+
+It cannot if it had run before a fork, even if all clients were closed, since its threads may outlive them.
+Nor can it under gevent, where those threads would wait for ever.
 """
 
 
@@ -59,7 +66,8 @@ def is_green(module: str = "threading") -> bool:
 def check_clock(loop_time: float) -> None:
     """Raise InvalidRequest if the event loop's clock has stopped, since timeouts would never end."""
     if isinstance(time.monotonic, BuiltinFunctionType):
-        return
+        return  # no library has replaced the clock
+    # The loop follows the replaced clock, and not the system's.
     if abs(loop_time - time.monotonic()) < CLOCK_SET_SECONDS < abs(loop_time - _system.monotonic()):
         raise InvalidRequest(
             reason="a test library has stopped the clock of this event loop, so timeouts never end; with "
@@ -72,7 +80,8 @@ def _after_fork() -> None:
     forks += 1
     is_grpc_usable = is_grpc_usable and not has_used_grpc
     if connections:
-        # Freeing them would run gRPC's core, and unregister sockets from a selector that the parent shares.
+        # Freeing the connections would run gRPC's core, and unregister sockets from a selector that the
+        # parent shares.
         _system.never_free(list(connections))
     connections.clear()
 

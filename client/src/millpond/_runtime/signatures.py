@@ -1,4 +1,7 @@
-"""Gives methods that forward their options a full signature, for `help()` and completion."""
+"""Gives methods that forward their options a full signature, for `help()` and completion.
+
+`client.py` and `sync/client.py` use it for methods such as `producer` and `worker`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Owns background tasks: it keeps references to them, and cancels them at the end."""
+"""Owns background tasks: it keeps references to them, and cancels them at the end.
+
+Every object that starts tasks has a `Tasks`, and stops it when it closes.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Tasks:
-    """A group of tasks. `stop` cancels and awaits all of them; after that no task can be started."""
+    """A group of tasks. `stop` cancels and awaits all of them; after that no task can be started.
+
+    `what` names the owner in the ClientClosed that `start` then raises.
+    """
 
     def __init__(self, what: str) -> None:
         self._what = what

@@ -4,6 +4,8 @@ A log handler may itself send records with a client. It then holds its lock whil
 acknowledgement. The client's thread, which has to receive that, would deadlock if it logged something to the
 same handler. Therefore log records of this thread are kept while their handlers are busy, and handled a
 little later.
+
+`loop_thread.py` has the only `ThreadLogs`.
 """
 
 from __future__ import annotations
@@ -32,8 +34,11 @@ class ThreadLogs:
         self._loop = loop
         self._filters = [_InterceptingFilter(self, logging.getLogger(name)) for name in NAMES]
         self._kept: deque[tuple[logging.Logger, logging.LogRecord]] = deque(maxlen=KEPT_MAX)
+        """The records that wait for their handlers, oldest first."""
         self._waits = False
+        """Whether a timer is set that tries the handlers again."""
         self.thread: int | None = None
+        """The id of the thread whose records are intercepted."""
 
     def start(self) -> None:
         """Start intercepting the log records of the calling thread."""
@@ -68,6 +73,8 @@ class ThreadLogs:
 
 
 class _InterceptingFilter(logging.Filter):
+    """Passes the records of the client's thread to `ThreadLogs`, instead of to the logger's handlers."""
+
     def __init__(self, logs: ThreadLogs, logger: logging.Logger) -> None:
         super().__init__()
         self.logger = logger
@@ -96,11 +103,14 @@ def fill_level_caches() -> None:
 
 @cache
 def _loggers() -> list[logging.Logger]:
-    """Every synchronous call needs them, and looking them up takes a lock."""
+    """Return the loggers of NAMES. They are cached: every synchronous call needs them, and a look-up takes a
+    lock.
+    """
     return [*map(logging.getLogger, NAMES)]
 
 
 def _effective_handlers(logger: logging.Logger) -> Iterator[logging.Handler]:
+    """Yield the handlers that `logger.callHandlers` may call."""
     above: logging.Logger | None = logger
     found = False
     while above is not None:

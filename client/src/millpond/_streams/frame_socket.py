@@ -2,6 +2,9 @@
 
 asyncio's transports are not used. Their TLS runs in Python, and a Ctrl-C inside them can drop received bytes
 unnoticed.
+
+This is the direct connection of rule N5. The SDK's `_transport/` and the broker's `rpc/` open it with
+`connect` and `framed`. All methods of a `FrameSocket` run on its event loop.
 """
 
 from __future__ import annotations
@@ -21,21 +24,24 @@ from millpond._streams.race import race
 from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 
 COPIED_BYTES_MAX: Final = 16 << 10
-"""A larger frame is written apart from its length, which costs less than a copy."""
+"""A frame up to this size is joined with its length before it is sent. For a larger one, the copy costs more
+than sending the two apart.
+"""
 TLS_RECORD_BYTES: Final = 16 << 10
 """The most that one read or write with TLS moves."""
 TLS_RECORDS_MAX: Final = 32
-"""How many records are read before other callbacks get a turn."""
+"""How many TLS records are read in a row before other callbacks get a turn."""
 KEEPALIVE_SECONDS: Final = 30
 """How often an idle connection is probed, so that firewalls do not forget it."""
 PARTS_PER_CALL_MAX: Final = 512
-"""Below the IOV_MAX of Linux and macOS."""
+"""The most buffers in one system call. It is below the IOV_MAX of Linux and macOS."""
 
 _NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+"""What a socket raises if it would block."""
 
 
 class FilePart(Protocol):
-    """Bytes in a file, which a connection without TLS can take from there."""
+    """Bytes in a file. The kernel can send them straight from there, on a connection without TLS."""
 
     def __len__(self) -> int: ...
 
@@ -72,9 +78,10 @@ def _unused_context() -> ssl.SSLContext:
 
 
 def forget_tls_errors() -> None:
-    """Empty this thread's queue of OpenSSL's errors, as a new TLS object does. Call it after a TLS socket has
-    failed. Some versions of Python leave a broken pipe there, and then raise it for each other TLS socket of
-    the thread that has nothing to read (CPython's issue 148594).
+    """Empty this thread's queue of OpenSSL's errors. Call it after a TLS socket has failed.
+
+    Some versions of Python leave a broken pipe in that queue, and then raise it for every other TLS socket of
+    the thread that has nothing to read (CPython's issue 148594). Creating a TLS object empties the queue.
     """
     _unused_context().wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname="unused")
 
@@ -105,8 +112,11 @@ class FrameSocket:
         self.is_encrypted: Final = self._tls is not None
         self._is_paused = True
         self._unread: deque[bytes] = deque()
-        """Frames that were received before the pause; at most one buffer of them."""
+        """Frames that were read from the socket, but not passed on because of a pause; at most one buffer of
+        them.
+        """
         self._unsent: deque[memoryview] = deque()
+        """The bytes that the kernel has not taken yet, in order."""
 
     # --- sending ----------------------------------------------------------------------------------------
 
@@ -131,7 +141,8 @@ class FrameSocket:
             self.close()
             return
         if sent < LENGTH_BYTES + size:
-            # TLS wants a write that it has put off repeated with at least the same bytes.
+            # Queue what the kernel has not taken. TLS requires that a write which would have blocked is
+            # repeated with at least the same bytes, so an unsent length stays joined with its frame.
             rest = (
                 memoryview(length + frame)[sent:]
                 if sent < LENGTH_BYTES
@@ -163,6 +174,8 @@ class FrameSocket:
 
     def _offer(self, parts: Sequence[Part]) -> int:
         """Send until the kernel takes no more, and return how much it took. Raises OSError."""
+        # Parts in memory gather in `waiting`, and leave in one system call: before a file, at the end, or
+        # when there are PARTS_PER_CALL_MAX. `sent < offered` after a call means that the socket is full.
         sent = offered = 0
         waiting: list[bytes] = []
         with suppress(BlockingIOError):
@@ -194,6 +207,7 @@ class FrameSocket:
                     self._loop.add_writer(self._descriptor, self._write)
 
     def _write(self) -> None:
+        """Send queued bytes until the kernel takes no more. Once all are sent, call `on_writable`."""
         unsent = self._unsent
         try:
             while unsent:
@@ -229,10 +243,13 @@ class FrameSocket:
         if self._is_paused and not self.is_closed:
             self._is_paused = False
             self._loop.add_reader(self._descriptor, self._read)
-            if self._unread or self._tls is not None:  # which may hold bytes that the kernel no longer has
+            # The socket may not become readable for these: frames from before the pause, and bytes that TLS
+            # has already taken from the kernel.
+            if self._unread or self._tls is not None:
                 self._loop.call_soon(self._read)
 
     def _read(self) -> None:
+        """Pass on the frames that have arrived, until the socket has no more or a callback pauses."""
         unread = self._unread
         buffer = self.buffer
         tls = self._tls
@@ -246,7 +263,7 @@ class FrameSocket:
                     frames = buffer.received(count)
                 except _NOT_NOW:
                     return
-                except (OSError, ValueError):  # the latter for a frame that is too long
+                except (OSError, ValueError):  # ValueError: a frame is too long
                     count = 0
                     frames = []
                 if not count:
@@ -262,6 +279,8 @@ class FrameSocket:
                 records += 1
                 if tls is None or self.is_closed:
                     return
+                # TLS gives one record for each read. Go on while it holds bytes, or a full record suggests
+                # more.
                 if not tls.pending() and (count < TLS_RECORD_BYTES or records >= TLS_RECORDS_MAX):
                     return
         except BaseException:  # an interrupt, or a defect of the callback: frames may have been lost
@@ -293,7 +312,7 @@ class FrameSocket:
 
     @property
     def is_idle(self) -> bool:
-        """Whether it is open and receiving, and no frame waits to be sent or to be taken."""
+        """Whether the connection is open and receiving, and no frame waits to be sent or passed on."""
         return self.is_writable and not (self._is_paused or self._unread)
 
     def detach(self) -> tuple[socket.socket, FrameBuffer]:
@@ -331,12 +350,14 @@ def _ignore(*_: object) -> None:
 
 
 async def connect(host: str, port: int, *, may_block: bool = False) -> socket.socket:
-    """Return a connection to that address of the host which accepts one first. Raises OSError.
+    """Return a connection to whichever address of the host accepts one first. Raises OSError.
 
-    While Python exits, it has no thread to resolve a name in. That raises RuntimeError, unless `may_block`.
+    While Python exits, it has no thread in which to resolve a name. This then raises RuntimeError or, with
+    `may_block`, resolves the name in the caller's thread.
     """
     loop = asyncio.get_running_loop()
     try:
+        # A numeric address needs no look-up, and so no thread.
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         try:
@@ -371,8 +392,10 @@ async def connect(host: str, port: int, *, may_block: bool = False) -> socket.so
 async def framed(
     connection: socket.socket, frame_bytes_max: int, tls: ssl.SSLContext | None, host: str | None = None
 ) -> FrameSocket:
-    """Return frames on a new connection, after a TLS handshake if there is a context. `host`: the name that
-    the server must prove; None on the server. Raises OSError, and closes the connection if it raises.
+    """Return a `FrameSocket` on a new connection, after a TLS handshake if `tls` is given.
+
+    `host`: the name that the server must prove; None on the server's side. Raises OSError, and closes the
+    connection whenever it raises.
     """
     try:
         connection.setblocking(False)

@@ -20,6 +20,7 @@ def listening_socket(host: str, port: int, backlog: int) -> socket.socket:
     else:
         name = "0.0.0.0" if is_wildcard(host) else host  # noqa: S104 - as configured
         found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
+        # `each[0]` is the family. False sorts first, so IPv4 wins.
         family, *_, address = min(found, key=lambda each: each[0] != socket.AF_INET)
         listening = socket.create_server(address, family=family, backlog=backlog)
     # Connections inherit TCP_NODELAY, which asyncio sets only for its own sockets. Without it, the second of

@@ -1,5 +1,10 @@
-"""Writes the messages of one end of a stream: from a task while it is on gRPC, and by plain calls after it
-has moved to a direct connection.
+"""Writes the messages of one end of a stream.
+
+The stream's owner gives a generator of messages. While the stream is on gRPC, a task awaits each write. After
+the move to a direct connection (rule N5), plain calls write to the socket, and the task only waits for the
+end.
+
+The SDK's `_transport/stream_pump.py` and the broker's `rpc/streams.py` run the writers.
 """
 
 from __future__ import annotations
@@ -14,9 +19,12 @@ from millpond._streams.frame_socket import FrameSocket, Part, joined
 from millpond._streams.notices import END, MOVED
 
 Messages: TypeAlias = Generator[bytes | list[Part] | float | None, None, None]
-"""Yields the next message, and is resumed once that is written. If there is none, it yields None, or the time
-on the loop's clock at which there may be one. It returns after the last. A list has the parts of one message,
-and is emptied when they are written.
+"""The generator of a stream's messages. It returns after the last message, and yields:
+
+- bytes: the next message. The generator is resumed once that is written.
+- a list: the parts of the next message. The list is emptied once they are written.
+- None: there is nothing to write until the writer is woken.
+- a float: the same, but there may be something at this time of the loop's clock.
 """
 
 TURN_BYTES: Final = 64 << 10
@@ -24,7 +32,9 @@ TURN_BYTES: Final = 64 << 10
 
 
 def pause(seconds: float) -> Generator[float, None, None]:
-    """Let `Messages` write nothing for this long, even if they are woken."""
+    """For `yield from` in a `Messages` generator: write nothing for this long, even if the writer
+    is woken.
+    """
     now = asyncio.get_running_loop().time
     until = now() + seconds
     while now() < until:
@@ -43,8 +53,11 @@ class MessageWriter:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._notices: list[bytes] = []
+        """The notices that wait to be written on gRPC."""
         self._moving_to: FrameSocket | None = None
+        """The direct connection that `move` has announced."""
         self._socket: FrameSocket | None = None
+        """The direct connection, once MOVED is written. Until then, messages go on gRPC."""
         self._is_flush_due = False
         self._has_ended = False
         self._error: Exception | None = None
@@ -58,10 +71,14 @@ class MessageWriter:
             self._loop.call_soon(self.flush, context=self._context)
 
     def flush(self) -> None:
-        """Write within this call if possible. The caller holds nothing that `messages` needs."""
+        """Write within this call if the stream has moved; otherwise as `wake`.
+
+        This runs the generator, so the caller must not be in the middle of changing what that reads.
+        """
         socket = self._socket
         messages = self._messages
         self._is_flush_due = False
+        # A generator cannot be entered twice, so a call from within it has to write later.
         if socket is None or messages.gi_running:  # type: ignore[attr-defined]  # every generator has it
             self.wake()
             return
@@ -86,14 +103,14 @@ class MessageWriter:
                     return
         except StopIteration:
             self.stop()
-        except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
+        except Exception as error:  # this may be a mere callback, so `run` raises it in the owner's task
             self.stop(error)
         except BaseException:  # an interrupt: a message may be lost, or half written
             socket.close()
             raise
 
     def tell(self, notice: bytes) -> None:
-        """Write a notice before the next message. A direct connection that is full gets none."""
+        """Write a notice before the next message. It is dropped if the direct connection is full."""
         if self._has_ended or notice in self._notices:
             return
         if self._socket is None:
@@ -120,7 +137,10 @@ class MessageWriter:
         return self._socket is not None
 
     async def run(self, write: Callable[[bytes], Awaitable[object]]) -> None:
-        """Write until the messages end, with `write` while the stream is on gRPC. Raises what they raise."""
+        """Write until the generator ends or `stop` is called. Raises what the generator raises.
+
+        `write` writes one message on gRPC.
+        """
         try:
             while not self._has_ended:
                 self._changed.clear()
@@ -139,7 +159,7 @@ class MessageWriter:
                     await write(message)
                 elif isinstance(message, list):
                     parts, message = message, joined(message)
-                    parts.clear()  # a stalled stream keeps one copy
+                    parts.clear()  # so that a stalled stream keeps only the joined copy
                     await write(message)
                 else:
                     if message is not None and message < self._timer_at:
@@ -155,7 +175,9 @@ class MessageWriter:
                 self._timer.cancel()
 
     def _wake_at(self, at: float) -> None:
-        """Set the timer to an earlier time. It is never put off, since waking in vain costs less."""
+        """Set the timer to an earlier time. It is never moved later: a needless wake-up costs less
+        than that.
+        """
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_at(at, self._on_timer, context=self._context)

@@ -1,4 +1,8 @@
-"""What the ends of a stream say about it. Notices begin with a zero byte, as no protobuf message does."""
+"""Notices: the control messages that the two ends of a stream put among its messages (rules N4 and N5).
+
+A notice begins with a zero byte, as no protobuf message does. The SDK's `_transport/stream_pump.py` and the
+broker's `rpc/streams.py` exchange them.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +10,24 @@ import struct
 from typing import Final, NamedTuple, Self
 
 WISH_KEY: Final = "millpond-direct"
-"""The key of the wish in the metadata of a call."""
+"""The key in a call's metadata with which a client asks for a direct connection; see `wish`."""
 NOTICE: Final = b"\0"
+"""The first byte of every notice."""
 MOVED: Final = b"\0moved"
+"""An end's last message on gRPC: its further messages are on the direct connection."""
 END: Final = b"\0end"
+"""An end's last frame on the direct connection."""
 END_FRAME: Final = memoryview(END)
 TICKET_BYTES: Final = 16
 
 SIGNS_KEY: Final = "millpond-signs"
-"""In the metadata of a call: the client knows the notices below. It sends none before it has got one."""
+"""The key in a call's metadata with which a client says that it knows the notices below. The client sends
+none of them before it has got one.
+"""
 PIECE: Final = b"\0part"
+"""Followed by a piece of a large message."""
 LAST_PIECE: Final = b"\0last"
-"""Each is followed by bytes of a message."""
+"""Followed by the last piece of a large message. It has the same length as PIECE."""
 FAST: Final = b"\0fast"
 """The link is fast enough for whole messages."""
 RECEIVING: Final = b"\0receiving"
@@ -25,23 +35,29 @@ RECEIVING: Final = b"\0receiving"
 PROBE: Final = b"\0probe"
 """Asks for ALIVE."""
 ALIVE: Final = b"\0alive"
+"""A broker's sign of life. As a stream's first message it is a *greeting*: the broker knows these notices."""
 GREETING_METHODS: Final = frozenset({"Produce", "Use"})
-"""A broker that begins a metadata watch with ALIVE also begins these streams so."""
+"""A broker that begins a metadata watch with a greeting also greets on the streams of these methods."""
 
 _OFFER: Final = struct.Struct(f">6sH{TICKET_BYTES}s{TICKET_BYTES}s")
 
 
 def wish(port: int | str, *, is_encrypted: bool) -> str:
-    """Return the wish of a client that has dialled this port.
+    """Return the value of WISH_KEY for a client that has dialled this port.
 
-    A broker grants only the wish that describes its own port. Any other has passed a proxy or a mapped port,
-    which a direct connection must not bypass, and usually cannot.
+    A broker offers a direct connection only if the value describes its own port. Any other value shows that
+    the call has passed a proxy or a mapped port, which a direct connection must not bypass, and usually
+    cannot.
     """
     return f"{port},tls" if is_encrypted else str(port)
 
 
 class Offer(NamedTuple):
-    """Where a stream may move. Ticket and receipt are random, and valid once."""
+    """A broker's offer of a direct connection, on `port` of the host that the client has dialled.
+
+    The client sends the `ticket` there, and the broker proves itself with the `receipt`. Both are random, and
+    valid once.
+    """
 
     port: int
     ticket: bytes

@@ -2,6 +2,9 @@
 
 gRPC shows only whole messages. On a slow link, a large one would look like silence, and would hold up the
 pings and heartbeats that share its connection.
+
+Each end of a stream has one `Pieces`: in the SDK's `_transport/stream_pump.py` and `_transport/silence.py`,
+and in the broker's `rpc/streams.py` and `rpc/metadata.py`.
 """
 
 from __future__ import annotations
@@ -15,14 +18,16 @@ from millpond._streams.notices import FAST, LAST_PIECE, PIECE, RECEIVING
 from millpond.wire.errors import InvalidRequest
 
 PIECE_BYTES: Final = 32 << 10
-"""Takes 2.6 s at 100 kbit/s, about half of the shortest time-out of a stream."""
+"""The size of a piece. It takes 2.6 s at 100 kbit/s, about half of the shortest time-out of a stream."""
 SAMPLE_BYTES: Final = 512 << 10
 SAMPLE_SECONDS: Final = 0.125
 """A link is fast once it has carried SAMPLE_BYTES within this time."""
 FAST_SECONDS: Final = 1.0
 """After so long without a large message, a link has to prove again that it is fast."""
 REPORT_SECONDS: Final = 5.0
-"""How often the receiver of pieces speaks. A silent one would get a ping, which waits behind the pieces."""
+"""How often the receiver of pieces sends RECEIVING. If it were silent, it would get a ping, which would wait
+behind the pieces.
+"""
 
 
 class Pieces:
@@ -33,8 +38,11 @@ class Pieces:
         self.is_wanted = False
         """Whether the other end understands pieces, and has not said FAST."""
         self._fast_until = math.inf
+        """Large messages go whole until this time. Infinity until the other end has said FAST."""
         self._joined = bytearray()
+        """The pieces so far of the message that is arriving."""
         self._sample_at = 0.0
+        """When the current measurement of the link's speed began; `_sample_bytes` have arrived since."""
         self._sample_bytes = 0
         self._reported_at: float | None = None
 
@@ -60,7 +68,10 @@ class Pieces:
             self._fast_until = now() + FAST_SECONDS
 
     def join(self, piece: bytes, now: float, tell: Callable[[bytes], None]) -> bytes | None:
-        """Return the message that this piece completes, if any. Raises InvalidRequest for too large a one."""
+        """Return the message that this piece completes, or None. Raises InvalidRequest if that is too large.
+
+        `tell` sends a notice to the other end.
+        """
         data = memoryview(piece)[len(PIECE) :]
         if len(self._joined) + len(data) > self._bytes_max:
             raise InvalidRequest(reason=f"a message in pieces exceeds the limit of {self._bytes_max} bytes")

@@ -1,4 +1,9 @@
-"""Tries several addresses so that a silent one delays the others only for a moment."""
+"""Tries several addresses so that a silent one delays the others only for a moment.
+
+The next attempt begins when the previous one has failed or has had its head start, as in "happy eyeballs"
+(RFC 8305). `frame_socket.py` races a host's addresses so, and the SDK's `_transport/` races brokers and
+tunnels.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,7 @@ HEAD_START_SECONDS: Final = 0.25
 SPREAD_SECONDS_MAX: Final = 1.0
 """All attempts begin within this time, however many there are, so that the last has time left too."""
 HANDSHAKE_SECONDS_MAX: Final = 10.0
-"""How long a handshake may go on that no call waits for. Brokers allow as much."""
+"""How long a handshake may take if no call is waiting for it. Brokers allow as much."""
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -47,7 +52,9 @@ async def race(
                 for task in [task for task in running if task.done()]:
                     running.remove(task)
                     if task.cancelled() or not isinstance(task.exception(), Exception | None):
-                        raise asyncio.CancelledError  # by the program; its Ctrl-C must not be raised twice
+                        # The program has cancelled or interrupted the attempt. Its Ctrl-C has left the event
+                        # loop already, and must not be raised twice.
+                        raise asyncio.CancelledError
                     task.result()
         finally:
             for task in running:

@@ -1,4 +1,7 @@
-"""Tries a server's certificate in a TLS handshake within this process, before a port takes it over."""
+"""Tries a server's certificate in a TLS handshake within this process, before a port takes it over.
+
+The broker's `access/certificates.py` and the SDK's `gateways.py` call it.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """The inside of transactions, which knows no public class of the SDK.
 
-`parts` says what a transaction gets of a producer or a worker, and `participant` what it tells those who take
-part: `tables`, the `offsets` of consumers, and the `acks` of messages. `buffer` keeps changes until the
-commit, and `steps` begins, commits and aborts.
+- `buffer` keeps a transaction's changes until the commit, and `steps` begins, commits and aborts it.
+- A `participant` changes together with a transaction: `tables`, the `offsets` of consumers, and the `acks` of
+  messages.
+- `parts` is how a transaction reaches into a public object, such as a producer or a worker.
+
+`transaction.py`, `changes.py` and `processing.py` are the public API on top.
 """

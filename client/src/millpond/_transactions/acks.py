@@ -1,4 +1,7 @@
-"""Messages of workers in transactions."""
+"""The messages of workers that a transaction acknowledges: they are settled if, and only if, it commits.
+
+Each `Steps` (`steps.py`) has one `Acks`.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,11 @@ class Acks(Participant):
         self._messages: list[Message[Any, Any]] = []
 
     def add(self, message: Message[Any, Any], writes: TransactionWrites) -> None:
+        """Add a message to the transaction. Raises InvalidRequest if it is settled already."""
         if message.outcome is not None:
             raise InvalidRequest(reason=f"message {message.id} is settled already: {message.outcome}")
+        # The outcome keeps the handler and the worker from settling the message. The lease is not told until
+        # the commit, and an abort takes the outcome back.
         message.outcome = Verdict.ACK
         self._messages.append(message)
         writes.messages[message.lease.receipt(message)] = message.topic

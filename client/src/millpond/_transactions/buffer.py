@@ -1,4 +1,8 @@
-"""The changes of a transaction: buffered from any task or thread, and written when it commits."""
+"""The changes of a transaction: buffered from any task or thread, and written when it commits.
+
+`changes.py` fills a `Buffer`, and `steps.py` extends it to a whole transaction. `processing.py` gives each
+job a buffer of its own, and merges those into one commit.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +31,15 @@ class Buffer:
         self.producer = producer
         self.transactional = producer.transactions()
         self.draft: Draft = Draft(self.transactional, below)
+        """The changes of tables, which the transaction's own reads see."""
         self.calls: list[Callable[[Deadline], Awaitable[object]]] = []
+        """The calls that send records, or schedule or cancel messages with an id. The commit makes them in
+        order.
+        """
         self.unordered: list[Callable[[], Awaitable[object]]] = []
         """Calls that schedule messages without an id. None can replace another, so their order is free."""
         self._noted = 0
+        """How many changes were counted so far."""
         self._takes_changes = False
 
     def enter(self) -> None:
@@ -42,17 +51,22 @@ class Buffer:
         self._takes_changes = self.draft.is_open = False
 
     def change_table(self, table: TablePart, key: Any, value: Any) -> None:
+        """Buffer a new value of a table's key. Raises InvalidRequest, and the error that has stopped the
+        table.
+        """
         self.count_change()
-        if not self.draft.has_caller:  # its reads did not see the changes so far, so an update would be lost
+        # Such a caller's reads have not seen the transaction's changes, so an update could be lost.
+        if not self.draft.has_caller:
             raise InvalidRequest(
                 reason=f"this task or thread is not inside the transaction of {self.transactional.id!r},"
                 " and its tables do not show it; start it there, a thread with `asyncio.to_thread`"
             )
-        if (error := table.error()) is not None:  # its values are out of date
+        if (error := table.error()) is not None:  # the table's values are out of date
             raise error
         self.draft.of(table).changed[key] = value
 
     def count_change(self) -> None:
+        """Count one more change. Raises InvalidRequest if the transaction takes none now, or has too many."""
         name = self.transactional.id
         if not self._takes_changes:
             raise InvalidRequest(reason=f"this transaction of {name!r} has not begun, or has ended")
@@ -61,10 +75,10 @@ class Buffer:
         self._noted += 1
 
     def absorb(self, other: Buffer) -> bool:
-        """Merge a job's changes into these, and return whether they were merged.
+        """Merge a job's changes into this buffer, and return whether they were merged.
 
-        They are not if the job has read a table value that has changed since, or that these changes
-        overwrite.
+        Nothing is merged if the job has read a table value that has changed since, or that this buffer
+        overwrites.
         """
         drafts = other.draft.tables.values()
         for draft in drafts:

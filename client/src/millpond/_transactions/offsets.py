@@ -1,4 +1,7 @@
-"""Consumers of groups in transactions."""
+"""The offsets of group consumers in transactions: they count if, and only if, it commits (rule 23).
+
+`steps.py` calls an `Offsets` for each consumer. The state is in `_transport/consumer/binding.py`.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +25,11 @@ class ConsumerPart(NamedTuple):
 
     binding: Binding
     transactional: Transactional | None
-    """That of its `producer=`."""
+    """The transactional producer that the consumer was given as `producer=`, if any."""
     open: Callable[[], Awaitable[object]]
     is_over: Callable[[], bool]
     assignments: Callable[[], int]
-    """Returns how often it has got new partitions."""
+    """Returns how often the consumer has got new partitions."""
 
 
 @dataclass(frozen=True)
@@ -36,6 +39,7 @@ class Offsets(Participant):
     binding: Binding
 
     async def add_to(self, producer: Transactional, writes: TransactionWrites, deadline: Deadline) -> None:
+        """Stage the consumer's offsets in the transaction. If that fails, the transaction cannot commit."""
         try:
             await self.binding.stage(producer, writes, deadline)
         except BaseException as error:  # also on cancellation: records must not be committed without offsets
@@ -45,6 +49,9 @@ class Offsets(Participant):
             raise
 
     async def stage(self, commit: Commit) -> None:
+        """Stage the offsets by themselves, if the consumer has this `producer=` and the caller is
+        its reader.
+        """
         producer = commit.producer.transactions()
         if self.binding.is_declared and self.binding.belongs_to(producer):
             await self.add_to(producer, commit.writes, commit.deadline)

@@ -1,4 +1,7 @@
-"""What a transaction tells those who take part in it."""
+"""The interface by which a transaction informs its participants: tables, offsets and acknowledgements.
+
+`steps.py` makes the calls: `begin`, then `stage` before a commit, and at the end `committed` or `aborted`.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +25,17 @@ class Commit(NamedTuple):
 
 
 class Participant:
-    """Something that changes together with a transaction. It overrides the steps that concern it.
+    """Something that changes together with a transaction. A subclass overrides the steps that concern it.
 
-    It is also told of its client's transactions that have nothing of it, and may be opened or closed between
-    two steps.
+    A participant is also called for transactions of its client that change nothing of it. And it may miss
+    steps, because its table or consumer can be opened or closed between two of them.
     """
 
     async def begin(self, writes: TransactionWrites, timeout: float | None) -> None:
-        """Get ready for a transaction that has begun. An error aborts that."""
+        """Get ready for a transaction that has begun. An error aborts the transaction."""
 
     async def stage(self, commit: Commit) -> None:
-        """Add to the transaction what is to be committed. An error aborts it."""
+        """Add to the transaction what is to be committed. An error aborts the transaction."""
 
     def committed(self, writes: TransactionWrites) -> None:
         """The transaction was committed."""
@@ -41,4 +44,4 @@ class Participant:
         """The transaction may have been committed. `aborted` follows."""
 
     def aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
-        """The transaction was aborted. Without `writes`, it could not begin."""
+        """The transaction was aborted. `writes` is None if it could not even begin."""

@@ -1,4 +1,9 @@
-"""How public objects give transactions what these need, without showing it to programs."""
+"""How transactions reach the insides of public objects, without showing those to programs.
+
+A producer, worker, consumer or table keeps a *part* in `_part`: a small object with just what transactions
+need. `part_of` returns it. So this package imports no public class, and those classes need no extra public
+members.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from millpond.wire.errors import InvalidConfig
 P = TypeVar("P")
 Encode: TypeAlias = Callable[[Any, SerdeContext], Any] | None
 Encoders: TypeAlias = tuple[Encode, Encode]
-"""Those of keys and of values."""
+"""The encoders of keys and of values."""
 
 
 class HasPart(Generic[P]):
@@ -45,11 +50,12 @@ def parts_in(connection: Connection, kind: type[P]) -> list[P]:
 
 
 class ProducerPart(NamedTuple):
-    """What a transaction writes with."""
+    """What a transaction needs of its producer."""
 
     connection: Connection
     pipeline: Pipeline
     transactional: Transactional | None
+    """None if the producer has no transactional id."""
     encoders: Encoders
     open: Callable[[], Awaitable[object]]
     topic: Callable[[str, Priority | None], BoundTopic[Any, Any]]
@@ -70,7 +76,7 @@ class ProducerPart(NamedTuple):
 
 
 class WorkerPart(NamedTuple):
-    """What `producer.process` takes messages from."""
+    """What `producer.process` needs of a worker."""
 
     run: Callable[[Callable[[Any], Any]], Awaitable[None]]
     end: Callable[[], None]

@@ -1,4 +1,7 @@
-"""Passes the records of a commit to the producer."""
+"""Passes the records of a commit to the producer.
+
+`changes.py` and `tables.py` call `enqueue_record` while a commit writes their buffered changes.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,10 @@ from millpond.wire.errors import (
 async def enqueue_record(
     topic: BoundTopic[Any, Any], deadline: Deadline, *, value: Any, **record: Any
 ) -> None:
-    """Enqueue a record, holding the lock that the threads of a synchronous producer take."""
+    """Enqueue a record, waiting for room until the deadline. Raises BufferFull after that.
+
+    This takes the lock that the threads of a synchronous producer also take.
+    """
     await topic.learn(deadline)
     while True:
         try:

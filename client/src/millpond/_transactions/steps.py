@@ -1,4 +1,10 @@
-"""Begins, commits and aborts a transaction, and tells its participants."""
+"""Begins, commits and aborts a transaction, and tells its participants.
+
+A commit first passes the buffered changes to the producer: records, then tables, then consumers' offsets.
+Then it asks the coordinator to commit. Any failure on the way aborts.
+
+`transaction.py` wraps a `Steps`, and `_transport/producer/transactional.py` talks to the brokers.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +28,13 @@ from millpond.wire.errors import (
 )
 
 _CANCELLED: Final = OperationTimeout(what="a commit that was cancelled", timeout=0.0)
+"""What participants are told if a commit in doubt has ended without an error of ours, as by a
+cancellation.
+"""
 
 
 class Steps(Buffer):
-    """The state of a `Transaction`."""
+    """The state of a `Transaction`: its buffered changes, as in any `Changes`, and the steps that end it."""
 
     def __init__(self, producer: ProducerPart, timeout: float | None) -> None:
         super().__init__(producer)
@@ -36,6 +45,7 @@ class Steps(Buffer):
         """Whether the transaction covers the records that the caller's consumers have returned."""
         self._timeout = timeout
         self._writes: TransactionWrites | None = None
+        """What the transaction has written to brokers. None until it has begun."""
         self._is_used = False
 
     def enter(self) -> None:
@@ -86,7 +96,10 @@ class Steps(Buffer):
         writes.kept.clear()
 
     async def _stage(self, commit: Commit) -> None:
-        """Write the buffered changes and the offsets of bound consumers. The commit raises any refusal."""
+        """Write the buffered changes and the offsets of bound consumers.
+
+        A MillpondError is only noted in `commit.writes`. The commit that follows raises it.
+        """
         self.draft.enter()
         for table in self.tables():
             table.follow(commit.writes)
@@ -94,7 +107,7 @@ class Steps(Buffer):
             await self._write_calls(commit.deadline)
             for table in self.tables():
                 await table.stage(commit)
-            if self.has_consumers:  # they come last, because one may be closed while records are written
+            if self.has_consumers:  # offsets come last: a consumer may close while records are written
                 check_not_stranded(self.transactional, commit.writes)
                 for offsets in self._offsets():
                     await offsets.stage(commit)
@@ -102,6 +115,9 @@ class Steps(Buffer):
             commit.writes.failed(error)
 
     def may_abort(self) -> bool:
+        """Whether there is something to abort: the program has not ended the transaction, or it is still open
+        and no commit is in doubt.
+        """
         writes = self._require_writes()
         return not self.is_decided or (self.transactional.has_open(writes) and not writes.is_in_doubt)
 
@@ -115,7 +131,11 @@ class Steps(Buffer):
             self._writes.kept.clear()
 
     def explain(self, error: BaseException | None) -> None:
-        """After an abort, raise the reason for a partition's ProducerFenced, which does not know it."""
+        """After an abort, replace a partition's ProducerFenced by an error that says why the producer was
+        fenced.
+
+        A partition does not know the reason. Other errors are left alone.
+        """
         writes = self._require_writes()
         if isinstance(error, ProducerFenced) and isinstance(writes.error, ProducerFenced):
             deadline = self.transactional.deadline(self._timeout)
@@ -134,6 +154,9 @@ class Steps(Buffer):
         return [*dict.fromkeys((*changed, *following))]
 
     def _offsets(self) -> list[Offsets]:
+        """Return the offsets of the consumers that are bound to the producer, and of its client's other
+        consumers.
+        """
         beside = (each.binding for each in parts_in(self.producer.connection, ConsumerPart))
         return [Offsets(each) for each in self.transactional.consumers | dict.fromkeys(beside)]
 
@@ -146,6 +169,7 @@ class Steps(Buffer):
         return self._writes
 
     def check_open(self) -> TransactionWrites:
+        """Return the transaction's writes. Raises InvalidRequest if it has not begun, or has ended."""
         writes = self._require_writes()
         if self.is_decided:
             raise InvalidRequest(reason=f"this transaction of {self.transactional.id!r} has ended")

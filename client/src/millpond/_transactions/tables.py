@@ -1,4 +1,7 @@
-"""Tables in transactions."""
+"""Tables in transactions: their changes are written at the commit, and show as soon as it has succeeded.
+
+Each table (`table.py`) has a `TablePart`, which `steps.py` calls.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +33,14 @@ class TablePart(Participant):
     error: Callable[[], Exception | None]
     """Returns what has stopped the table, if anything has."""
     partition_of: Callable[[Any], int | None]
+    """Returns the partition in which a Kafka client has put a key, or None if the topic's hash decides."""
     superseded_of: Callable[[Any], list[tuple[int, int]]]
+    """Returns (partition, timestamp) of a key's older records in other partitions. A deletion covers those
+    too.
+    """
     catch_up: Callable[[float | None], Awaitable[None]]
     take_own: Callable[[Mapping[PendingBatch, Batch]], None]
+    """Applies the batches that this program has just committed, without waiting to read them back."""
     doubts: int = 0
     """How many of this program's commits to the topic had an unknown outcome."""
     doubts_settled: int = 0
@@ -40,6 +48,7 @@ class TablePart(Participant):
 
     @property
     def is_following(self) -> bool:
+        """Whether the table has read its topic, and has not stopped."""
         return self.values().is_read and self.error() is None
 
     def follow(self, writes: TransactionWrites) -> None:
@@ -49,6 +58,7 @@ class TablePart(Participant):
 
     async def begin(self, writes: TransactionWrites, timeout: float | None) -> None:
         self.follow(writes)
+        # An earlier commit may have changed the topic without the table's knowledge. Read that first.
         if self.doubts > self.doubts_settled:
             await self.catch_up(timeout)
 

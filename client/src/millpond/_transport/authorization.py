@@ -1,4 +1,7 @@
-"""The credentials that a client sends with every call: a token, maybe from a file, or name and password."""
+"""The credentials that a client sends with every call: a token, maybe from a file, or name and password.
+
+`client.py` calls `authorization_of`, and each `Link` (`channel.py`) sends the result.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,8 @@ class UserKey(NamedTuple):
 class TokenFile:
     """A token in a file, which is read again so that the token can be renewed while the program runs.
 
-    Raises InvalidConfig, with `key`, if the file has no token at first. Later the last token stays in use.
+    Raises InvalidConfig if the file has no token at first; `key` is the option that the error names. If the
+    file becomes invalid later, the last valid token stays in use.
     """
 
     def __init__(self, path: str | os.PathLike[str], key: str) -> None:
@@ -62,7 +66,9 @@ class TokenFile:
         return self._value
 
     def ended(self, shown: str) -> None:
-        """Record that a call with the header `shown` has ended, maybe because it was refused."""
+        """Note that a call has ended which sent the header `shown`. If that is outdated, a refusal may
+        follow.
+        """
         if shown != self._value:
             self._outdated_at = time.monotonic()
 
@@ -76,7 +82,7 @@ class TokenFile:
     def _refresh(self) -> None:
         self._read_at = time.monotonic()
         if os.path.isfile(self._path):  # noqa: PTH113 - it raises nothing; a pipe can be read only once
-            with suppress(InvalidConfig):  # it may be half written
+            with suppress(InvalidConfig):  # the file may be half written
                 self._value = self._read()
 
     def _read(self) -> str:
@@ -121,7 +127,7 @@ def authorization_of(
     else:
         key = TOKEN_VARIABLE
         text = environ.get(TOKEN_VARIABLE, "")
-    if text := text.removeprefix("\ufeff").strip():  # as from `$(cat FILE)`
+    if text := text.removeprefix("\ufeff").strip():  # `$(cat FILE)` may bring a byte order mark
         return _bearer_header(key, text, "is not a token")
     if token is None and (path := environ.get(TOKEN_FILE_VARIABLE)):
         return TokenFile(path, TOKEN_FILE_VARIABLE)

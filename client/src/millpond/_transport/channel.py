@@ -1,4 +1,11 @@
-"""The channel to one broker: calls and streams to one address, with their failures as typed errors."""
+"""The channel to one broker: calls and streams to one address, with their failures as typed errors.
+
+`connection.py` keeps a `Link` for each address. Every call carries the client's credentials, and names the
+cluster and the member that it is meant for (rules N1 and N3). A link never repeats a call; its caller
+decides.
+
+Calls normally use gRPC's core (`core_channels.py`). Where that cannot run, and in tunnels, they use `http2/`.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +55,14 @@ KEEPALIVE_MS: Final = 10_000
 KEEPALIVE_ANSWER_MS_MAX: Final = 10_000
 """How long a peer may take to answer a ping before the connection is closed."""
 SILENT_SECONDS: Final = 3.5
-"""If a stream is given up and no other has heard anything for this long, the connection is left too."""
+"""If a stream is given up, and no other stream on its connection has heard anything for this long, new calls
+use another connection (rule N4).
+"""
 LONG_CALL_SECONDS: Final = 30.0
-"""A broker pings a client that was silent for 20 s, and hangs up 20 s later if the ping still waits behind a
-large answer. So the client speaks during calls that may take longer than this.
+"""During a call that may take longer than this, the client sends a small request every SPEAK_SECONDS.
+
+A broker pings a client that was silent for 20 s, and hangs up 20 s later if the ping is still waiting behind
+a large answer.
 """
 SPEAK_SECONDS: Final = 10.0
 _METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
@@ -92,10 +103,11 @@ gRPC.
 """
 
 Dial: TypeAlias = Callable[[], Awaitable[Socket]]
+"""Opens a socket that leads to the link's broker through a tunnel."""
 
 
 class Link:
-    """The channel to one address. It is kept until the connection closes, and reconnects by itself."""
+    """The channel to one address. It lasts until its client closes, and reconnects by itself."""
 
     def __init__(
         self,
@@ -114,11 +126,13 @@ class Link:
         self.broker_id = 0
         """The member that calls are meant for. Others refuse them, unless it is 0."""
         self.is_misled = False
-        """Whether another member has answered at the address."""
+        """Whether another member than `broker_id` has answered at the address, as behind a load balancer."""
         self.may_be_untrusted = False
-        """Whether the latest failure was one to connect, for a reason that may be TLS."""
+        """Whether the latest failure was one to connect, for a reason that may be TLS; see `diagnose`."""
         self.direct_address = address
-        """Where the latest direct connection went. Until there is one, the same as `address`."""
+        """Where the latest direct connection (rule N5) went; `address` until there is one. A forked child
+        closes the sockets to both addresses.
+        """
         self._is_direct = is_direct
         self.direct_again_at = 0.0
         """No stream moves before this time of the loop's clock, because a direct connection has failed."""
@@ -127,11 +141,13 @@ class Link:
         self.heard_at: float | None = None
         """When a stream last got a message on the current connection."""
         self.greeting: set[str] = set()
-        """The methods on whose streams the broker has said that it takes pieces."""
+        """The methods whose streams the broker is expected to begin with a greeting, the notice ALIVE. A
+        greeting says that the broker accepts large messages in pieces (rule N4).
+        """
         self._tls = tls
         self._credentials = None if tls is None else tls.credentials
         self._is_lost = False
-        """Whether the connection was lost, so that the next one may need a newer certificate."""
+        """Whether the latest failure was a lost connection. The next call then reloads the certificates."""
         self._is_late = False
         """Whether a handshake may have run out of time since the latest call began."""
         self._check = check
@@ -144,15 +160,21 @@ class Link:
         )
         self._channel = self._open()
         self._callables: dict[tuple[Any, str, str, bool], Any] = {}
+        """gRPC's callable for each method, by channel, service, method, and whether messages stay
+        serialized.
+        """
         self.on_unreached: Callable[[Link], None] = lambda _: None
-        """Called when no connection came about, or one to another cluster or member."""
+        """Called when a call could not connect, or has reached another cluster or member."""
         self.is_tunnelled = False
+        """Whether new calls go through a tunnel (rule N3)."""
         self._tunnel: Any = None
         self.breakable: set[Any] = set()
-        """The streams in the tunnel that are opened anew, without harm, when there is a direct way."""
+        """The streams in the tunnel that can be reopened without harm. They are broken off once the broker
+        can be reached directly.
+        """
 
     def go_through(self, dial: Dial | None) -> None:
-        """Make new calls on the connections that `dial` opens. None: directly."""
+        """Make new calls through the tunnel that `dial` opens. With None, make them directly again."""
         self.is_tunnelled = dial is not None
         self._callables.clear()
         if dial is not None:
@@ -164,13 +186,15 @@ class Link:
                 self.breakable.pop().break_off()
 
     def untunnelled(self) -> Link:
-        """Return a link for calls on this one's direct connection. It is not to be closed."""
+        """Return a link that bypasses the tunnel. It shares this link's channel, so it must not be closed."""
         twin = copy.copy(self)
         twin._leave_tunnel_behind()  # noqa: SLF001 - of this class
         return twin
 
     def for_other_loop(self, broker_id: int) -> Link:
-        """Return a link to the same address with its own connections, which needs nothing of this loop."""
+        """Return a link to the same address with connections of its own, which any event loop can use. Its
+        calls are meant for `broker_id`. The caller closes it.
+        """
         twin = self.untunnelled()
         channel = _without_core().Channel(self.address, self._tls, MESSAGE_BYTES_MAX)
         twin.broker_id, twin._channel, twin._check = broker_id, channel, lambda: None  # noqa: SLF001 - as above
@@ -190,7 +214,9 @@ class Link:
         return CoreChannels(partial(_open_core, self.address, self._credentials))
 
     def leave_if_silent(self) -> None:
-        """After a stream was given up: make new calls on another connection, unless this one shows life."""
+        """Make new calls on another connection, unless this one shows life. Call it after giving up
+        a stream.
+        """
         if self.heard_at is not None and asyncio.get_running_loop().time() >= self.heard_at + SILENT_SECONDS:
             self.heard_at = None
             (self._tunnel if self.is_tunnelled else self._channel).leave_connection()
@@ -204,6 +230,7 @@ class Link:
             await self._channel.close_left()
 
     def _keeping_channel(self, call: Any) -> Any:
+        """Keep the channel of a call that has just begun open until `call` is done, and return `call`."""
         if not self.is_tunnelled and isinstance(self._channel, CoreChannels):
             self._channel.keep_for(call)
         return call
@@ -251,7 +278,10 @@ class Link:
             under_way.cancel()
 
     def _keepalive_for_call(self, timeout: float) -> asyncio.Future[None]:
-        """Return what lasts as long as a call that begins now. The caller cancels it."""
+        """Return a future that stands for a call that begins now. The caller cancels it when the call ends.
+
+        For a long call on gRPC's core, it is a task that keeps speaking; see LONG_CALL_SECONDS.
+        """
         speaks_itself = self.is_tunnelled or not isinstance(self._channel, CoreChannels)
         if timeout <= LONG_CALL_SECONDS or speaks_itself:
             return asyncio.get_running_loop().create_future()
@@ -301,7 +331,7 @@ class Link:
         return self._start_stream(multicallable, more=((SIGNS_KEY, "1"), (WISH_KEY, wished)))
 
     async def connect_directly(self, offer: Offer) -> FrameSocket:
-        """Return the connection that the broker has offered for a stream. Raises OSError."""
+        """Return the direct connection that the broker has offered for a stream (rule N5). Raises OSError."""
         host = self.address.rpartition(":")[0].strip("[]")
         tls = self._tls
         self.direct_address = f"{host}:{offer.port}"
@@ -331,6 +361,7 @@ class Link:
         return self._start_stream(multicallable, request, more=((SIGNS_KEY, "1"),), is_pinned=False)
 
     def _meant_for(self) -> tuple[tuple[str, str], ...]:
+        """Return the metadata that name the cluster and the member for which a call is meant."""
         cluster = ((CLUSTER_ID_KEY, self.cluster_id.hex()),) if self.cluster_id else ()
         return (*cluster, (BROKER_ID_KEY, str(self.broker_id))) if self.broker_id else cluster
 
@@ -345,7 +376,10 @@ class Link:
         more: tuple[tuple[str, str], ...] = (),
         is_pinned: bool = True,
     ) -> Any:
-        """Begin a call with this client's credential. A stream keeps its token for as long as it is open."""
+        """Begin a call with this client's credential. A stream keeps its token for as long as it is open.
+
+        `more`: further metadata. `is_pinned`: whether only the link's cluster and member may serve the call.
+        """
         if is_pinned:
             more += self._meant_for()
         if (file := self._token_file) is None:
@@ -358,7 +392,11 @@ class Link:
         return call
 
     def error_of(self, error: grpc.aio.AioRpcError, what: str, timeout: float = 0.0) -> MillpondError:
-        """Convert the error of a failed call or stream to a typed one."""
+        """Convert the error of a failed call or stream to a typed one.
+
+        This also notes what the failure says about the link, and calls `on_unreached` if another way may
+        help.
+        """
         self.may_be_untrusted = False
         if any(key == OTHER_CLUSTER_KEY for key, _ in error.trailing_metadata() or ()):
             self.on_unreached(self)
@@ -385,7 +423,8 @@ class Link:
             reason = _shorten_reason(details)
             if _NEVER_CONNECTED in details.lower() or "errors resolving" in details.lower():
                 self.on_unreached(self)
-            # gRPC has other words for each step in which the time may run out.
+            # Any failure to connect without a known reason may be a handshake that ran out of time. gRPC's
+            # text for that differs with the step in which it happens.
             self._is_late |= _NEVER_CONNECTED in details.lower() and not isinstance(reason, Unreached)
             is_explained = isinstance(reason, Unreached) or reason == _TIMED_OUT
             self.may_be_untrusted = _NEVER_CONNECTED in details.lower() and not is_explained
@@ -403,7 +442,7 @@ class Link:
         return InternalError(reason=f"{what} at {self.address}: {code.name} {details}")
 
     async def diagnose(self) -> NotTrusted | None:
-        """Return why TLS is the reason of the latest failure, if it is. This may take seconds."""
+        """If TLS caused the latest failure, return what is wrong; otherwise None. This may take seconds."""
         return await why_unreached(self.address, self._tls) if self.may_be_untrusted else None
 
     def _callable(self, service: ServiceDescriptor, method: str, kind: str, *, is_raw: bool = False) -> Any:
@@ -441,12 +480,14 @@ def _open_core(address: str, credentials: grpc.ChannelCredentials | None, change
 
 
 def _on_grpc_clock(timeout: float) -> float:
-    """GRPC's core computes deadlines from `time.time()`, which a test library may have changed."""
+    """Correct a time-out for gRPC's core, which adds it to a `time.time()` that a test library may
+    have set.
+    """
     return timeout + process.wall_clock_ahead_s() if process.is_grpc_usable else timeout
 
 
 def _without_core() -> Any:
-    """Return the module with the channels of forked processes. Other programs do not load it."""
+    """Return the module of the channels that need no gRPC core. It is imported only when it is needed."""
     from millpond._transport.http2 import channels  # noqa: PLC0415 - see above
 
     return channels
@@ -454,7 +495,7 @@ def _without_core() -> Any:
 
 def _before_fork() -> None:
     if process.has_used_grpc:
-        _without_core()  # once here, instead of in each child
+        _without_core()  # the children will need the module, so import it once here
 
 
 _system.at_fork(before=_before_fork)

@@ -1,4 +1,12 @@
-"""The state of one client: channels to brokers, a view of the cluster, and background tasks."""
+"""The state of one client: channels to brokers, a view of the cluster, and background tasks.
+
+`client.py` opens the `Connection`, and all producers, consumers and workers of that client share it. They are
+its *children*, which it closes before itself.
+
+- A connection belongs to the process and the event loop that opened it; `check_place` refuses others.
+- `view` is replaced and never changed, and only the metadata watch (`watch.py`) replaces it.
+- A call that began in one cluster is never repeated in another (rule N2).
+"""
 
 from __future__ import annotations
 
@@ -62,10 +70,11 @@ answer, the broker hangs, and the next is tried. Otherwise it is only slow, and 
 would add load.
 """
 STRETCH: Final = 4
-STRETCH_MAX: Final = 16
-"""By how much the limits of a call grow after each round in which all brokers within reach have timed out,
-and in all. Beyond that, they grow only as far as the rounds have really taken.
+"""The factor by which the time limits of `call_any` grow after a round in which every broker within reach has
+timed out.
 """
+STRETCH_MAX: Final = 16
+"""The greatest such growth in all. Beyond it, the limits grow only as far as the rounds have really taken."""
 DESCRIBE_SECONDS: Final = 5.0
 """How long one broker may take to describe its metadata before the next is tried."""
 OTHER_LOOP: Final = (
@@ -129,20 +138,23 @@ class Connection:
         self.view = ClusterView()
         self.telemetry = Telemetry()
         self.links: dict[str, Link] = {}
+        """The links by address; or by "ID@ADDRESS", for one of several members that share an address."""
         self._tasks = Tasks("client")
         self.children: dict[int, Child] = {}
         self.transactional_opens = 0
         """How many transactional producers were opened so far."""
         self._holding: dict[int, ExitWork] = {}
-        """What children have to do before the program ends."""
+        """The work that children have to do before the program ends, by the `id()` of the child."""
         self._closed = False
         self._closing: asyncio.Event | None = None
         """Set when `close` has finished; None until it is called."""
         self._fork = process.forks
+        """`process.forks` when the connection was opened. In a forked child, that count is higher."""
         self.loop = self._loop = asyncio.get_running_loop()
         self._is_shared = isinstance(self._loop, OwnLoop)
         """Whether the loop runs in a thread of its own, for synchronous clients."""
         self._guard: AsyncGenerator[None, None] | None = self._close_when_loop_ends()
+        """A suspended generator that closes the connection if its event loop ends first."""
         self._changed: asyncio.Future[None] = self._loop.create_future()
         """Completed at the next change of the view, and on close."""
         self.watch = Watch(
@@ -156,9 +168,13 @@ class Connection:
             on_misdirected=self._wake_view_waiters,
         )
         self._greeting: frozenset[str] = frozenset()
+        """The methods whose streams new links expect to begin with a greeting; see `Link.greeting`."""
         self._shared: set[str] = set()
-        """Addresses that lead to several members. Each has its own link there, beside the one for any."""
+        """The addresses that lead to several members, as a load balancer's does. Each member has its own link
+        to such an address, beside the link for calls that any member may serve.
+        """
         self._entry_address = addresses[0]
+        """The latest watched address that was reached without a tunnel; see `_entry`."""
         self.detours = Detours(
             self._tasks, lambda: self.view, self._entry, self._new_link, self.watch.known_addresses
         )
@@ -194,7 +210,7 @@ class Connection:
             await anext(connection._guard)
             at_exit.opened(connection)
             connection._tasks.keep(connection.watch.run, "watch")
-            with suppress(OperationTimeout):  # the error below tells more
+            with suppress(OperationTimeout):  # `_why_not_open` below gives a better error
                 await connection.until(
                     lambda view: view.version >= 0 or connection.watch.is_misdirected,
                     connection.deadline(timeout),
@@ -228,7 +244,10 @@ class Connection:
             raise ClientClosed(what="client")
 
     def is_led_by(self, topic: TopicView, partition: int, broker: int) -> bool:
-        """Whether this connection is open, and knows this broker as the partition's leader. Any thread."""
+        """Whether the connection is open, and its view has this broker as the partition's leader.
+
+        May be called in any thread.
+        """
         current = self.view.topics.get(topic.name)
         if self._closed or current is None or current.topic_id != topic.topic_id:
             return False
@@ -243,7 +262,9 @@ class Connection:
 
     @property
     def is_forgotten(self) -> bool:
-        """Whether it is open without producers or consumers. Checked when the client is garbage-collected."""
+        """Whether the connection is open, but has no children. Checked when the client is
+        garbage-collected.
+        """
         return self in process.connections and not self.children
 
     @property
@@ -261,7 +282,9 @@ class Connection:
         return self._tasks.start(work, name)
 
     def adopt(self, child: Child, holding: ExitWork | None = None) -> None:
-        """Register a child, which is closed before the connection."""
+        """Register a child, which is closed before the connection. `holding`: its work at the
+        program's end.
+        """
         self.check()
         self.children[id(child)] = child
         if holding is not None:
@@ -322,6 +345,7 @@ class Connection:
         Producers stay open, since other exit handlers may use them. Raises DeliveryFailed.
         """
         deadline = self.deadline(timeout)
+        # Those with undelivered records come first.
         for holding in sorted(self._holding.values(), key=lambda each: not each.undelivered):
             await holding.deliver(self.left_s(deadline))
 
@@ -383,6 +407,9 @@ class Connection:
 
     @contextmanager
     def _as_operation_timeout(self, what: str, deadline: Deadline) -> Iterator[None]:
+        """Turn asyncio's TimeoutError into OperationTimeout. Without a watch, its cause says what
+        was tried.
+        """
         try:
             yield
         except TimeoutError as error:
@@ -479,6 +506,7 @@ class Connection:
         return link
 
     def _set_apart(self, link: Link) -> None:
+        """Note that a link's address leads to several members, and keep the link for its own member only."""
         if self.links.get(link.address) is link:
             self._shared.add(link.address)
             self.links[f"{link.broker_id}@{link.address}"] = self.links.pop(link.address)
@@ -498,7 +526,11 @@ class Connection:
             self.detours.unreached(link)
 
     def _entry(self) -> Link | None:
-        """The link on which tunnels begin: the watched one, or the one that carries the watch."""
+        """Return the link to the broker that is asked for tunnels, or None while there is no watch.
+
+        That is the watched broker, unless the watch itself runs in a tunnel. Then it is the last broker that
+        was watched directly.
+        """
         if self.watch.address is None:
             return None
         if not self.link(self.watch.address).is_tunnelled:
@@ -535,8 +567,9 @@ class Connection:
         rounds = 0
         stretch = 1
         began = self._loop.time()
+        # For each address, the type of its error or of its rejected answer in the current round.
         kinds: dict[str, type] = {}
-        # Reading metadata changes nothing.
+        # Reading metadata changes nothing, so a lost answer leaves no doubt there.
         with _unknown_outcome_if_unanswered(unanswered if service is not METADATA else ()):
             while True:
                 is_other_back = partial(self._is_other_back, kinds, was_lost=self.watch.address is None)
@@ -615,7 +648,11 @@ class Connection:
         stretch: int,
         is_other_back: Callable[[Link], Awaitable[bool]],
     ) -> Any:
-        """Make one call to one broker. Raises its errors, and OperationTimeout if the broker hangs."""
+        """Make one call to one broker. Raises its errors, and OperationTimeout if the broker hangs.
+
+        `limit` has no time of its own. A task beside the call ends it if the broker answers no probe. So does
+        another, if the limits are stretched and `is_other_back` says that a better broker is back.
+        """
         limit = asyncio.timeout(None)
 
         async def give_way() -> None:
@@ -640,13 +677,15 @@ class Connection:
             raise OperationTimeout(what=f"{method} at {link.address}", timeout=SILENT_SECONDS) from None
 
     def _end(self, limit: asyncio.Timeout) -> None:
+        """Make a time limit expire now."""
         if not limit.expired():
             limit.reschedule(self._loop.time())
 
     async def _is_other_back(self, before: dict[str, type], link: Link, *, was_lost: bool) -> bool:
-        """Whether another broker has come back, so that a lengthened wait on `link` should end.
+        """Whether another broker has come back, so that a stretched wait on `link` should end.
 
-        `before`: how each address failed in the round before. `was_lost`: there was no watch after it.
+        `before`: how each address failed in the previous round. `was_lost`: whether the client had no
+        metadata watch after that round.
         """
 
         async def answer_at(address: str) -> Any:
@@ -657,7 +696,8 @@ class Connection:
         if was_lost and self.watch.address not in (None, link.address):
             return True
         down = [address for address, kind in before.items() if kind is ClusterUnavailable]
-        # Two that have both come back must not end each other's attempts.
+        # If the broker at `link` was down too, its attempt goes on. Otherwise two brokers that have both come
+        # back would end each other's attempts.
         return link.address not in down and await race(down, answer_at) is not None
 
     async def _probe(self, link: Link, limit: asyncio.Timeout, seconds: float, stretch: int) -> None:
@@ -673,16 +713,22 @@ class Connection:
             except MillpondError:
                 self.check()  # any other error is an answer
 
-    # --- what the watch tells--------------------------------------------------------------------------
+    # --- callbacks of the watch ------------------------------------------------------------------------
 
     def _expect_greetings(self) -> None:
-        """One broker takes pieces, so even the first large request to any waits to learn if that one does."""
+        """Note that the watched broker accepts pieces, so that the others probably do too.
+
+        Even a first large request to any broker then waits for its greeting, in order to go in pieces.
+        """
         if not self._greeting:
             self._greeting = GREETING_METHODS
             for link in self.links.values():
                 link.greeting |= self._greeting
 
     def _apply_update(self, update: metadata_pb2.MetadataUpdate, address: str, *, whole: bool) -> None:
+        """Replace the view with what the watch has got from `address`, and wake those who wait for
+        a change.
+        """
         before = self.view.cluster_id
         self.view = self.view.updated(update_of(update, whole=whole))
         if self.view.cluster_id != before:

@@ -1,4 +1,8 @@
-"""Converts protobuf messages to the types of `_core` and to typed errors, and back."""
+"""Converts protobuf messages to the types of `_core` and to typed errors, and back.
+
+Each `Link` (`channel.py`) uses the call metadata and the errors, and `connection.py` the cluster's metadata.
+Errors that arrive inside a response are converted where that response is read.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,7 @@ def call_metadata(client_id: str, authorization: str | None) -> tuple[tuple[str,
 _CLASSES: Final[Mapping[int, type[MillpondError]]] = types.MappingProxyType(
     {cls.number: cls for cls in ERRORS.values()}
 )
+"""The error classes by the number of their code."""
 
 
 def _fact_types(cls: type[MillpondError]) -> Mapping[str, tuple[Any, bool]]:
@@ -80,7 +85,7 @@ def error_in(metadata: Any) -> MillpondError | None:
 
 
 def _parse_fact(kind: Any, text: str | None, message: str) -> Any:
-    """Convert `text` to a value of `kind`. Missing or invalid text gives an empty value."""
+    """Convert `text` to a value of `kind`. Missing or invalid text gives a placeholder, such as -1 or "?"."""
     choices = typing.get_args(kind) if isinstance(kind, types.UnionType) else (kind,)
     if type(None) in choices and text is None:
         return None

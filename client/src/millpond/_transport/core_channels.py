@@ -1,6 +1,9 @@
-"""Chooses among channels of gRPC's core to one address (rule N4).
+"""Chooses among several channels of gRPC's core to one address (rule N4).
 
-Such a channel has a fixed time for its handshake, and cannot be told to leave its connection.
+One channel is not enough: its time for a handshake is fixed, and it cannot be told to leave a connection that
+has fallen silent. So a slow handshake and a new connection each take another channel.
+
+Each `Link` (`channel.py`) that uses gRPC's core has a `CoreChannels`.
 """
 
 from __future__ import annotations
@@ -18,8 +21,7 @@ LEFT_MAX: Final = 8
 
 
 class CoreChannels:
-    """A quick channel, one with time for a slow handshake, and those that were left. Channels that are not in
-    use disconnect by themselves once they are idle.
+    """The channels to one address. Those that are not in use disconnect by themselves once they are idle.
 
     open_channel: returns a new channel, with these options in place of the usual ones.
     """
@@ -29,9 +31,17 @@ class CoreChannels:
         self._calls: dict[Any, WeakSet[Any]] = {}
         """The open channels, with their calls."""
         self._quick = self._chosen = self._open({})
+        """The usual channel, with a short time for its handshake. None after `leave_connection`, until the
+        next call. `_chosen` is the channel that `current` has returned last.
+        """
         self._patient: Any = None
+        """The channel with time for a slow handshake. None until a quick handshake has run out of time."""
         self._left: list[Any] = []
+        """The channels that new calls avoid, oldest first. Earlier calls may still use them."""
         self._is_slow = False
+        """Whether a quick handshake may have run out of time, and the quick channel has not
+        connected since.
+        """
 
     def _open(self, options: dict[str, int]) -> Any:
         channel = self._open_channel(options)

@@ -1,4 +1,11 @@
-"""Decides when calls to a broker go through a tunnel, and when directly again (rule N3)."""
+"""Decides when calls to a broker go through a tunnel, and when directly again (rule N3).
+
+A broker's advertised address may be unreachable from where the client is. Another broker, the *entry*, then
+carries the bytes (`tunnel.py`). A link changes over only if its broker answers in a tunnel, fails to answer
+directly, and answers in a tunnel again. So a broker that is merely down gets no tunnel.
+
+`connection.py` owns the `Detours`, and tells it of each link that fails to connect.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +31,9 @@ from millpond.wire.errors import ClientClosed, ClusterUnavailable, MillpondError
 PROBE_SECONDS: Final = 3.0
 """How long a broker may take to say who it is on the direct way, unless the link is known to be slow."""
 HANDSHAKE_POLL_SECONDS: Final = 0.25
+"""The pause before a broker is asked again while a slow handshake goes on."""
 SEARCH_AGAIN_SECONDS: Final = 1.0
+"""After a decision about a link, its failures start no new search for this long."""
 DIRECT_AGAIN_SECONDS: Final = 5.0
 """The pause between attempts to reach a broker directly while a tunnel leads to it."""
 OTHER_ENTRY_SECONDS: Final = 1.0
@@ -51,12 +60,18 @@ class Detours:
         self._entry = entry
         self._new_link = new_link
         self._running: dict[Link, asyncio.Event] = {}
-        """The links that a task looks after. The event is set once it has decided on a way."""
+        """The links for which `_divert` runs. The event is set once that task has decided on a way, or has
+        ended.
+        """
         self._is_told = False
+        """Whether the warning about tunnels was logged. A client logs it once."""
         self._addresses = addresses
         self._turns: Counter[int] = Counter()
-        """For each member, how often a second entry gave no tunnel to it."""
+        """For each member, how often a second entry gave no tunnel to it. That chooses the next address to
+        try.
+        """
         self._other_entry_at: dict[int, float] = {}
+        """For each member, the time before which no second entry is tried; see OTHER_ENTRY_SECONDS."""
 
     def unreached(self, link: Link) -> None:
         """Look for another way to the broker of a link that has failed to connect."""
@@ -72,7 +87,7 @@ class Detours:
                 await link.call(METADATA, "Describe", _NO_TOPICS, PROBE_SECONDS)
         except MillpondError:
             if (decided := self._running.get(link)) is not None:
-                await decided.wait()  # each question of that task has a time limit
+                await decided.wait()  # bounded, since each call of `_divert` has a time limit
 
     async def ask(
         self, link: Link, service: ServiceDescriptor, method: str, request: Any, timeout: float
@@ -114,6 +129,7 @@ class Detours:
         return call_through_now(entry, link, (service, method, request, timeout))
 
     async def _divert(self, link: Link, decided: asyncio.Event) -> None:
+        """Give a link a tunnel if it needs one, and keep checking until it needs that no longer."""
         with suppress(ClientClosed):
             if (broker := self._member_of(link)) is None or self._entry() in (None, link):
                 return
@@ -156,9 +172,13 @@ class Detours:
             raise
 
     async def _dial_beside(self, entry: Link, broker: int) -> socket.socket | None:
-        """Open a tunnel on a connection of its own. The addresses take turns until one gives a tunnel."""
+        """Open a tunnel at another address than `entry`, on a connection of its own.
+
+        The addresses take turns, until one gives a tunnel. Returns None if there is none to try now.
+        """
         view = self._view()
         clock = asyncio.get_running_loop().time
+        # Skip the entry and the unreachable addresses, except a balancer's: it may lead to another broker.
         spent = {entry.address, *(link.address for link in self._running)}
         others = [each for each in self._addresses() if each not in spent or may_be_balancer(view, each)]
         if not others or clock() < self._other_entry_at.get(broker, 0.0):
@@ -174,10 +194,12 @@ class Detours:
         except OSError:
             self._other_entry_at[broker] = clock() + OTHER_ENTRY_SECONDS
             raise
+        # This address has worked, so it stays the next one.
         self._turns[broker] = turn
         return found
 
     def _member_of(self, link: Link) -> int | None:
+        """Return the id of the broker that a link leads to, or None if the view has no such member."""
         for broker_id, broker in self._view().brokers.items():
             if broker.address == link.address and link.broker_id in (0, broker_id):
                 return broker_id
@@ -186,7 +208,9 @@ class Detours:
     async def _answers(
         self, link: Link, broker: int, dial: Dial | None = None, *, retry_for_s: float = 0.0
     ) -> bool:
-        # Where a balancer chooses, a new connection says nothing about the one that calls would take.
+        """Whether this member of the cluster answers: in a tunnel of `dial`, or directly if that is None."""
+        # Behind a load balancer, a new connection may reach another broker than the link's own would. So the
+        # direct way of a misled link is tested on the link's own connection.
         is_new = dial is not None or not link.is_misled
         probe = self._new_link(link.address) if is_new else link.untunnelled()
         probe.cluster_id = self._view().cluster_id
@@ -200,6 +224,7 @@ class Detours:
         finally:
             if is_new:
                 await probe.close()
+        # `told_by` is 0 if the broker does not say who it is.
         return answer.cluster_id == probe.cluster_id and answer.told_by in (broker, 0)
 
     def _tell(self, broker: int, address: str) -> None:
@@ -221,7 +246,11 @@ async def _close_after(link: Link, ended: asyncio.Event) -> None:
 
 
 async def _describe(link: Link, seconds: float, retry_for_s: float) -> Any:
-    """Ask who is there. Unless that is refused, ask again for `retry_for_s`, while a handshake goes on."""
+    """Ask which broker answers on a link.
+
+    Unless the connection is refused, ask again for up to `retry_for_s`, since a slow handshake may be going
+    on.
+    """
     clock = asyncio.get_running_loop().time
     until = clock() + retry_for_s
     while True:

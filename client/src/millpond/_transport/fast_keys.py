@@ -2,6 +2,8 @@
 
 A read can simply be repeated. A write without a clear answer goes to the router together with its round, so
 that the leader is asked what became of it (rule K4).
+
+`sync/lazy_table.py`, `tasks/job.py` and `tasks/backends/_fast_path.py` use it. `keys.py` fills the pool.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ class KeySocket(PooledSocket):
 
     writer_id = 0
     round = ROUNDS_MAX
+    """The number of the latest round. It starts at ROUNDS_MAX, so that the first write draws a writer id."""
 
 
 class KeyRoute(NamedTuple):
@@ -56,7 +59,7 @@ def check_out_route(
 
 
 class _FastKeyCall(Exchange):
-    """One call about a key. After `run`, call `finish`."""
+    """One call about a key. After `run`, call `finish`, which checks the socket in."""
 
     def __init__(self, route: KeyRoute, request: pb.KeyRequest, seconds: float) -> None:
         self._route = route
@@ -78,7 +81,7 @@ class _FastKeyCall(Exchange):
 
 
 class FastRead(_FastKeyCall):
-    """Reads a key as soon as it has another version than `unless_version`."""
+    """Reads a key: at once, or as soon as it has another version than `unless_version`, if that is given."""
 
     def __init__(self, route: KeyRoute, unless_version: int | None, seconds: float) -> None:
         request = pb.KeyRequest()
@@ -89,7 +92,11 @@ class FastRead(_FastKeyCall):
         super().__init__(route, request, seconds)
 
     def _conclude(self) -> bool:
-        """A key may take long. But a socket on which not even a ping was answered is given up."""
+        """Cancel an unanswered read, and return whether the socket can be kept.
+
+        A key may take long to change, so no answer is no fault. But the cancellation carries a ping, and a
+        socket that has sent nothing since the previous such ping is given up.
+        """
         pooled = self._pooled
         if self.is_answered:
             return True
@@ -100,7 +107,7 @@ class FastRead(_FastKeyCall):
         return True
 
     def finish(self) -> KeyResult | None:
-        """Return what was read, if that has come."""
+        """Check the socket in, and return what was read. None: the caller has to take the normal path."""
         self._check_in()
         result = self._result
         if result is None or result.outcome != pb.KEY_OUTCOME_READ:
@@ -109,7 +116,7 @@ class FastRead(_FastKeyCall):
 
 
 class FastWrite(_FastKeyCall):
-    """Writes a key."""
+    """Writes a key, in a round of its own. If it `is_in_doubt`, the router has to adopt its `round`."""
 
     def __init__(self, route: KeyRoute, write: KeyWrite, seconds: float = WAIT_SECONDS) -> None:
         pooled = route.socket
@@ -140,7 +147,7 @@ class FastWrite(_FastKeyCall):
         return not self.is_in_doubt
 
     def finish(self) -> int | None:
-        """Return the key's new version, if it is known to be written."""
+        """Check the socket in, and return the key's new version. None: the key is not known to be written."""
         self._check_in()
         result = self._result
         return result.version if result is not None and result.outcome == pb.KEY_OUTCOME_WRITTEN else None

@@ -2,6 +2,9 @@
 
 The streams are tasks of the connection and not one of its children, so they serve a worker's handlers for as
 long as the worker takes to close.
+
+`client.py` has one `KeyStreams`, which `lazy_table.py` and the backends of tasks call. `_core/keys/router.py`
+makes the decisions.
 """
 
 from __future__ import annotations
@@ -36,9 +39,12 @@ KEYS: Final = pb.DESCRIPTOR.services_by_name["KeyService"]
 PING_SECONDS: Final = 2.0
 """After this long without a response, a broker that owes one is asked for a sign of life."""
 PINGS_MAX: Final = 3
-"""After so many unanswered pings, the stream is replaced. A quota or a schema check delays fewer."""
+"""After this many unanswered pings, the stream is replaced. A quota or a schema check delays an
+answer less.
+"""
 
 _OUTCOMES: Final = tuple(KeyOutcome)
+"""The members of `KeyOutcome` by their number in protobuf."""
 
 
 class _Stream:
@@ -46,11 +52,16 @@ class _Stream:
 
     def __init__(self) -> None:
         self.writer: MessageWriter | None = None
-        """None until the broker is connected: a write that was taken may have been written (rule 8)."""
+        """None until the broker is connected. A write that the writer has taken may have been written, so
+        none is taken without a connection (rule 8).
+        """
         self.pump: StreamPump | None = None
         self.pooled: asyncio.Future[None] | None = None
-        """Set once its connection is in the socket pool. It is done when a caller has closed that."""
+        """None until the stream's connection has moved to the socket pool. Done when a caller has closed
+        that.
+        """
         self.pings = 0
+        """How many checks in a row have found the broker silent while it owed an answer."""
         self.has_heard = False
         self.is_ping_due = False
 
@@ -69,11 +80,13 @@ class KeyStreams:
         self._is_send_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._turns = WeakValueDictionary[tuple[str, bytes], asyncio.Lock]()
+        """The lock of each key that is being updated, by topic and key. It goes with its last user."""
 
     @asynccontextmanager
     async def turn(self, topic: str, key: bytes, deadline: Deadline) -> AsyncIterator[None]:
-        """Let one update of a key run at a time, in the order of the calls. Otherwise each write would send
-        all the others back to their start. Raises OperationTimeout.
+        """Let one update of a key run at a time, in the order of the calls. Raises OperationTimeout.
+
+        Otherwise each successful write would make all other updates of the key conflict, and start over.
         """
         lock = self._turns.setdefault((topic, key), asyncio.Lock())
         try:
@@ -95,8 +108,10 @@ class KeyStreams:
         what: str,
         lost: LostRound | None = None,
     ) -> None:
-        """Wait until each call has its result, which is OperationTimeout at the deadline. `topic` is from the
-        current view. `lost`: the round in which the fast path has sent the only call.
+        """Wait until each call has its result, which is OperationTimeout at the deadline.
+
+        `topic` is from the current view. `what` names the activity in the error. With `lost`, there is only
+        one call: a write that the fast path has sent in that round, without a clear answer.
         """
         if not calls:
             return
@@ -117,6 +132,7 @@ class KeyStreams:
 
         for call in calls:
             call.on_done = count_down
+        # The first call starts following the view.
         if self._view is None:
             self._view_changed()
         self._follow()
@@ -130,10 +146,11 @@ class KeyStreams:
             await done
         finally:
             timer.cancel()
-            if left:
+            if left:  # the caller was cancelled
                 withdraw()
 
     def _view_changed(self, _changed: object = None) -> None:
+        """Follow the new view, and wait for the next change. If the connection has closed, fail all calls."""
         if self._connection.closed:
             self._router.withdraw_all(ClientClosed(what="client"))
             if self._timer is not None:
@@ -196,6 +213,7 @@ class KeyStreams:
     # --- one stream -------------------------------------------------------------------------------------
 
     async def _run_stream(self, broker: int, stream: _Stream) -> MillpondError | None:
+        """Run one stream until it ends or its broker is silent, and return the error, if any."""
         try:
             link = self._connection.link(broker)
         except MillpondError as error:
@@ -217,6 +235,7 @@ class KeyStreams:
                 stream.has_heard = False
                 progress_at = pump.progress_at
                 await pump.wait(timeout=PING_SECONDS)
+                # The broker serves a pooled connection only while its stream is open.
                 if stream.pooled is not None:
                     await pump.wait(stream.pooled)
                     return None
@@ -231,12 +250,13 @@ class KeyStreams:
     def _receive(self, stream: _Stream, response: pb.KeyResponse) -> None:
         stream.has_heard = True
         self._router.answered(map(_decode, response.results), self._loop.time())
-        self._send_soon()  # after the callers that were just woken, whose next calls join the message
+        # This runs after the callers that were just woken, so their next calls join the same message.
+        self._send_soon()
 
     def _stream_ended(self, broker: int, stream: _Stream, task: asyncio.Task[MillpondError | None]) -> None:
         stream.pump = None  # a cycle would keep the call alive
         if stream.pooled is not None:
-            return
+            return  # the router has had no calls on this stream since it was pooled
         del self._streams[broker]
         error = None if task.cancelled() or task.exception() is not None else task.result()
         if self._connection.closed:

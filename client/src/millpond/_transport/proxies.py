@@ -1,4 +1,7 @@
-"""Recognizes the calls that a proxy has refused or cut. Only the text of gRPC's status tells of that."""
+"""Recognizes the calls that a proxy has refused or cut. Only the text of gRPC's status tells of that.
+
+Each `Link` (`channel.py`) has a `ProxySigns`, and `stream_pump.py` reports broken streams to it.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,8 @@ BROKEN: Final = "connection broken"
 """The reason of a stream that ended during a write, when gRPC's core hides what has ended it."""
 CUTS: Final = 3
 CUTS_SECONDS: Final = 300.0
-"""`CUTS` within this time give a warning, and the next one comes no sooner. It is long enough for a proxy
-that cuts a stream once a minute.
+"""If `CUTS` streams are cut within this time, a warning is logged, at most once in this time. It is long
+enough for a proxy that cuts a stream once a minute.
 """
 TOGETHER_SECONDS: Final = 0.01
 """Cuts within this time count as one: a proxy cuts all streams at once when their broker ends."""
@@ -23,7 +26,7 @@ TOGETHER_SECONDS: Final = 0.01
 _HTTP_STATUS: Final = re.compile(r"(?:HTTP status|http2 header with status:) (\d{3})")
 _RESET: Final = re.compile(r"RST_STREAM with error code (\d+)")
 _LIMITS: Final = ("408", "413", "504")
-"""What a proxy answers when a request takes too long, or is too large."""
+"""The HTTP statuses with which a proxy refuses a request that takes too long or is too large."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -37,7 +40,10 @@ class ProxySigns:
         self._warned_at = -math.inf
 
     def error_of(self, details: str, what: str, now: float) -> MillpondError | None:
-        """The error of a call that ended with this text and no error of a broker. None: it shows no proxy."""
+        """Return the error of a call whose status text shows a proxy, or None if the text shows none.
+
+        For calls that ended without a broker's own error. `what` is the method.
+        """
         if "http1.x server" in details:
             return None  # that port takes no gRPC at all, whatever status it names
         if reset := _RESET.search(details):

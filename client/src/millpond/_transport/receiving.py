@@ -1,4 +1,8 @@
-"""Receives and settles queue messages with unary calls, each to the leader of one partition."""
+"""Receives and settles queue messages with unary calls, each to the leader of one partition.
+
+These calls need no stream: a message is identified by its receipt (rule Q2). `receipts.py` makes them, and
+`producer/transactional.py` acknowledges messages in transactions.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 ATTEMPT_SECONDS: Final = 5.0
 """How long a leader may take to store a change and answer. By then the view has replaced a hung one."""
 POLL_SECONDS: Final = 20.0
-"""The time for which a leader is asked to wait for messages, at most."""
+"""The longest time for which one request asks a leader to wait for messages."""
 
 VERDICTS: Final = {
     "ack": pb.VERDICT_ACK,
@@ -84,7 +88,7 @@ async def receive(
     records: dict[int, Record[Any, Any]] = {}
     error = ""
     for leased in response.leased:
-        if leased.batches:  # otherwise the last ones apply, and so does their error
+        if leased.batches:  # a lease without batches refers to the previous ones, and their error
             records, error = _decode_records(place.partition, leased.batches)
         for offset in range(leased.start, leased.end):
             receipt = Receipt(place.group, place.topic_id, place.partition.partition, offset, leased.ticket)
@@ -96,7 +100,7 @@ async def receive(
             else:  # an offset without a record, as compaction leaves them, is done
                 unread.append(Settlement(receipt, pb.VERDICT_ACK))
     if unread:
-        with suppress(MillpondError):  # they come again
+        with suppress(MillpondError):  # if this fails, the offsets are leased again
             await settle(connection, place.partition, unread, deadline)
     return None if unread and not taken else taken
 
@@ -108,7 +112,7 @@ def _decode_records(partition: TopicPartition, data: bytes) -> tuple[dict[int, R
     at = 0
     error = ""
     while at < len(view):
-        start, at = at, len(view)  # nothing can be found after a bad header
+        start, at = at, len(view)  # if the header is bad, no later batch can be found
         try:
             at = start + parse_header(view, start).size_bytes
             batch = decode_batch(parse_batch(view[start:at]))
@@ -246,7 +250,10 @@ async def _call_leader(
     *,
     wait_s: float = 0.0,
 ) -> Any:
-    """Return the leader's answer, waiting for a failover until the deadline. `wait_s`: of a long poll."""
+    """Return the leader's answer, waiting for a fail-over until the deadline.
+
+    `wait_s`: how long the request asks the leader to wait, which each attempt gets in addition.
+    """
     known = connection.view.topics.get(partition.topic)
     topics = [] if known is None else [known]
     retry = Retry(connection, deadline, attempt_s=ATTEMPT_SECONDS, extra_s=wait_s, topics=topics)

@@ -41,6 +41,7 @@ from millpond.wire.record import TopicPartition
 ATTEMPT_SECONDS: Final = 3.0
 """The default time limit of a first attempt. By then the view has the new leader if the old one hangs."""
 DOUBLINGS_MAX: Final = 4
+"""How often the time limit of an attempt doubles; see `Retry`."""
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -154,7 +155,9 @@ class Retry:
         self._timeout_of = timeout_of
         self._is_in_doubt = is_in_doubt
         self._timeouts = 0
+        """How many attempts have timed out."""
         self._timed_out_s = 0.0
+        """How long those attempts have taken together."""
 
     @property
     def seconds(self) -> float:
@@ -199,7 +202,9 @@ class Retry:
         link = self._connection.link(broker)
         now = asyncio.get_running_loop().time
         began = now()
-        before_s = self._timed_out_s  # attempts at several leaders run side by side
+        # Attempts at several leaders run side by side. Each adds to the value from before, so that their
+        # times are not summed.
+        before_s = self._timed_out_s
         try:
             return await link.call(service, method, request, self.seconds)
         except MillpondError as error:
@@ -222,6 +227,7 @@ class Retry:
         try:
             await self._connection.pause(self.failures, self._deadline, self._timeout_of)
         except OperationTimeout as late:
+            # `_fail` changes the outcome to UNKNOWN if an attempt may have taken effect.
             late.outcome = Outcome.NOT_WRITTEN
             error = caused(late, error) if self._timeout_of else error
         except MillpondError as closed:

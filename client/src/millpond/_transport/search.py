@@ -1,6 +1,7 @@
-"""Finds the broker whose metadata a client watches, and decides which cluster that may be of (rule N2).
+"""Finds the broker whose metadata a client watches, and decides which cluster the client follows (rule N2).
 
-Brokers are asked a small question, since a watch begins with all metadata, and counts against quotas.
+A search asks brokers only for their cluster's id. It opens no watches, since each begins with all metadata,
+and counts against quotas. `watch.py` calls `first` for a new client, and `again` after it has lost its watch.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from millpond.wire.errors import (
 )
 
 COMPARE_SECONDS: Final = 0.2
-"""How long a new client waits for the other bootstrap addresses once one has answered. It is all that a dead
-machine costs.
+"""How long a new client waits for the other bootstrap addresses once one has answered, to compare their
+clusters. A dead machine among them delays the client by no more than this.
 """
 
 _log: Final = logging.getLogger("millpond")
@@ -63,14 +64,23 @@ class Search:
         self.tried: dict[str, str] = {}
         """The last error of each address since the watch last worked."""
         self.refusal: Unauthenticated | InvalidConfig | None = None
-        """What was wrong with the client's settings since then."""
+        """The error that shows the client's settings to be wrong, if there was one since the watch last
+        worked.
+        """
         self._ours = set(bootstrap if len(bootstrap) == 1 else ())
-        """The addresses at which the client's cluster has answered. Only there can it be made anew."""
+        """The addresses at which the client's cluster has answered. The client follows another cluster only
+        if one of these answers for it.
+        """
         self.outrun: set[str] = set()
-        """The bootstrap addresses that a new client has stopped waiting for, until they answer or fail."""
+        """The bootstrap addresses that had not answered when `first` returned. Each stays until it answers or
+        fails.
+        """
 
     async def first(self, addresses: Sequence[str]) -> Found | None:
-        """Ask all addresses at once, and return the first in their order that answers, if all agree."""
+        """Ask all addresses at once, and return the first in their order that has answered.
+
+        Returns None if none answers, or if they answer for different clusters.
+        """
         if len(addresses) == 1:
             return Found(addresses[0], b"")
         ids: dict[str, bytes] = {}
@@ -79,6 +89,8 @@ class Search:
         async def ask(link: Link) -> None:
             if isinstance(answer := await self._answer_on(link), bytes):
                 ids[link.address] = answer
+                # This may run after `first` has returned. Another cluster that answers so late only causes a
+                # warning.
                 if found is None or answer == found.cluster_id:
                     self._ours.add(link.address)
                 else:
@@ -96,7 +108,11 @@ class Search:
         return found
 
     async def again(self, addresses: Sequence[str], cluster_id: bytes) -> Found | None:
-        """Return a broker of this cluster, or, if no address may have one, of the one that replaced it."""
+        """Return a broker of this cluster, or None.
+
+        If no address can have such a broker, return one of the cluster that has replaced it, if there is one.
+        An address that is not ready, or refuses the credentials, may still have one.
+        """
         undecided: list[str] = []
 
         async def attempt(address: str) -> Found | None:
@@ -154,11 +170,14 @@ class Search:
                 reason = NotReady(error)
             case Unauthenticated():
                 self.refusal = error
+        # Keep an earlier diagnosis of TLS, which says more than this error.
         if not (link.may_be_untrusted and isinstance(self.tried.get(link.address), NotTrusted)):
             self.tried[link.address] = reason
 
     async def diagnose(self) -> None:
-        """Check whether TLS is the reason of failures. That may take seconds, so all must have failed."""
+        """Check whether TLS has caused the failures. That may take seconds, so call it only if all have
+        failed.
+        """
 
         async def examine(link: Link) -> None:
             if (reason := await link.diagnose()) is not None:

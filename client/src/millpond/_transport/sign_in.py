@@ -7,6 +7,8 @@ async with ScramExchange("broker-1:7070", "my-gateway", tls=None) as exchange:
 async with millpond.connect("broker-1:7070", user=user) as client:
     …  # has the rights of that user
 ```
+
+Gateways get `ScramExchange` from `gateways.py`.
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ class ScramExchange:
         self._client_id = client_id
         self._tls = tls
         self._calls: dict[Link, Any] = {}
+        """The stream to each broker that was asked for a challenge."""
         self._link: Link | None = None
         """Leads to the broker whose challenge came first."""
 

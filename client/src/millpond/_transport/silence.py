@@ -1,4 +1,8 @@
-"""Waits that begin anew whenever a piece of a message crosses their link (rule N4)."""
+"""Time-outs that begin anew whenever a piece of a message crosses their link (rule N4).
+
+On a slow link, a large message can take longer than any fixed time-out, although all is well. `connection.py`
+and `stream_pump.py` use `silence_limit`. `watch.py` and `backup/records.py` read through `WholeMessages`.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,8 @@ async def silence_limit(link: Link, seconds: float | None) -> AsyncIterator[None
 
 
 class _Alarm:
+    """Makes `limit` expire once the link has made no progress for `seconds`."""
+
     def __init__(self, link: Link, seconds: float, limit: asyncio.Timeout) -> None:
         self._link = link
         self._seconds = seconds
@@ -44,7 +50,10 @@ class _Alarm:
 
 
 class WholeMessages:
-    """Reads a stream whose broker may send pieces. `can_write`: whether it is open for requests."""
+    """Reads a stream, and joins the messages that the broker sends in pieces.
+
+    `can_write`: whether the stream is open for requests, so that notices can go back to the broker.
+    """
 
     def __init__(self, call: Any, link: Link, *, can_write: bool) -> None:
         self.call = call

@@ -1,8 +1,13 @@
 """A pool of direct connections that the event loop has given to callers, for the fast path (rule N6).
 
-One caller at a time checks a socket out, writes a request and reads the answer itself. The loop never uses
-a pooled socket again, so the two share no lock. A socket that is not checked in is closed, whatever has
-interrupted its caller.
+One caller at a time checks a socket out, writes a request and reads the answer itself. The loop never uses a
+pooled socket again, so the two share no lock. A socket that is not checked in again is closed when it is
+garbage-collected, whatever has interrupted its caller.
+
+An interrupt or another thread can come between any two statements here, so their order matters.
+
+`stream_pump.py` adds the sockets. The subclasses of `Exchange` in `producer/fast_path.py` and `fast_keys.py`
+use them.
 """
 
 from __future__ import annotations
@@ -24,11 +29,15 @@ from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
 WAIT_SECONDS: Final = 0.5
 """How long a caller waits on a pooled socket. The normal path then takes over, and notices silent brokers."""
 LEADER_CHECK_SECONDS: Final = 0.1
-"""How often it checks meanwhile whether its broker still leads."""
+"""How often a waiting caller checks whether the socket's broker still leads."""
 VALUE_BYTES_MAX: Final = 15 << 10
-"""With its framing, such a value fits one record of TLS, and the buffer of an idle socket."""
+"""The largest value for the fast path. With its framing, it fits one TLS record, and an idle
+socket's buffer.
+"""
 FIRST_ID: Final = 1 << 61
-"""The ids of requests begin here, since late answers to the loop's own may still come."""
+"""The first id of requests on a pooled socket. It is far above the event loop's ids, since late answers to
+those may still come.
+"""
 
 _NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -39,6 +48,7 @@ class PooledSocket:
     def __init__(self, connection: socket.socket, buffer: FrameBuffer, on_closed: Callable[[], None]) -> None:
         self.descriptor: Final = connection.fileno()
         self.last_id = FIRST_ID
+        """The id of the latest request."""
         self.has_ended = False
         """Whether its stream has ended, so that it is not to be used again."""
         self.is_answer_due = False
@@ -48,6 +58,9 @@ class PooledSocket:
         self._is_encrypted = isinstance(connection, ssl.SSLSocket)
         self._poll = _system.poller(connection)
         self.close: Final = weakref.finalize(self, _close, connection, on_closed)
+        """Closes the socket. As a finalizer it runs only once, at the latest when this object is
+        collected.
+        """
         self.close.atexit = False
 
     def send(self, frame: bytes) -> None:
@@ -57,7 +70,7 @@ class PooledSocket:
             raise ConnectionAbortedError("the connection is full")
 
     def wait(self, seconds: float) -> bool:
-        """Block until bytes have come, and return True, or for this long."""
+        """Block for up to `seconds` until there are bytes to read, and return whether there are."""
         return bool(self._poll(1000 * seconds))
 
     def receive(self, take: Callable[[memoryview], None]) -> None:
@@ -72,13 +85,16 @@ class PooledSocket:
                 raise ConnectionAbortedError(str(error)) from None
             self.is_answer_due = False
             for frame in frames:
+                # A frame that begins with a zero byte is a notice. All others are messages.
                 if not frame or frame[0]:
                     take(frame)
                 elif frame == END_FRAME:
                     count = 0
             if not count:
                 raise ConnectionResetError("the stream has ended")
-            if not self._is_encrypted:  # TLS may hold bytes that the kernel no longer has
+            # With TLS, read on: it may hold bytes that the kernel no longer has, and that `wait` would not
+            # see.
+            if not self._is_encrypted:
                 return
 
 
@@ -100,14 +116,19 @@ class SocketPool(Generic[Pooled]):
         """The brokers whose streams are to be moved to the pool when they are idle."""
         self._kind = kind
         self._idle: dict[int, Pooled] = {}
+        """The sockets that no caller has, by broker. `dict.pop` is atomic, so only one caller gets each."""
         self._members: dict[int, weakref.ref[Pooled]] = {}
-        """The idle sockets, and those that callers have checked out."""
+        """All sockets by broker, also those that are checked out. The references are weak, so that a socket
+        which its caller has dropped is closed.
+        """
         self._is_enabled = _system.HAS_POLL and not process.is_green()
 
     # --- in any thread ----------------------------------------------------------------------------------
 
     def check_out(self, broker: int) -> Pooled | None:
-        """Return the broker's socket if it is idle. If there is none at all, ask the loop for one."""
+        """Return the broker's socket if it is idle, or else None. If the broker has none, ask the loop for
+        one.
+        """
         pooled = self._idle.pop(broker, None)
         if pooled is None and self._is_enabled and broker not in self._members:
             self.wanted.add(broker)
@@ -117,13 +138,15 @@ class SocketPool(Generic[Pooled]):
         """Let the next caller have a socket, unless it was closed."""
         if pooled.close.alive and not pooled.has_ended:
             self._idle[broker] = pooled
-        if pooled.has_ended:  # the loop may have set it since the line above
+        if pooled.has_ended:  # checked again, since the loop may have set it after the test above
             self._idle.pop(broker, None)
 
     # --- on the event loop ------------------------------------------------------------------------------
 
     def add(self, broker: int, connection: socket.socket, buffer: FrameBuffer) -> asyncio.Future[None]:
-        """Keep a connection in the pool until `remove`. The result is set when a caller has closed it."""
+        """Keep a connection in the pool until `remove`. The returned future is cancelled when the socket
+        closes.
+        """
         loop, forks = asyncio.get_running_loop(), process.forks
         closed: asyncio.Future[None] = loop.create_future()
 
@@ -139,7 +162,7 @@ class SocketPool(Generic[Pooled]):
         return closed
 
     def may_add(self, broker: int) -> bool:
-        """Whether a caller wants a socket to this broker, which has none."""
+        """Whether a caller wants a socket to this broker, and the pool has none."""
         return broker in self.wanted and broker not in self._members
 
     def remove(self, broker: int) -> None:
@@ -151,8 +174,9 @@ class SocketPool(Generic[Pooled]):
 
 
 class Exchange:
-    """One request on a pooled socket, and the wait for its answer. It raises no error of its own: afterwards
-    it `is_answered`, or its caller takes the normal path.
+    """One request on a pooled socket, and the wait for its answer, for at most WAIT_SECONDS.
+
+    It raises no error of its own. Afterwards it `is_answered`, or its caller takes the normal path.
     """
 
     def __init__(self, pooled: PooledSocket, request: bytes, seconds: float) -> None:
@@ -207,6 +231,7 @@ class Exchange:
             self._end()
 
     def _end(self) -> None:
+        """After the wait, close the socket unless it can serve another caller."""
         try:
             is_in_order = self._conclude()
         except OSError:
@@ -215,6 +240,7 @@ class Exchange:
             self._pooled.close()
 
     def _next_wait_seconds(self) -> float:
+        """How long to wait before the next check of the leader. 0 or less: stop waiting."""
         return min(LEADER_CHECK_SECONDS, self._until - _system.monotonic()) if self._is_awaited() else 0.0
 
     def _take(self, message: memoryview) -> None:

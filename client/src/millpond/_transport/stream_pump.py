@@ -4,6 +4,9 @@ The writer of a stream just stops when a write fails, because only a read or the
 A stream ends by half-close, and is cancelled only if the broker does not end it in time: a cancelled read
 leaks memory in grpc.aio. The owner of a stream decides what to write, when the broker counts as hung, and
 when to open the next stream.
+
+A busy stream moves its messages to a direct connection (rule N5). The gRPC call stays open, and its status
+ends the stream. Owners are the streams of producers, consumers, workers, keys and gateways.
 """
 
 from __future__ import annotations
@@ -49,20 +52,21 @@ from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTim
 HALF_CLOSE_SECONDS: Final = 1.0
 """How long a broker may take to end a half-closed stream before it is cancelled."""
 CONNECT_SECONDS: Final = HANDSHAKE_SECONDS_MAX
-"""How long a direct connection may take. The stream does not wait for it."""
+"""How long opening a direct connection may take. The stream goes on meanwhile."""
 DIRECT_AGAIN_SECONDS: Final = 30.0
 """How long no stream to a broker moves after a direct connection has failed."""
 GREETING_SECONDS: Final = 3.0
-"""How long a large first request waits to learn that it may go in pieces, if earlier ones could."""
+"""How long a stream waits for the broker's greeting, if one is expected; see `Link.greeting`."""
 ACCEPT_SECONDS: Final = 20.0
 """How long a broker that has not greeted may take to show that it is the right one."""
 PROBE_SECONDS: Final = 0.5
+"""The interval at which owners call `probe`."""
 PROBES_MAX: Final = 6
 """A direct connection is given up after this many probes without any sign of life. They are counted, not
 timed, so a process that stood still has missed only one.
 """
 GRPC_PROBES_MAX: Final = 16
-"""The same on gRPC, where only whole pieces show."""
+"""PROBES_MAX for a stream on gRPC. It is higher, because only a whole piece shows as a sign of life there."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -100,14 +104,19 @@ class StreamPump:
         self._writer: MessageWriter | None = None
         self._socket: FrameSocket | None = None
         self._moving: list[asyncio.Task[None]] = []
+        """The tasks that open and hold a direct connection."""
         self._direct_ended: asyncio.Event | None = None
         """Set after the last response on the direct connection. None until the responses have moved there."""
         self._pieces = Pieces(MESSAGE_BYTES_MAX)
         self._greeted = asyncio.Event()
+        """Set when the broker has begun the stream with ALIVE: it accepts pieces, and answers probes."""
         self._remove_from_pool: Callable[[], None] | None = None
+        """None unless the direct connection was moved to a socket pool."""
         self._probes = 0
+        """How many probes were sent since the latest sign of life."""
         self._progress_at = self._probed_at = -math.inf
         self._running: list[asyncio.Task[Any]] = [tasks.start(self._read(), f"{method.lower()}-read")]
+        """The task that reads, and then the one that writes."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -116,9 +125,11 @@ class StreamPump:
         self._link.breakable.discard(self.call)
         if self._remove_from_pool is not None:
             self._remove_from_pool()
-            self.call.cancel()  # its caller may only have been interrupted, which says nothing of the link
+            # A pooled socket is also closed when its caller is interrupted, so the link is not blamed.
+            self.call.cancel()
         elif not self.call.done():
             self.call.cancel()
+            # Without an exception, the owner has given up a stream that is still open: it may be silent.
             if kind is None:
                 self._link.leave_if_silent()
             if kind is None and self._socket is not None:  # the direct connection may be what hangs
@@ -137,9 +148,10 @@ class StreamPump:
         return self._running[0]
 
     async def is_accepted(self) -> bool:
-        """Wait until the stream is known to have reached the right broker. If not, the reader says why.
+        """Wait until it is known whether the stream has reached the right broker, and return that.
 
-        Requests without answers wait for this, since they count as sent before a refusal could arrive.
+        Requests that get no answer wait for this, since they count as sent before a refusal could arrive
+        (rule N3). After False, the reader has the reason.
         """
         if self._method in self._link.greeting:
             greeting = self._tasks.start(self._greeted.wait(), "greeting")
@@ -148,7 +160,8 @@ class StreamPump:
             finally:
                 greeting.cancel()
         if self.is_running and not self._greeted.is_set():
-            try:  # older brokers never greet, and whoever refuses the stream refuses this too
+            # Older brokers never greet. But a broker that refuses the stream refuses this call too.
+            try:
                 await self._link.call(METADATA, "Describe", NOTHING, ACCEPT_SECONDS)
             except MillpondError as error:
                 if isinstance(error, ClusterUnavailable | OperationTimeout):  # any other is an answer
@@ -171,19 +184,25 @@ class StreamPump:
             await self.call.done_writing()
 
     async def _write_message(self, message: bytes) -> None:
+        """Write a message on gRPC. A large one first waits for an expected greeting, so that it can go in
+        pieces.
+        """
         if len(message) > PIECE_BYTES and not self._greeted.is_set() and self._method in self._link.greeting:
             try:
                 with suppress(TimeoutError):
                     async with silence_limit(self._link, GREETING_SECONDS):
                         await self._greeted.wait()
             finally:
-                if not self._greeted.is_set():  # an older broker may have taken its place
+                if not self._greeted.is_set():  # an older broker may be at this address now
                     self._link.greeting.discard(self._method)
         await self._pieces.write(message, self.call.write)
 
     @property
     def progress_at(self) -> float:
-        """When a part of a message last crossed the link: one of this stream, or one that it waits behind."""
+        """When a part of a message last crossed the link.
+
+        On gRPC, the messages of other streams count too, since this stream's may be waiting behind them.
+        """
         return self._progress_at if self._direct_ended else max(self._progress_at, self._link.progress_at)
 
     @property
@@ -192,7 +211,10 @@ class StreamPump:
         return self._greeted.is_set()
 
     def probe(self, direct_max: int = PROBES_MAX) -> bool:
-        """Ask for a sign of life, every PROBE_SECONDS while answers are due. False: too many had none."""
+        """Ask the broker for a sign of life, and return False if too many probes in a row have had none.
+
+        Call it every PROBE_SECONDS while answers are due. `direct_max`: the limit on a direct connection.
+        """
         self._tell(PROBE)
         self._probes = 1 if self.progress_at > self._probed_at else self._probes + 1
         self._probed_at = self._loop.time()
@@ -209,7 +231,7 @@ class StreamPump:
         if notice == MOVED:
             self._read_directly()
         elif notice == ALIVE:
-            if self._socket is None and not self._greeted.is_set():  # later ones are no greetings
+            if self._socket is None and not self._greeted.is_set():  # a later ALIVE answers a probe
                 self._pieces.is_wanted = True
                 self._greeted.set()
                 self._link.greeting.add(self._method)
@@ -219,7 +241,7 @@ class StreamPump:
             now = self._link.progress_at = self._progress_at = self._loop.time()
             if notice != RECEIVING and (whole := self._pieces.join(notice, now, self._tell)) is not None:
                 self._receive(self._parse(whole))
-        else:
+        else:  # the only other notice is an offer
             self._moving.append(self._tasks.start(self._move(Offer.unpack(notice)), "direct"))
 
     @property
@@ -241,6 +263,7 @@ class StreamPump:
         return reading.result() if has_result else None
 
     async def _read(self) -> MillpondError | None:
+        """Read the gRPC call to its end, and return the stream's error, if any."""
         call = self.call
         link = self._link
         error = None
@@ -271,6 +294,7 @@ class StreamPump:
     # --- the direct connection --------------------------------------------------------------------------
 
     async def _move(self, offer: Offer) -> None:
+        """Open the offered connection, move the requests there, and hold it until this task is cancelled."""
         link = self._link
         await asyncio.sleep(max(0.0, link.direct_again_at - self._loop.time()))
         try:
@@ -297,8 +321,10 @@ class StreamPump:
         return socket is not None and self._direct_ended is not None and socket.is_idle and self.is_running
 
     def move_to_pool(self, sockets: SocketPool[Any], broker: int) -> asyncio.Future[None]:
-        """Give the direct connection to callers (rule N6). Its owner keeps this stream open until the result
-        is done, since the broker serves the connection only that long.
+        """Give the direct connection to callers (rule N6), and return a future that is done when it is
+        closed.
+
+        The owner keeps this stream open until then, since the broker serves the connection only that long.
         """
         assert self._socket is not None, "it can be pooled"
         assert self._direct_ended is not None, "it can be pooled"
@@ -307,6 +333,7 @@ class StreamPump:
         return sockets.add(broker, *self._socket.detach())
 
     def _read_directly(self) -> None:
+        """Begin to read the direct connection. The broker has said MOVED, so no response on gRPC is left."""
         assert self._socket is not None, "the broker moves after the client"
         self._direct_ended = asyncio.Event()
         self._socket.resume()
@@ -315,6 +342,7 @@ class StreamPump:
 
     def _receive_frame(self, frame: memoryview) -> None:
         self._probes = 0
+        # A frame that begins with a zero byte is a notice. All others are responses.
         if not frame or frame[0]:
             self._receive(self._parse(frame))
         elif bytes(frame) == RECEIVING:

@@ -2,6 +2,8 @@
 
 gRPC reports most failed handshakes as a closed connection. So `why_unreached` repeats the handshake with
 Python's own TLS, which names the reason, and also finds a broker that uses TLS although the client does not.
+
+`client.py` builds the `ClientTls`, and each `Link` (`channel.py`) uses it.
 """
 
 from __future__ import annotations
@@ -113,7 +115,9 @@ class ClientTls:
         return tuple(map(_file_version, self.files))
 
     def _read(self) -> None:
+        """Load the files. If one is invalid, this raises InvalidConfig and changes nothing."""
         files = self.files
+        # Before the reading, so that a change during it is noticed by the next `refresh`.
         seen = self._file_versions()
         roots = _read("ca", files.ca) if files.ca else _system_authorities()
         certificate = _read("certificate", files.certificate) if files.certificate else None
@@ -128,6 +132,7 @@ class ClientTls:
 
 
 def _file_version(path: str | None) -> tuple[int, int] | None:
+    """Return a file's inode and time of change, or None if there is no such file."""
     try:
         found = None if path is None else Path(path).stat()
     except OSError:
@@ -136,6 +141,7 @@ def _file_version(path: str | None) -> tuple[int, int] | None:
 
 
 def _read(key: str, path: str) -> bytes:
+    """Return a PEM file as UTF-8. Raises InvalidConfig, which names the option `key`."""
     try:
         with Path(path).open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
@@ -201,6 +207,7 @@ NEEDS_NO_TLS: Final = NotTrusted(
 NEEDS_CERTIFICATE: Final = NotTrusted(
     "it requires a certificate of the client: give certificate and key (MILLPOND_CERTIFICATE, MILLPOND_KEY)"
 )
+# OpenSSL's codes for a certificate that fails verification.
 _X509_EXPIRED: Final = 10
 _X509_NOT_YET_VALID: Final = 9
 _X509_UNKNOWN_AUTHORITY: Final = (2, 18, 19, 20, 21)
@@ -208,6 +215,7 @@ _X509_OTHER_NAME: Final = (62, 64)
 _FLIGHTS: Final = 3
 """The number of turns that each side takes in a handshake."""
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL", "RECORD_LAYER_FAILURE")
+"""OpenSSL's reasons for a handshake with a peer that does not speak TLS."""
 
 
 async def why_unreached(address: str, tls: ClientTls | None) -> NotTrusted | None:
@@ -222,7 +230,8 @@ async def why_unreached(address: str, tls: ClientTls | None) -> NotTrusted | Non
             try:
                 if tls is None:
                     return NEEDS_TLS
-                # The broker checks this client's certificate last, and begins to speak afterwards.
+                # The broker checks this client's certificate after the handshake has ended on this side. It
+                # sends its first byte only if it accepts the certificate.
                 is_accepted = bool(await reader.read(1))
             finally:
                 writer.close()
@@ -276,8 +285,10 @@ def _why_refused(tls: ClientTls) -> NotTrusted:
 
 
 def _has_expired(certificate: str, key: str | None) -> bool:
-    """Whether a certificate has expired. Python's TLS tells that only of the other side's certificate, so two
-    sides talk to each other in memory.
+    """Whether a certificate has expired.
+
+    Python's TLS checks only a peer's certificate. So this runs a handshake in memory, in which a server
+    checks it.
     """
     client = _unverified_context()
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

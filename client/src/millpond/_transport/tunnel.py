@@ -1,4 +1,8 @@
-"""A socket whose bytes one broker carries to the client port of another."""
+"""Tunnels: sockets whose bytes one broker, the *entry*, carries to the client port of another (rule N3).
+
+The client speaks its ordinary protocol on one end of a socket pair, with its own TLS and credentials. Two
+tasks copy between the other end and a `Tunnel` call to the entry. `detours.py` decides when a tunnel is used.
+"""
 
 from __future__ import annotations
 
@@ -41,14 +45,16 @@ async def call_through(entry: Link, link: Link, call: TunnelledCall) -> Any:
 
 
 def call_through_now(entry: Link, link: Link, call: TunnelledCall) -> Any:
-    """As `call_through`, for a caller that blocks its event loop."""
+    """As `call_through`, for a caller that blocks its event loop. The call runs on a loop in
+    another thread.
+    """
     answer: Future[Any] = Future()
 
     async def ask() -> None:
         near = entry.for_other_loop(0)
         try:
             answer.set_result(await call_through(near, link, call))
-        except Exception as error:  # it is the caller's, and raised there
+        except Exception as error:  # raised in the caller's thread
             answer.set_exception(error)
         finally:
             await near.close()
@@ -100,12 +106,14 @@ async def open_tunnel(
 
 
 async def _up(far: socket.socket, call: Any) -> None:
+    """Copy what the client writes to the entry."""
     with suppress(OSError, *WRITE_ERRORS):
         while data := await asyncio.get_running_loop().sock_recv(far, PIECE_BYTES):
             await call.write(metadata_pb2.TunnelRequest(data=data))
 
 
 async def _down(link: Link, far: socket.socket, call: Any) -> None:
+    """Copy what the entry sends to the client."""
     with suppress(OSError, *WRITE_ERRORS):
         while (response := await call.read()) is not grpc.aio.EOF:
             link.heard_at = asyncio.get_running_loop().time()

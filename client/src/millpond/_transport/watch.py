@@ -1,8 +1,10 @@
-"""Follows the metadata of one broker after another.
+"""Keeps a client's view of the cluster up to date, by watching the metadata of one broker after another.
 
-One watch stream keeps the view up to date. It is the view's only writer, so within a cluster versions never
-decrease. When the stream breaks, the client searches all known addresses, with growing pauses after each
-search without success.
+There is one watch stream at a time. It is the view's only writer, so within a cluster versions never
+decrease. When the stream breaks, the client searches all known addresses (`search.py`), with growing pauses
+after each search without success.
+
+`connection.py` runs the `Watch` as a background task.
 """
 
 from __future__ import annotations
@@ -41,13 +43,15 @@ and each message costs it more than a tenth of a millisecond.
 SILENCES: Final = 3
 """How many of these updates a broker may miss before the client tries the next address."""
 LATE_SECONDS: Final = 2.0
-"""How late one of these updates may be."""
+"""How late one of these updates may be. Of this limit and SILENCES, the shorter applies."""
 WATCH_FIRST_SECONDS: Final = 3.0
 """How long a broker may take to answer a search, and for the first message of a watch."""
 OVERLOAD_SECONDS: Final = 0.2
+"""A pause that ends later than this shows that the process is overloaded."""
 CALL_TURNS: Final = 8
+"""An overloaded process gives the next search this many times its lateness as extra time."""
 EXTRA_SECONDS_MAX: Final = 20.0
-"""If a pause ends over OVERLOAD_SECONDS late, the next search gets CALL_TURNS times that more, up to this."""
+"""The most such extra time."""
 WATCH_BEHIND_SECONDS: Final = 3.0
 """How long a broker's metadata may be older than the client's before the client tries the next address."""
 WARN_AFTER_SECONDS: Final = 1.0
@@ -104,6 +108,7 @@ class Watch:
         self.address: str | None = None
         """The address of the current watch."""
         self._extra_s = 0.0
+        """How much longer than usual brokers may take to answer, because this process is overloaded."""
         self._is_warned = False
         """Whether the current loss of all brokers was logged."""
 
@@ -115,7 +120,7 @@ class Watch:
 
     @property
     def is_misdirected(self) -> bool:
-        """Whether no known address can ever be used with the settings of this client."""
+        """Whether a new client's search is hopeless: no known address can ever be used with its settings."""
         if self._view().version >= 0:
             return False
         if self.search.refusal is not None:
@@ -141,7 +146,7 @@ class Watch:
         with suppress(ClientClosed):  # a closing client stops its tasks a moment later
             while True:
                 known = self.known_addresses()
-                # The broker that failed last comes last.
+                # Rotate the addresses, so that the broker that was watched last is tried last.
                 at = known.index(last) + 1 if last in known else 0
                 known = known[at:] + known[:at]
                 if self._view().version < 0:
@@ -157,6 +162,8 @@ class Watch:
                     search.refusal = None
                     search.tried.clear()
                     self._extra_s = 0.0
+                    # A watch that has worked was lost. Search again without a pause, unless the same broker
+                    # has ended it twice in a row, or there is no other.
                     if last != before and len(self.known_addresses()) > 1:
                         continue
                 elif search.refusal is None and (found is None or len(known) == 1):
@@ -171,7 +178,9 @@ class Watch:
                 await self._pause(delay_s if search.refusal is None else REFUSED_AGAIN_SECONDS)
 
     async def _pause(self, seconds: float) -> None:
-        """Sleep, and note how late this process is. An overloaded one would otherwise never get an answer."""
+        """Sleep, and set `_extra_s` by how late the sleep ends. Otherwise an overloaded process would time
+        out every answer.
+        """
         due = self._loop.time() + seconds
         await asyncio.sleep(seconds)
         late_s = self._loop.time() - due
@@ -186,7 +195,10 @@ class Watch:
             raise
 
     async def _leave_broker(self, link: Link) -> None:
-        """A broker that answers but is of no use would otherwise keep the clients of a balancer."""
+        """Reconnect if the address may be a load balancer's, which can then choose another broker.
+
+        Otherwise a broker that answers, but is of no use, would keep its clients.
+        """
         if may_be_balancer(self._view(), link.address):
             await link.reconnect()
 
@@ -194,6 +206,7 @@ class Watch:
         """Watch one broker until the stream ends. Returns whether it sent anything."""
         address = found.address
         heard = False
+        # Whether the broker answers but is of no use, so that it is left at the end.
         is_useless = True
         timeout_s: float | None = WATCH_FIRST_SECONDS + self._extra_s
         version = -1
@@ -230,7 +243,7 @@ class Watch:
         except grpc.aio.AioRpcError as error:
             self.search.failed(link, failure := link.error_of(error, "Watch"))
             is_useless = isinstance(failure, BrokerNotReady)
-        except (ValueError, TypeError, DecodeError, InvalidRequest) as error:  # only of this broker
+        except (ValueError, TypeError, DecodeError, InvalidRequest) as error:  # other brokers may be fine
             self.search.tried[address] = f"invalid metadata: {error}"
             _log.warning("%s sent invalid metadata: %s", address, error)
         finally:

@@ -1,4 +1,7 @@
-"""Converts a lazy table's keys and writes to bytes, and results to entries."""
+"""Converts a lazy table's keys and writes to bytes, and results to entries.
+
+`lazy_table.py` and `embedded/lazy_table.py` each have a `Coding` for a table.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +43,7 @@ class Coding(Generic[K, V]):
         self.is_plain: Final = (
             key_serializer is None and value_serializer is None and value_deserializer is None
         )
+        """Whether the table has no serializers."""
         self._of_key = SerdeContext(topic, "key")
         self._of_value = SerdeContext(topic, "value")
 
@@ -79,6 +83,7 @@ class Coding(Generic[K, V]):
             try:
                 value = self._decode(value, self._of_value)
             except Exception as error:  # the program's function may raise anything
+                # A key's version is the offset of its record plus 1.
                 record = Record(self.topic, partition_of(key), result.version - 1, 0, key, value)
                 raise DeserializationError(record=record, reason=repr(error)) from error
         return Entry(value, result.version, result.expires_ms / 1000 if result.expires_ms else None)

@@ -53,7 +53,11 @@ def checked_version(version: object, name: str) -> int:
 
 
 def outcomes_of(results: Sequence[int | MillpondError]) -> list[int | VersionConflict]:
-    """Return the result of `set_many`. Raises its writes' error, or PartialDelivery if some have none."""
+    """Return the result of `set_many`: for each write, its new version or its conflict.
+
+    If all writes have failed otherwise, raise one of their errors, preferably one with an unknown outcome. If
+    only some have, raise PartialDelivery.
+    """
     decided: list[int | VersionConflict | None] = []
     failed: dict[int, MillpondError] = {}
     for position, result in enumerate(results):

@@ -1,10 +1,12 @@
 """Decides which reads and writes of keys go to which broker and when, and what their results mean.
 
-Calls queue in *routes*: each partition has one for reads, for waits, for writes and for commands about jobs,
+Calls queue in *routes*. Each partition has one for reads, for waits, for writes and for commands about jobs,
 which back off separately. Reads and commands are simply sent again after a failure.
-Writes leave in *rounds*, one at a time in a
-partition, so those that come during a round share the next. A round is sent only once: if its results are
-lost, the leader is asked what became of it (rule K4).
+
+Writes leave in *rounds*. A partition has one round at a time, so the writes that come during a round share
+the next. A round is sent only once: if its results are lost, the leader is asked what became of it (rule K4).
+
+`_transport/keys.py` runs the `Router`.
 """
 
 from __future__ import annotations
@@ -41,12 +43,14 @@ from millpond.wire.keys import (
 
 RETRY: Final = Backoff(first_s=0.02, factor=2.0, max_s=0.5)
 ROUND_BYTES_MAX: Final = 256 << 10
-"""The keys and values of one route in a message, unless a single call has more."""
+"""The most bytes of keys and values that one route adds to a message, unless a single call has more."""
 MESSAGE_BYTES_MAX: Final = 1 << 20
 """No further route is added to a message of this size."""
 _NO_RESULT: Final = KeyResult(0, KeyOutcome.AGAIN)
 _BROKER_BEHIND: Final = (UnknownTopic, UnknownPartition, InvalidConfig)
-"""Errors of a broker whose metadata are older than the client's. If they are newer, the view will tell."""
+"""Errors of a broker whose metadata may be older than the client's, so that the call is tried again. If the
+broker is right, the client's view will change, and `Router.follow` fails the call.
+"""
 
 
 class Kind(enum.Enum):
@@ -63,7 +67,10 @@ def _nothing() -> None:
 
 
 class RoutedCall:
-    """One read, write or command. `on_done` is called once it has its `result`."""
+    """One read, write or command. `on_done` is called once it has its `result`.
+
+    With `unless_version`, a read waits until the key has another version.
+    """
 
     __slots__ = ("command", "id", "key", "on_done", "result", "route", "unless_version", "was_sent", "write")
 
@@ -82,8 +89,9 @@ class RoutedCall:
         self.on_done: Callable[[], None] = _nothing
         self.result = _NO_RESULT
         self.route: _Route | None = None
+        """None before the call is added, and once it has its result."""
         self.id = 0
-        """The id under which a broker has it now, or 0."""
+        """The id under which a broker's answer is expected; 0 if none is."""
 
 
 class _Route:
@@ -95,23 +103,32 @@ class _Route:
         self.kind: Final = kind
         self.broker = topic.partitions[partition].leader
         self.queue: OrderedDict[RoutedCall, None] = OrderedDict()
+        """The calls that wait to be sent, in order."""
         self.failures = 0
         self.error: MillpondError | None = None
         """Why the last attempt failed."""
         self.retry_at = 0.0
         self.writer_id = 0
         self.round = ROUNDS_MAX
+        """The number of the latest round. It starts at ROUNDS_MAX, so that the first round draws a
+        writer id.
+        """
         self.round_size = 0
+        """How many writes the current round had when it was sent."""
         self.undecided: dict[RoutedCall, int] = {}
         """The writes of the current round that have no result, with their positions in it."""
         self.again: list[RoutedCall] = []
-        """The writes of the current round that go into the next."""
+        """The writes of the current round that have had no effect, and go into the next."""
         self.is_lost = False
         """Whether the results of the current round were lost, and the leader has yet to be asked."""
         self.is_resolving = False
+        """Whether the leader was asked what became of the current round."""
 
     @property
     def has_work(self) -> bool:
+        """Whether there is something to send. During a round, that can only be the question about its
+        results.
+        """
         return self.is_lost if self.undecided else bool(self.queue)
 
 
@@ -134,7 +151,7 @@ class Reads(NamedTuple):
 
 
 class Writes(NamedTuple):
-    """A round in a message, or, without `writes`, the question what became of its `lost` writes."""
+    """A round in a message; or, without `writes`, the question what became of a round of `lost` writes."""
 
     topic_id: bytes
     partition: int
@@ -151,6 +168,7 @@ class Message(NamedTuple):
     reads: list[Reads]
     writes: list[Writes]
     cancel: list[int]
+    """The ids of reads that the broker need not answer any more."""
     commands: list[Reads]
 
 
@@ -165,7 +183,9 @@ def check_indexed(topic: TopicView) -> None:
 
 
 class Router:
-    """The calls of one client. Their callers bound them: each waits for its own, or withdraws them."""
+    """The unfinished calls of one client. Their number is bounded, because each caller waits for its calls or
+    withdraws them.
+    """
 
     def __init__(self, new_writer_id: Callable[[], int], jitter: Callable[[], float]) -> None:
         self._new_writer_id = new_writer_id
@@ -176,6 +196,7 @@ class Router:
         # The routes that may have work.
         self._due: dict[_Route, None] = {}
         self._sent: dict[int, RoutedCall] = {}
+        """The calls whose answer is expected, by id."""
         # By broker, the reads that it need not answer any more.
         self._cancelled: dict[int, list[int]] = {}
         self._next_id = 1
@@ -198,7 +219,9 @@ class Router:
             self._enqueue(call, topic, place(call.key, partitions), kind)
 
     def adopt(self, topic: TopicView, call: RoutedCall, lost: LostRound) -> None:
-        """Go on with a write as if its round had been sent from here, and its result were lost."""
+        """Take over a write of the fast path, as if its round had been sent from here and its result were
+        lost.
+        """
         route = self._routes[lost] = _Route(topic, lost.partition, Kind.WRITE)
         route.writer_id = lost.writer_id
         route.round = lost.round
@@ -241,7 +264,7 @@ class Router:
             self.withdraw(call, error)
 
     def _recall(self, call: RoutedCall, route: _Route) -> None:
-        """Ignore the broker's answer to a call."""
+        """Expect no answer to a call any more. If it is a read, tell the broker so."""
         if self._sent.pop(call.id, None) is not None and route.kind in (Kind.READ, Kind.WAIT):
             assert route.broker is not None, "it was sent there"
             self._cancelled.setdefault(route.broker, []).append(call.id)
@@ -255,9 +278,12 @@ class Router:
         call.on_done()
 
     def _leave_round(self, call: RoutedCall, route: _Route) -> None:
+        """Remove a write from the current round. After the last one, the round's writes that are to be
+        repeated return to the front of the queue, in their order.
+        """
         if route.undecided.pop(call, None) is not None and not route.undecided:
             for each in reversed(route.again):
-                if each.route is route:
+                if each.route is route:  # not withdrawn meanwhile
                     route.queue[each] = None
                     route.queue.move_to_end(each, last=False)
             route.again = []
@@ -276,7 +302,9 @@ class Router:
     # --- sending ----------------------------------------------------------------------------------------
 
     def plan(self, now: float) -> tuple[list[int], float]:
-        """Return the brokers for which there is a message now, and when there may be one for others."""
+        """Return the brokers for which there is a message now, and the time at which the next
+        back-off ends.
+        """
         if self._adopted:
             self._forget_ended_adoptions()
         self._due = {route: None for route in self._due if route.has_work}
@@ -316,7 +344,7 @@ class Router:
                 size_bytes += self._take_route(route, message)
                 count += self._next_id - first_id
             if route.has_work:
-                self._due[route] = None  # behind the others
+                self._due[route] = None  # behind the other routes, so that they take turns
         return message if count or message.cancel else None
 
     def _take_route(self, route: _Route, message: Message) -> int:
@@ -357,6 +385,7 @@ class Router:
         return size_bytes
 
     def _number(self, positions: dict[RoutedCall, int], count: int) -> None:
+        """Reserve `count` ids, and give each call the one at its position. The calls then count as sent."""
         for call, position in positions.items():
             call.id = self._next_id + position
             call.was_sent = True
@@ -368,6 +397,7 @@ class Router:
     def answered(self, results: Iterable[KeyResult], now: float) -> None:
         """Handle results. Those of calls that were withdrawn or sent elsewhere are ignored."""
         for result in results:
+            # One result also stands for the next `more` ids, whose versions follow its own.
             for step in range(min(result.more, ROUND_WRITES_MAX) + 1):
                 if (call := self._sent.pop(result.id + step, None)) is not None:
                     call.id = 0
@@ -377,6 +407,7 @@ class Router:
                     self._decide(call, own_result, now)
 
     def _decide(self, call: RoutedCall, result: KeyResult, now: float) -> None:
+        """Act on a broker's result for a call: finish the call, or queue it again."""
         route = call.route
         assert route is not None, "a call that was sent has no result yet"
         if result.error is not None:
@@ -386,15 +417,19 @@ class Router:
         route.error = None
         if result.outcome is KeyOutcome.AGAIN:
             self._repeat(call, route)
-        elif result.outcome is KeyOutcome.LOCKED:  # a read waits for the end of the transaction
+        elif result.outcome is KeyOutcome.LOCKED:
+            # An open transaction has written the key. The write goes as a read, which waits for the
+            # transaction's end, so that it holds up no round.
             self._leave_round(call, route)
             self._enqueue(call, route.topic, route.partition, Kind.WAIT)
         elif call.write and route.kind is not Kind.WRITE:
+            # That read has been answered, so the write can be tried again.
             self._enqueue(call, route.topic, route.partition, Kind.WRITE)
         else:
             self._finish(call, route, result)
 
     def _failed(self, call: RoutedCall, route: _Route, error: MillpondError, now: float) -> None:
+        """Handle a call's error: finish the call if the error is final, or else try again after a pause."""
         is_unknown = route.kind is Kind.WRITE and (route.is_resolving or error.outcome is Outcome.UNKNOWN)
         if not (error.retriable or isinstance(error, _BROKER_BEHIND)):
             error = copy(error)
@@ -408,13 +443,16 @@ class Router:
             self._repeat(call, route)
 
     def _back_off(self, route: _Route, error: MillpondError, now: float) -> None:
+        """Pause a route. Calls that fail during the pause count as the same failure."""
         route.error = error
         if route.retry_at <= now:
             route.failures += 1
             route.retry_at = now + RETRY.delay_s(route.failures, self._jitter())
 
     def _lose_calls(self, routes: Collection[_Route]) -> None:
-        """Expect no more answers for these routes."""
+        """Expect no more answers for these routes: repeat their reads and commands, and ask about their
+        rounds.
+        """
         for call in [call for call in self._sent.values() if call.route in routes]:
             assert call.route is not None, "as was just seen"
             self._recall(call, call.route)
