@@ -1,4 +1,7 @@
-"""Runs gateways in this process until a signal ends them."""
+"""Runs the gateways for HTTP, the schema registry, MQTT and Kafka in this process, until a signal ends them.
+
+The command `millpond gateway` (`millpond.cli.commands.gateway`) calls `run`.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +39,7 @@ CREDENTIALS: Final = ("MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE", "MILLPOND_CERTIFI
 """The environment variables that give the gateway rights of its own. Command-line options set them too."""
 _log: Final = logging.getLogger("millpond")
 RACK: Final = "MILLPOND_RACK"
+"""The environment variable with the rack that a Kafka gateway advertises."""
 GARBAGE_OBJECTS: Final = 50_000
 """How many new objects trigger a garbage collection, as in brokers."""
 
@@ -69,7 +73,7 @@ class Mqtt:
 
 
 def import_protocols(*, has_mqtt: bool, has_kafka: bool) -> None:
-    """Import now what `run` would import for these ports."""
+    """Import the modules that `run` would otherwise import only when it opens these ports."""
     if has_mqtt:
         import_module("millpond_gateway.mqtt.app")
     if has_kafka:
@@ -93,16 +97,17 @@ async def run(
     reads_max: int = OPEN_MAX,
     stops_with_stdin: bool = False,
 ) -> None:
-    """Serve HTTP at `http`, host:port, `schemas`, `mqtt` and `kafka`, each unless it is None, until SIGTERM
-    or Ctrl-C. `ready` gets the address of each, with the real port.
+    """Serve each protocol whose argument is not None, until SIGTERM or Ctrl-C.
 
+    http: host:port of the HTTP gateway.
+    ready: is called once the ports are open, with the address of each protocol and its real port.
     delivery_s: messages that the cluster does not take within this many seconds are refused.
-    names: hosts as which it is reached, beside localhost.
+    names: the host names by which clients reach this gateway, beside localhost.
     origins: other sites whose pages may call over HTTP, or `*`.
     certificate, key: files, to serve HTTPS.
-    schemas: host:port where the schema registry is served by itself, at the paths that Confluent's has.
+    schemas: host:port where the schema registry is served by itself, at the paths of Confluent's registry.
     credentials_max, reads_max: how many credentials HTTP serves at once, and how many reads of each.
-    stops_with_stdin: the end of standard input ends it, too.
+    stops_with_stdin: the end of standard input also stops the gateways.
 
     Raises InvalidConfig for an address, a file or a setting that cannot be used.
     """
@@ -131,7 +136,8 @@ async def run(
         if kafka is not None:
             services.append(await _open_kafka_service(stack, bootstrap, delivery_s, kafka))
         _install_stop_handlers(services, stops_with_stdin=stops_with_stdin)
-        # These objects live on. Scanning them in every garbage collection would delay requests.
+        # The objects that exist by now live as long as the process. Scanning them in every garbage collection
+        # would delay requests.
         gc.collect()
         gc.freeze()
         gc.set_threshold(GARBAGE_OBJECTS)
@@ -157,6 +163,7 @@ async def _open_mqtt_service(
 
     listener = _listen(mqtt.address, "--mqtt")
     if mqtt.allows_anonymous:
+        # Called only for its warning.
         _is_local(listener)
     options = Options(
         keep_alive_s_max=mqtt.keep_alive_s_max,
@@ -181,6 +188,7 @@ async def _open_kafka_service(
     from millpond_gateway.kafka.gateway import Options  # noqa: PLC0415 - needs an extra of its own
 
     listener = _listen(kafka.address, "--kafka")
+    # Called only for its warning.
     _is_local(listener)
     is_anywhere = ip_address(listener.getsockname()[0]).is_unspecified
     if kafka.advertised is not None:
@@ -247,7 +255,7 @@ def _has_own_credential() -> bool:
 
 
 def _address_of(listener: socket.socket, given: str) -> str:
-    """Return the bound address and port. A wildcard stays as it was given."""
+    """Return the bound address as HOST:PORT. A wildcard host is shown as the user has `given` it."""
     host, port = listener.getsockname()[:2]
     if ip_address(host).is_unspecified:
         return f"{given.rpartition(':')[0]}:{port}"

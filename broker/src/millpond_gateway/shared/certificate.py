@@ -1,4 +1,7 @@
-"""Certificates of gateways' ports, which are read again when their files change."""
+"""Loads the TLS certificates of gateways' ports, and loads them again when their files change.
+
+`shared.listener` uses it for MQTT and Kafka, and `http.server` for HTTPS.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,9 @@ def unusable_files_error(files: Sequence[str], option: str, error: OSError) -> I
 
 @asynccontextmanager
 async def reloading_certificate(context: ssl.SSLContext | None, files: Sequence[str]) -> AsyncIterator[None]:
-    """Reload the certificate whenever its files change and pass a trial handshake, while the block runs."""
+    """While the block runs, reload the certificate whenever its files change. New files are taken over only
+    if they pass a trial handshake.
+    """
     if context is None:
         yield
         return
@@ -58,6 +63,7 @@ async def reloading_certificate(context: ssl.SSLContext | None, files: Sequence[
 
 
 async def _reload_on_change(context: ssl.SSLContext, files: Sequence[str], seen: list[int]) -> None:
+    """Poll the files, until cancelled. `seen`: the modification times of the files that are in use."""
     refused = seen
     failures = 0
     while True:
@@ -70,7 +76,7 @@ async def _reload_on_change(context: ssl.SSLContext, files: Sequence[str], seen:
         except OSError as error:
             reason = str(error)
         if now != await asyncio.to_thread(_modification_times, files):
-            continue  # these are no longer the files that were tried
+            continue  # the files changed again during the trial, so its result says nothing
         if reason is None:
             try:
                 context.load_cert_chain(files[0], files[-1])
@@ -80,7 +86,8 @@ async def _reload_on_change(context: ssl.SSLContext, files: Sequence[str], seen:
                 seen = now
                 continue
         refused, failures = now, failures + 1 if now == refused else 1
-        if failures == 2:  # at the first, only one of two files may have been replaced
+        # The first failure is not logged: only one of the two files may have been replaced so far.
+        if failures == 2:
             _log.error("the certificate in %s is not taken over, and the old one stays: %s", files[0], reason)
 
 

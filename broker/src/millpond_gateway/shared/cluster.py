@@ -1,4 +1,8 @@
-"""A gateway's connection to the cluster: one client and one producer, opened in the background."""
+"""A gateway's connection to the cluster: one client and one producer, opened in the background.
+
+A `shared.pool.Pool` keeps one connection for each credential. The handlers of all protocols get their client
+and producer from it.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +43,13 @@ class Cluster:
         self._client: millpond.Client | None = None
         self._producer: millpond.Producer[bytes, bytes] | None = None
         self._error: MillpondError = ClusterUnavailable(tried={bootstrap or "": "not yet connected"})
-        """The reason why there is no client, which is raised to callers."""
+        """The reason why there is no client. Calls that need the client raise this error."""
         self.is_refused = False
         """Whether the cluster or the pool has refused the credential. A refused connection never opens."""
         self._decided = asyncio.Event()
         """Set when the connection is open, refused or closed."""
         self._ended = asyncio.Event()
+        """Set by `stop` or a refusal, to make `run` return."""
         self.stopping: Final = asyncio.Event()
         """Set before the connection closes, to end long polls and streams."""
 
@@ -116,7 +121,9 @@ class Cluster:
         return scram(self._bootstrap)
 
     async def client(self) -> millpond.Client:
-        """Return the client, after a short wait if necessary. Raises the reason if there is none."""
+        """Return the client. If the connection is not open yet, wait up to OPEN_SECONDS, and then raise the
+        MillpondError that has kept it from opening.
+        """
         if self._client is None:
             await self._wait_until_open()
         assert self._client is not None, "the connection is open"

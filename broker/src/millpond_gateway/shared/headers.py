@@ -1,8 +1,12 @@
-"""The headers that a gateway takes from its clients."""
+"""The headers that a gateway removes from its clients' messages, in `http.values` and
+`mqtt.queues.messages`.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
 NOT_PASSED_ON: Final = frozenset(("millpond-expires", "millpond-reply-to"))
-"""Left out as the SDK does: a message that has copied them would be skipped, or answer another's request."""
+"""Headers that belong to one message only, which the SDK leaves out too. A message that was copied with them
+would be skipped as expired, or would answer somebody else's request.
+"""

@@ -1,4 +1,7 @@
-"""A TCP or TLS port, and the sockets of its clients. Each protocol subclasses `Link` to parse its frames."""
+"""A TCP or TLS port, and the sockets of its clients. Each protocol subclasses `Link` to parse its frames.
+
+`mqtt.app` and `kafka.app` each have a `Listener`. The subclasses of `Link` are in their `framing` modules.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,12 @@ from millpond_gateway.shared.platforms import QUICK_ACK, raise_descriptor_limit
 BACKLOG: Final = 2048
 """How many connections may wait to be accepted."""
 HANDSHAKE_SECONDS: Final = 10.0
+"""How long a client's TLS handshake may take."""
 LINGER_SECONDS: Final = 2.0
 """How long a client may take to read the last frame after `close`."""
 QUICK_ACK_BYTES: Final = 1024
-"""Reads smaller than this get a TCP acknowledgement at once. Many clients send a frame only when the previous
-one is acknowledged, and Linux would delay that by 40 ms.
+"""After a read of fewer bytes than this, the TCP acknowledgement is sent at once. Many clients send a frame
+only when their previous frame is acknowledged, and Linux would delay that acknowledgement by 40 ms.
 """
 UNREAD_BYTES_MAX: Final = 8 << 20
 """The most that `receive_unread` reads: more than a socket's buffer holds."""
@@ -65,8 +69,11 @@ class Link(asyncio.Protocol):
         return self._transport is not None and self._transport.get_extra_info("sslcontext") is not None
 
     def receive_unread(self) -> None:
-        """Handle the bytes that have reached this machine, but were not read yet. It is possible without TLS
-        only, and still during `connection_lost`: asyncio stops reading as soon as a write fails.
+        """Handle the bytes that have reached this machine, but that asyncio has not read yet. With TLS, this
+        does nothing.
+
+        It also works during `connection_lost`. That matters because asyncio stops reading as soon as a write
+        fails, although the client's last packets may still be in the socket.
         """
         if self._transport is None or self.is_encrypted:
             return

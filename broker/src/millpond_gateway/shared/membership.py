@@ -4,7 +4,7 @@ Each member renews a value in a compacted topic, and is dead once it has not don
 measures that time on a clock that advances only when it reads its own heartbeat back. So an outage of the
 cluster, during which nobody can write, makes nobody look dead.
 
-What the values contain, and which topic holds them, is up to each protocol.
+The users, `mqtt.peers` and `kafka.peers`, each have their own values and their own topic.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ class _Member(NamedTuple, Generic[V]):
     value: V
     seen_at: float
     is_confirmed: bool
-    """Whether a heartbeat was seen. A value that was only found in the topic may be of a dead member."""
+    """Whether a heartbeat was seen. A value that was only found in the topic at startup may be that of a dead
+    member.
+    """
 
 
 class Membership(Generic[K, V]):
@@ -50,7 +52,9 @@ class Membership(Generic[K, V]):
         self._beat_at = now
 
     def record_existing(self, key: K, value: V) -> None:
-        """Record a value that was in the topic when it was opened. A member that is known stays as it is."""
+        """Record a value that was already in the topic when this gateway opened it. For a member that is
+        known, nothing changes.
+        """
         self._members.setdefault(key, _Member(value, self.clock, is_confirmed=False))
 
     def record_heartbeat(self, key: K, value: V) -> bool:

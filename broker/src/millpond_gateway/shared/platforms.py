@@ -1,4 +1,4 @@
-"""What differs between Linux and macOS for gateways, which may not import the broker's module for that."""
+"""What differs between Linux and macOS for gateways, which may not import the broker's `platforms`."""
 
 from __future__ import annotations
 

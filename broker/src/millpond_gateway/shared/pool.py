@@ -1,9 +1,15 @@
 """A pool with one connection to the cluster for each credential, so that brokers know who calls.
 
-A credential is *unproven* until the cluster accepts it. Unproven credentials have a small limit of their own
-and displace nobody, so made-up ones cannot take the place of a real client. In a full pool, a proven one
-replaces the connection that has been idle longest, and is refused if all are in use. Refusals are remembered
-for a few seconds. The anonymous connection counts towards no limit and never expires.
+A credential is *unproven* until the cluster accepts it, and *proven* from then on. The rules are:
+
+- Unproven credentials have a small limit of their own, and never evict a connection. So made-up credentials
+  cannot take the place of a real client.
+- In a full pool, a newly proven credential evicts the connection that has been idle longest. If no connection
+  is idle, the credential is refused.
+- A refusal is remembered for a few seconds.
+- The anonymous connection counts towards no limit and never expires.
+
+`http.gateway`, `mqtt.session_pools` and `kafka.app` create the pools.
 """
 
 from __future__ import annotations
@@ -25,9 +31,11 @@ UNPROVEN_MAX: Final = 16
 IDLE_SECONDS: Final = 300.0
 """A connection is closed after this long without use."""
 REFUSED_MAX: Final = 1000
+"""How many refused credentials are remembered."""
 REFUSED_SECONDS: Final = 5.0
 """How long a refusal is remembered. It is short because the credential may have been created just now."""
 POLL_SECONDS: Final = 10.0
+"""How often the pool looks for idle connections."""
 
 Admit: TypeAlias = Callable[[], bool]
 """Tells the pool that the cluster has accepted a credential. Returns whether the pool has room for it."""
@@ -43,7 +51,7 @@ class PooledConnection(Protocol):
 
     async def run(self, admit: Admit) -> None:
         """Connect, call `admit`, and serve until `stop`. Return early if the cluster or the pool refuses the
-        credential. From then on, the connection's own calls raise the reason.
+        credential. From then on, calls on the connection raise the reason for the refusal.
         """
         ...
 
@@ -91,8 +99,8 @@ class Pool(Generic[T]):
         self._proven_max = proven_max
         self._entries: dict[Credential, _Entry[T]] = {}
         self._refused: dict[Credential, tuple[_Entry[T], float]] = {}
-        """For each refused credential: its closed connection, which raises the reason, and when the refusal
-        expires. Oldest first.
+        """For each refused credential: the entry with its closed connection, whose calls raise the reason,
+        and the time at which the refusal expires. Oldest first.
         """
         self.background: Final = Background()
         """Runs the connections, and other tasks that end when they do. Leaving the pool waits for all."""
@@ -122,11 +130,12 @@ class Pool(Generic[T]):
             self._evict(credential)
 
     def use(self, credential: Credential) -> AbstractContextManager[T]:
-        """Return the connection of a credential, which stays open for as long as it is entered. It opens in
-        the background, so its own calls raise if the cluster is unreachable or the credential is refused.
+        """Return a context manager for a credential's connection, which is not evicted during the block. The
+        connection opens in the background, so it is the calls on the connection that raise if the cluster is
+        unreachable or the credential is refused.
 
-        Raises Unauthenticated for a malformed credential, BrokerNotReady while too many are unproven, and
-        ClientClosed after `close`.
+        Raises Unauthenticated for a malformed credential, BrokerNotReady while too many credentials are
+        unproven, and ClientClosed after `close`.
         """
         if (entry := self._entries.get(credential)) is not None:
             return entry
@@ -158,7 +167,8 @@ class Pool(Generic[T]):
         try:
             await entry.connection.run(lambda: self._admit(credential, entry))
         finally:
-            if self._entries.get(credential) is entry:  # it was not evicted, so it was refused
+            # An entry that was not evicted ends only when it is refused.
+            if self._entries.get(credential) is entry:
                 del self._entries[credential]
                 if len(self._refused) >= REFUSED_MAX:
                     del self._refused[next(iter(self._refused))]
@@ -169,7 +179,7 @@ class Pool(Generic[T]):
         """Mark a credential as proven, evicting an idle connection if necessary. Returns False if there is no
         room, or the entry was evicted meanwhile.
         """
-        if self._entries.get(credential) is not entry:  # it was evicted while it connected
+        if self._entries.get(credential) is not entry:  # the entry was evicted while it was connecting
             return False
         if credential == ANONYMOUS:
             self.refuses_anonymous = False

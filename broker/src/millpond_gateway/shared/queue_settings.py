@@ -1,4 +1,6 @@
-"""The settings of queues as JSON values."""
+"""The JSON type of each setting of a queue, for validation in `http.routes.queues` and
+`mqtt.queues.settings`.
+"""
 
 from __future__ import annotations
 
@@ -22,3 +24,4 @@ JSON_TYPES: Final[Mapping[str, Any]] = {
     name: Literal[each.choices] if each.choices else _BY_KIND[each.kind]
     for name, each in QUEUE_SETTINGS.items()
 }
+"""For each setting's name, the type against which msgspec checks a value."""

@@ -1,4 +1,7 @@
-"""Background tasks that end with the gateway, and whose failures do not affect each other."""
+"""Background tasks that end with the gateway, and whose failures do not affect each other.
+
+Each `shared.pool.Pool` has a `Background`, in which the MQTT and Kafka gateways run their clients' tasks.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,9 @@ class Background:
 
 
 async def result_of(task: asyncio.Task[object]) -> Any:
-    """Return or raise the outcome of a `start_for_result` task. Cancelling the caller does not cancel it."""
+    """Wait for a task of `start_for_result`, and return its result or raise its error. Cancelling the caller
+    does not cancel the task.
+    """
     outcome = await asyncio.shield(task)
     if isinstance(outcome, Exception):
         raise outcome
@@ -50,12 +55,12 @@ async def _run_and_log_errors(work: Coroutine[Any, Any, None], name: str) -> Non
         await work
     except* MillpondError as errors:
         _log.warning("%s: %s", name, errors.exceptions[0])
-    except* Exception as errors:  # a fault of ours with one client, which must not end the others
+    except* Exception as errors:  # a bug of ours while serving one client must not affect the others
         _log.exception("%s failed: %r", name, errors.exceptions[0])
 
 
 async def _result_or_exception(work: Coroutine[Any, Any, object]) -> object:
     try:
         return await work
-    except Exception as error:  # of any kind: `result_of` raises it where it is waited for
+    except Exception as error:  # of any kind: `result_of` raises the error in the task that waits for it
         return error
