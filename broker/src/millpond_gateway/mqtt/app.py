@@ -1,4 +1,4 @@
-"""Builds, starts and stops the MQTT gateway."""
+"""Builds, starts and stops the MQTT gateway. `process` calls it."""
 
 from __future__ import annotations
 
@@ -58,6 +58,8 @@ class MqttGateway:
             await self._stopping.wait()
 
     def stop(self) -> None:
-        """Stop accepting clients, and leave the sessions of connected ones to other gateways."""
+        """Stop accepting clients, and disconnect those that are connected. Their sessions are stored, so that
+        other gateways can resume them.
+        """
         self._stopping.set()
         self._pools.close()

@@ -1,8 +1,12 @@
 """One MQTT client's connection, which handles and answers its packets in order.
 
-Most packets are dealt with as they arrive. Some have to wait for the cluster; what comes after them waits in
-a backlog. Messages with QoS 1 and 2 are stored side by side, and acknowledged in their order. When the client
-closes its side, or opens a newer connection, this one ends only after its backlog.
+Most packets are handled as they arrive. Some have to wait for the cluster, and the packets that arrive after
+them wait in a *backlog*. Several messages with QoS 1 and 2 are stored concurrently, but they are acknowledged
+in the order in which they came. When the client closes its side, or opens a newer connection, this connection
+ends only after it has handled its backlog.
+
+`framing` creates the connection and passes it the client's bytes. `session_pool`, `routing.shares` and the
+queues pass it the messages for the client.
 """
 
 from __future__ import annotations
@@ -61,11 +65,13 @@ if TYPE_CHECKING:
     from millpond_gateway.mqtt.session_pools import SessionPools
 
 CONNECT_SECONDS: Final = 10.0
-"""How long a client may take to send its CONNECT, and then the cluster to accept the client."""
+"""How long a client may take to send its CONNECT. The cluster then has as long again to accept the client."""
 BACKLOG_MAX: Final = 100
 """Reading pauses while more than this many packets wait."""
 LEAVE_SECONDS: Final = 5.0
-"""How long a client's session and will wait for its last packets to be handled."""
+"""How long an ending connection may take to handle its last packets. Then its session is closed and its will
+is published regardless.
+"""
 STORING_BYTES_MAX: Final = 4 << 20
 """Reading also pauses while more than this many bytes of messages are being stored, or wait."""
 PUBACK: Final = b"\x40\x02"
@@ -78,9 +84,11 @@ YIELD_PACKETS: Final = 100
 YIELD_RETAINED_MESSAGES: Final = 50
 """Retained messages are flushed, and other tasks run, after this many."""
 UNSAVED_MAX: Final = 1000
-"""Messages with QoS 0 do not wait for the session to be stored behind more packets than this."""
+"""The most packets that may wait for the session to be stored, if a message with QoS 0 is to queue behind
+them. Beyond that, the message overtakes them.
+"""
 WRITTEN_BYTES_MAX: Final = 1 << 20
-"""With more than this unsent, a client gets no messages with QoS 0."""
+"""Messages with QoS 0 for a stalled client are dropped once its write buffer has this many bytes."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -101,29 +109,43 @@ class Connection:
         self._pool: SessionPool | None = None
         self._connect: Connect | None = None
         self.login = UNRESTRICTED
-        """The client's rights, if its session pool has more than it may use."""
+        """The client's rights, which the gateway checks. UNRESTRICTED if the session pool has the client's
+        own credential, so that the cluster checks them.
+        """
         self.will: Message | None = None
         self.heard_at = self._loop.time()
+        """When bytes last came from the client, by the event loop's clock. The keep-alive
+        counts from here.
+        """
         self._has_begun = False
         self.is_ended = False
         self._is_clean = False
+        """Whether the client has sent a DISCONNECT."""
         self._backlog: deque[Packet | Malformed] | None = None
-        """The packets queued behind one that is waiting for the cluster."""
+        """The packets that wait behind one that needs the cluster. None while packets are handled as they
+        arrive. A decoding error takes its turn here too, after the packets before it.
+        """
         self._draining: asyncio.Task[None] | None = None
         self._is_input_over = False
         """Whether the connection is to end after its backlog."""
         self._is_taken_over = False
         self._acknowledging: asyncio.Task[None] | None = None
         self._storing: deque[tuple[Publish, Awaitable[object]]] = deque()
+        """The client's messages that are being stored, each with what to await for its outcome.
+        Oldest first.
+        """
         self._storing_bytes = 0
         self._is_storing = False
         self._has_lost = False
         """Whether a warning has been logged that this client's messages are not stored."""
         self._unsaved: list[bytes] = []
-        """Packets to send once the session is stored, so that a QoS 2 exchange survives the gateway, and
-        the messages behind them.
+        """Packets that wait until the session is stored, so that a QoS 2 exchange survives this gateway.
+        Later messages wait here too, to keep their order.
         """
         self._needs_saving = False
+        """Whether a packet in `_unsaved` needs the session to be stored first, and does not only wait behind
+        others.
+        """
         self._is_saving = False
         self._is_sending_retained = False
         self.tasks: Final[set[asyncio.Task[None]]] = set()
@@ -132,11 +154,16 @@ class Connection:
         self.once: Final = asyncio.Lock()
         """Keeps messages with QoS 2 in order while they are stored."""
         self._is_stalled = False
+        """Whether the socket's write buffer is full, because the client does not read."""
         self._stalled_at = 0.0
         self._is_read = True
+        """Whether the gateway reads from the client. False while reading is paused."""
         self._unsent: list[bytes] = []
+        """The packets for the next flush."""
         self._room: list[asyncio.Future[None]] = []
+        """One future for each task that waits for room to send a message."""
         self._late = self._loop.call_later(CONNECT_SECONDS, self._on_connect_timeout)
+        """The timer that closes the connection unless the client is accepted in time."""
 
     # --- what others see ----------------------------------------------------------------------------------
 
@@ -242,7 +269,7 @@ class Connection:
                 self.end(Answer(ReasonCode.SERVER_BUSY, str(error)))
             except MillpondError as error:
                 self.end(answer_for_error(error))
-            except Exception:  # a fault of ours, which must not leave the client without an answer for ever
+            except Exception:  # a bug of ours must not leave the client without an answer for ever
                 _log.exception("a packet of MQTT client %r could not be handled", self._requested_client_id)
                 self.end(Answer(ReasonCode.UNSPECIFIED_ERROR))
         self._backlog = None
@@ -270,7 +297,7 @@ class Connection:
             self._link.write(unsent[0] if len(unsent) == 1 else b"".join(unsent))
 
     def set_stalled(self, *, is_stalled: bool) -> None:
-        """Record that the client has stopped reading, or has resumed."""
+        """Record that the client has stopped reading from its socket, or has resumed."""
         self._is_stalled, self._stalled_at = is_stalled, self._loop.time()
         self._wake_senders()
         if not self.is_ended and self._pool is not None:
@@ -298,15 +325,17 @@ class Connection:
         self.end(Answer(error.reason, str(error)), error)
 
     def end(self, answer: Answer, error: Malformed | None = None) -> None:
-        """Close the connection, after a DISCONNECT or CONNACK with the reason if the client's version allows
-        one.
+        """Close the connection. First tell the client the reason, in a DISCONNECT or CONNACK, if its version
+        allows that. `error`: the client's protocol violation, if that is the cause.
         """
         if self.is_ended:
             return
         properties = Properties(reason_string=answer.text) if answer.text else NO_PROPERTIES
         if self._pool is not None:
             if error is None and self._backlog and isinstance(goodbye := self._backlog[-1], Disconnect):
-                with suppress(Malformed):  # the cluster has failed the client, which left in good order
+                # The client has left in good order, but an error keeps its backlog from being handled. Its
+                # DISCONNECT still counts, and cancels the will.
+                with suppress(Malformed):
                     self._accept_disconnect(goodbye)
             if self.is_v5:  # [MQTT-3.14.4-1] and -2; version 3.1.1 is only closed
                 self.send(Disconnect(answer.reason, properties))
@@ -324,15 +353,16 @@ class Connection:
             self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))
 
     async def finish(self) -> None:
-        """Wait until the last packets of a connection that is ending are handled, and its messages stored, so
-        that neither its will nor its successor overtakes them.
+        """Wait until a connection that is ending has handled its last packets and stored its messages. So
+        neither the will nor the client's next connection overtakes those messages.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_SECONDS):
                 if self._draining is not None and not self._draining.done():
                     await asyncio.wait([self._draining])
                 await self._wait_for_earlier_messages()
-        self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))  # nothing else leaves it open until now
+        # Only a connection that was taken over can still be open here.
+        self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))
         if self.will is not None:
             order = self.order
             self.will.after = order.mark_for_log(now_ms()) if self.will.qos else order.mark_for_live()
@@ -349,6 +379,7 @@ class Connection:
             self._leave()
 
     def _leave(self) -> None:
+        """Mark the connection as ended, and tell the session pool. A second call does nothing."""
         if self.is_ended:
             return
         self.is_ended = True
@@ -376,7 +407,7 @@ class Connection:
                 self.send_queued()
             case Pubrel() if self._pool is not None:
                 if self.session.incoming.held.get(packet.packet_id) is False:
-                    return False  # the client has not waited for the PUBREC
+                    return False  # the message is not stored yet: the client has not waited for the PUBREC
                 self._send_pubrel_or_pubcomp(self.session.release(packet.packet_id))
             case Pingreq():
                 self.send(Pingresp())  # [MQTT-3.12.4-1]
@@ -391,7 +422,7 @@ class Connection:
                 return False
             case Auth():
                 raise Malformed("there was no authentication method", ReasonCode.PROTOCOL_ERROR)
-            case _:  # a second CONNECT is one of them: [MQTT-3.1.0-2]
+            case _:  # for instance a second CONNECT: [MQTT-3.1.0-2]
                 raise Malformed("a client may not send this packet now", ReasonCode.PROTOCOL_ERROR)
         return True
 
@@ -414,7 +445,9 @@ class Connection:
                 self.send(Unsuback(packet.packet_id, tuple(reasons)))  # [MQTT-3.10.4-4] and -5
 
     async def _wait_for_earlier_messages(self) -> None:
-        """Wait until the client's messages are refused, or stored and offered to this pool's clients."""
+        """Wait until each earlier message of the client is refused, or else is stored and has been offered to
+        this pool's subscribers.
+        """
         if self._is_storing:
             assert self._acknowledging is not None, "that task is storing"
             await asyncio.wait([self._acknowledging])
@@ -460,8 +493,10 @@ class Connection:
         pool.on_client_joined(self)
 
     def change_login(self, login: Login) -> None:
-        """Apply the client's current rights. The connection ends if it relies on one that it has lost."""
-        if login.refusal:  # its will stays: others have to learn that it is gone
+        """Apply the client's current rights. The connection ends if its credential is no longer valid, or if
+        the client has lost the right to connect, to one of its subscriptions, or to its will.
+        """
+        if login.refusal:  # the will is still published: others have to learn that the client is gone
             self.end(Answer(ReasonCode.NOT_AUTHORIZED, login.refusal))
             return
         self.login = login
@@ -527,7 +562,9 @@ class Connection:
     # --- messages of the client ---------------------------------------------------------------------------
 
     def _could_overtake(self, publish: Publish) -> bool:
-        """Whether a message has to wait, because earlier ones are under way on another path."""
+        """Whether a message has to wait, because the client's earlier messages are still under way on another
+        path (see `routing.order`).
+        """
         path = path_of(publish, is_persistent=self.session.is_persistent)
         logged = self.order.logged
         if not self.order.changes_path(path):
@@ -540,6 +577,7 @@ class Connection:
         """Store a message, or forward one with QoS 0."""
         publish = self.session.incoming.accept(packet)
         if publish is None:
+            # A repeated message with QoS 2. If the first copy is still being stored, its PUBREC follows then.
             if self.session.incoming.held[packet.packet_id]:  # [MQTT-4.3.3-10]
                 self.send(Pubrec(packet.packet_id))
             return
@@ -586,13 +624,13 @@ class Connection:
             answer = self.pool.answer_of(outcome)
             is_final = True
             if answer.reason == 0 or (self.is_v5 and publish.qos):
-                return answer  # otherwise only the log can tell that it was refused
+                return answer  # otherwise the client cannot be told of the refusal, so it is logged
         except Unavailable as error:
             answer = Answer(ReasonCode.SERVER_BUSY, str(error))
             is_final = False
         except MillpondError as error:
             answer, is_final = answer_for_error(error), is_permanent_refusal(error, is_v5=self.is_v5)
-        except Exception:  # a fault of ours, which must not leave the client without an answer for ever
+        except Exception:  # a bug of ours must not leave the client without an answer for ever
             _log.exception("a message of MQTT client %r could not be stored", self.id)
             answer = Answer(ReasonCode.UNSPECIFIED_ERROR)
             is_final = False
@@ -613,7 +651,9 @@ class Connection:
         if due is not None:
             self.send_message(due)
             return
-        if self.session.behind:  # in all partitions, or later messages would overtake those that it lacks
+        # A client that is behind in one partition falls behind in all. Otherwise later messages of other
+        # partitions would overtake those that it still lacks.
+        if self.session.behind:
             self.session.fall_behind(self.pool.log.ends)
         self.send_queued()
 
@@ -624,7 +664,9 @@ class Connection:
         return not (self.is_ended or self._is_stalled or outgoing.waiting) and outgoing.has_credit
 
     def send_message(self, due: OutgoingMessage) -> None:
-        """Queue a message. One with QoS 0 is sent at once, unless earlier messages wait."""
+        """Queue a message for the client. A message with QoS 0 is sent at once, unless earlier
+        messages wait.
+        """
         if due.qos:
             self.session.outgoing.add(due)
         elif not self.session.outgoing.queue_in_order(due, is_behind=bool(self.session.behind)):
@@ -642,7 +684,9 @@ class Connection:
             self._write(data)
 
     def send_queued(self) -> None:
-        """Send queued messages while the client has room, and request a replay if it is behind."""
+        """Send queued messages while the client has room. If its session is behind and its queue has drained,
+        ask for a replay of the log.
+        """
         if self.is_ended or self._is_stalled:
             return
         session = self.session
@@ -692,7 +736,9 @@ class Connection:
         return True
 
     def _write_publish(self, due: OutgoingMessage, data: bytes) -> None:
-        """Send a PUBLISH. With QoS 2 the session is stored first, as the client remembers the packet id."""
+        """Send a PUBLISH. With QoS 2, a persistent session is stored first: the client remembers the packet
+        id, so the gateway that resumes the session has to know that id too.
+        """
         if due.qos == 2 and self.session.is_persistent:
             self._send_after_saving(data)
         elif self._is_saving and (due.qos or len(self._unsaved) < UNSAVED_MAX):
@@ -717,7 +763,9 @@ class Connection:
     # --- QoS 2 --------------------------------------------------------------------------------------------
 
     def _send_pubrel_or_pubcomp(self, answer: Packet) -> None:
-        """Send a PUBREL or PUBCOMP. A persistent session is stored first, for the next gateway."""
+        """Send a PUBREL or PUBCOMP. A persistent session is stored first, so that another gateway can
+        continue the exchange from this step.
+        """
         if self.session.is_persistent:
             self._send_after_saving(self.session.writer.encode_packet(answer))
         else:

@@ -1,4 +1,7 @@
-"""Translates the cluster's errors into MQTT reason codes."""
+"""Translates the cluster's errors into MQTT reason codes, and says after which errors a client must resend.
+
+`connection` is its main user. `queues.answers` has the codes for errors about queues.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ def answer_for_error(error: MillpondError) -> Answer:
         case QuotaExceeded() | StorageFull() | RecordTooLarge():
             reason = ReasonCode.QUOTA_EXCEEDED
         case _ if is_transient(error):
-            reason = ReasonCode.SERVER_BUSY  # the connection ends with it, so that the client tries again
+            reason = ReasonCode.SERVER_BUSY  # the connection ends, so that the client tries again
         case _:
             reason = ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
     return Answer(reason, str(error))

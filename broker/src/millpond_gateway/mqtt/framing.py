@@ -1,6 +1,8 @@
 """Passes the bytes of an MQTT client to its connection, directly or out of WebSocket frames.
 
 Both share one port. The first byte tells them apart: MQTT begins with CONNECT, and HTTP with GET.
+
+`app` creates one `MqttLink` for each client.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ class MqttLink(Link):
         self._connection = Connection(self, self._pools)
 
     def eof_received(self) -> bool:
-        """Keep the other direction open for the answers to the client's last packets, unless it has TLS."""
+        """Keep the sending direction open, for the answers to the client's last packets. With TLS, which has
+        no half-closed connections in asyncio, the socket is closed.
+        """
         self._connection.lost()
         return not (self._connection.is_ended or self.is_encrypted)
 
@@ -42,7 +46,7 @@ class MqttLink(Link):
             self.receive_unread()
         super().connection_lost(exc)
         self._connection.lost()
-        del self._connection  # breaks the cycle, so that its buffers are freed now
+        del self._connection  # breaks the reference cycle, so that the buffers are freed now
 
     def pause_writing(self) -> None:
         self._connection.set_stalled(is_stalled=True)

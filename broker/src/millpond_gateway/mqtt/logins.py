@@ -1,4 +1,8 @@
-"""Asks the brokers who a session pool's clients are, and keeps their rights and its own up to date."""
+"""Asks the brokers who a session pool's clients are, and keeps the rights of clients and pool up to date.
+
+A *login* is a principal with its rights, as a broker reports them. `rights` applies a login. `session_pool`
+owns one `Logins`, and `session_pools` asks it about each client with a credential.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,13 @@ from millpond_gateway.mqtt.sessions.table import now_ms
 from millpond_gateway.shared.credential import Credential
 
 CHECKS_MAX: Final = 48
-"""How many credentials are checked at once. A broker takes 64 from one address."""
+"""How many credentials are checked at once. A broker accepts 64 concurrent checks from one address."""
 TURN_SECONDS: Final = 5.0
-"""How long a client waits for its turn. In a crowd, those that get one must have time left to connect."""
+"""How long a client waits for its turn to be checked. When many clients connect at once, those that get a
+turn must have enough time left to finish connecting.
+"""
 POLL_SECONDS: Final = 0.5
-"""How often logins are compared with the version of the metadata, which costs no call."""
+"""How often the version of the cluster's metadata is checked for a change. That needs no call to a broker."""
 ASK_SECONDS: Final = 5.0
 """How often brokers are asked even without new metadata, since the pool's own token may have expired."""
 
@@ -29,16 +35,19 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Logins:
-    """The logins of one pool. `own` is that of its connection to the cluster."""
+    """The logins of one pool's clients. `own` is the login of the pool's own connection to the cluster."""
 
     def __init__(self, client: millpond.Client) -> None:
         self._client = client
         self._checking = asyncio.Semaphore(CHECKS_MAX)
         self.own = UNRESTRICTED
         self._changed_version = 0
+        """Logins from a version of the metadata below this one may be outdated."""
 
     async def open(self) -> None:
-        """Ask for the pool's own rights. Older brokers do not tell, and refuse later what is not allowed."""
+        """Ask for the pool's own rights. Older brokers cannot report them. The pool then assumes that it has
+        all rights, and the brokers refuse what is not allowed.
+        """
         try:
             self.own = (await check_logins(self._client)).own
         except UnsupportedFormat:
@@ -46,7 +55,7 @@ class Logins:
 
     async def check(self, credential: Credential) -> Login | None:
         """Return a client's login, or None if the brokers are too old to tell. Raises Unauthenticated, and
-        BrokerNotReady while too many wait.
+        BrokerNotReady while too many clients wait for their check.
         """
         try:
             async with asyncio.timeout(TURN_SECONDS):
@@ -67,8 +76,9 @@ class Logins:
         return login
 
     async def follow(self, clients: Callable[[], Iterable[Connection]]) -> None:
-        """Apply changed credentials and rules to clients, until cancelled. While no broker answers, they keep
-        their rights. Raises MillpondError if the pool's own rights change, so that it starts anew.
+        """Apply changed credentials and rules to clients, until cancelled. While no broker answers, clients
+        keep their rights. Raises MillpondError if the pool's own rights change, so that the pool is
+        restarted.
         """
         loop = asyncio.get_running_loop()
         version = -1
@@ -92,6 +102,7 @@ class Logins:
                 raise BrokerNotReady(reason="the rights of the connection to the cluster have changed")
 
     async def _check_again(self, clients: Iterable[Connection]) -> None:
+        """Ask the brokers again about each login that is outdated or has expired, and apply the answers."""
         at_ms = now_ms()
         outdated = [each for each in clients if each.login.ticket and self._is_outdated(each.login, at_ms)]
         for at in range(0, len(outdated), TICKETS_MAX):

@@ -2,6 +2,9 @@
 
 The record has the MQTT topic as its key, the payload as its value, and the rest as headers, so that every
 program can read and write such records. User properties are headers of the same name.
+
+`storing` and `routing.live` write such records, and `routing.log` decodes them. Retained messages and wills
+are stored as single values instead, with `encode_message`.
 """
 
 from __future__ import annotations
@@ -24,7 +27,9 @@ SENDER: Final = "mqtt-client"
 QOS: Final = "mqtt-qos"
 RETAIN: Final = "mqtt-retain"
 SERVED: Final = "mqtt-served"
+"""The header for `Message.served`."""
 AFTER: Final = "mqtt-after"
+"""The header for `Message.after`."""
 EXPIRY: Final = "mqtt-expiry"
 FORMAT: Final = "mqtt-payload-format"
 CONTENT_TYPE: Final = "content-type"
@@ -39,8 +44,11 @@ _TEXTS: Final = MappingProxyType({CONTENT_TYPE: "content_type", RESPONSE_TOPIC: 
 
 
 class Mark(NamedTuple):
-    """Names a publisher's earlier message: in the log by its partition and the offset after it, and if it was
-    forwarded, by its session pool and its number there.
+    """Identifies an earlier message of a publisher, which a later message must not overtake.
+
+    For a message in the log, `place` is its partition, and `number` is the offset after it. For a message
+    with QoS 0 that was forwarded, `place` is the id of the sending session pool, and `number` is its sequence
+    number in that pool.
     """
 
     place: str
@@ -101,10 +109,13 @@ class Message:
         self.partition = partition
         self.offset = offset
         self.served: frozenset[str] = frozenset()
-        """The shared subscriptions that another pool has already served. Only for messages with QoS 0."""
+        """The shared subscriptions for which the sending pool has already delivered this message to one of
+        its own clients. Only for messages with QoS 0.
+        """
         self.after: Mark | None = None
         """The message of the same publisher that other pools have to deliver before this one."""
         self._encoded: dict[tuple[Version, int, bool], tuple[bytes, bytes]] = {}
+        """The cache of `encoded`, by version, QoS and retain flag."""
 
     @classmethod
     def of(cls, publish: Publish | Will, sender: str, at_ms: int) -> Message:
@@ -123,13 +134,15 @@ class Message:
         )
 
     def expires_in_s(self, now_ms: int) -> int | None:
-        """Return the seconds left until the message expires: below 1 if it has, and None if it never does."""
+        """Return the seconds left until the message expires. The result is below 1 if the message has
+        expired, and None if it never expires.
+        """
         expiry_s = self.properties.message_expiry_s
         return None if expiry_s is None else expiry_s - max(0, now_ms - self.at_ms) // 1000
 
     def encoded(self, version: Version, qos: int, *, retain: bool) -> tuple[bytes, bytes]:
-        """Return the bytes of the PUBLISH before and after its packet id. They are cached for other
-        clients.
+        """Return the bytes of the PUBLISH before and after its packet id. They are cached, so that all
+        subscribers share one encoding.
         """
         found = self._encoded.get((version, qos, retain))
         if found is None:
@@ -170,11 +183,11 @@ def headers_of(publish: Publish | Will, sender: str, after: Mark | None = None) 
 
 
 def check_fits_any_record(publish: Publish, sender: str) -> None:
-    """Raise RecordTooLarge unless the message also fits into the records that forward and retain it. Those
-    are written after subscribers have got it, when it is too late to refuse it.
+    """Raise RecordTooLarge unless the message also fits into the records that forward and retain it. The
+    gateway writes those records after subscribers have got the message, when it is too late to refuse it.
     """
     if len(publish.payload) < RECORD_BYTES_MAX // 2 and not publish.properties.user_properties:
-        return  # each other field has at most 64 KiB
+        return  # it fits: each of the other fields has at most 64 KiB
     size_bytes = len(publish.payload) + 2 * len(publish.topic.encode()) + _ADDED_BYTES
     size_bytes += sum(len(name.encode()) + len(value) + 8 for name, value in headers_of(publish, sender))
     if size_bytes > RECORD_BYTES_MAX:
@@ -248,7 +261,7 @@ def _parse_uint32(value: bytes) -> int | None:
 def _to_mqtt_string(value: bytes) -> str | None:
     """Convert a header's bytes to an MQTT string, which has no NUL. Returns None above 65,535 bytes."""
     text = value.decode(errors="replace").replace("\0", "\ufffd")
-    is_short = len(value) <= STRING_BYTES_MAX // 3  # a byte that is not valid UTF-8 becomes three
+    is_short = len(value) <= STRING_BYTES_MAX // 3  # each byte that is not valid UTF-8 becomes three bytes
     return text if is_short or len(text.encode()) <= STRING_BYTES_MAX else None
 
 

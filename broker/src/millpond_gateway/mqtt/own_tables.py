@@ -1,5 +1,7 @@
-"""Tables for a session pool whose credential may not read the cluster's, such as that of a device that only
-publishes. They have the methods of `millpond.Table` that a pool uses.
+"""Substitute tables for a session pool whose credential may not read the cluster's tables, such as the pool
+of a device that only publishes.
+
+They have those methods of `millpond.Table` that `session_pool` and its parts use.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import millpond
 
 
 class MemoryTable(dict[bytes, bytes]):
-    """A table that only this pool knows, and that ends with it."""
+    """A table in memory, which no other pool sees, and which is lost when this pool ends."""
 
     def __init__(self, on_change: Callable[[bytes, bytes | None], None]) -> None:
         super().__init__()
@@ -28,7 +30,9 @@ class MemoryTable(dict[bytes, bytes]):
 
 
 class WriteOnlyTable(dict[bytes, bytes]):
-    """A table of the cluster that this pool sees as empty. Writes raise Forbidden unless they are allowed."""
+    """A table of the cluster that this pool cannot read, and so sees as empty. A write raises Forbidden if
+    the pool may not write either.
+    """
 
     def __init__(self, producer: millpond.Producer[bytes, bytes], topic: str) -> None:
         super().__init__()

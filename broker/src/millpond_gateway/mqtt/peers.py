@@ -1,7 +1,11 @@
-"""The other session pools: what their heartbeats say, and which one cleans up after dead ones. No I/O.
+"""Tracks the other session pools: what their heartbeats say, and which pool cleans up after dead ones.
 
-A pool is what one gateway keeps for the clients of one credential. Its heartbeats are values in the table of
-sessions. Every `now` is monotonic time.
+A pool is what one gateway keeps for the clients on one connection to the cluster. Its heartbeats are values
+in the table of sessions. To *adopt* the sessions of a dead pool is to mark them as offline, so that their
+wills and expiries become due.
+
+`session_pool` reports the heartbeats, and `sessions.keeper` and `sessions.table` ask about them. This module
+does no I/O. Every `now` is monotonic time.
 """
 
 from __future__ import annotations
@@ -14,20 +18,25 @@ from typing import Final, NamedTuple
 from millpond_gateway.shared.membership import DEAD_SECONDS, Membership
 
 BEAT_SECONDS: Final = 1.0
-"""How often a pool stores its value, if that has changed."""
+"""How often a pool stores its heartbeat, if the content has changed."""
 BEATS_MAX: Final = 2
-"""After this many intervals a pool stores its value even if it is unchanged."""
+"""After this many intervals, a pool stores its heartbeat even if the content is unchanged."""
 HELLO_SECONDS: Final = 1.0
-"""Every pool answers a new one within this time, so the new one soon knows which values are of dead pools."""
+"""Every live pool answers a new pool with a heartbeat within this time. So the new pool soon knows which of
+the stored heartbeats are those of dead pools.
+"""
 
 
 class _PoolState(NamedTuple):
     """The content of a heartbeat: the pool's settled offsets, and its shared subscriptions."""
 
     settled: tuple[int, ...] = ()
+    """For each partition of the log, the offset below which the pool's persistent sessions have received
+    everything. Sessions with `is_apart` are not covered.
+    """
     shares: Collection[str] = ()
     epochs: tuple[int, ...] = ()
-    """The leader epochs that belong to `settled`. Older gateways send none."""
+    """The leader epoch of each offset in `settled`. Older gateways send no epochs."""
 
 
 class Peers:
@@ -44,13 +53,15 @@ class Peers:
         self._members.record_existing(pool_id, _decode_heartbeat(value))
 
     def record_heartbeat(self, pool_id: str, value: bytes | None, now: float) -> bool:
-        """Record a heartbeat, or with None that a pool has left. Returns whether to answer a new pool."""
+        """Record a heartbeat, or with None that a pool has left. Returns True if the sender is a new pool,
+        which this pool should answer with a heartbeat.
+        """
         if pool_id == self.own:
             self._members.record_own_heartbeat(now)
         elif value is not None:
             return self._members.record_heartbeat(pool_id, _decode_heartbeat(value))
         elif self._members.remove(pool_id):
-            self.schedule_adoption(DEAD_SECONDS)  # its clients may reconnect to other pools meanwhile
+            self.schedule_adoption(DEAD_SECONDS)  # meanwhile, that pool's clients may reconnect to others
         return False
 
     @property
@@ -88,7 +99,9 @@ class Peers:
         return [pool_id for pool_id, state in self._members.live_members() if share in state.shares]
 
     def rank(self, now: float) -> int | None:
-        """Return how many pools come before this one in maintaining offline sessions, or None if unknown."""
+        """Return this pool's rank: how many live pools have a lower id. The pool with rank 0 is the first to
+        maintain offline sessions. Returns None while this pool may not have heard all the others.
+        """
         return None if self.is_discovering(now) else sum(pool_id < self.own for pool_id in self.live_pools())
 
     def dead_pools(self) -> list[str]:

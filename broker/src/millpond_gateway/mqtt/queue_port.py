@@ -1,4 +1,8 @@
-"""The interface between the MQTT gateway and its work queues, which serve `$queue/…` and `$admin/…`."""
+"""The interface between the MQTT gateway and its work queues, which serve `$queue/…` and `$admin/…`.
+
+`session_pool` and `storing` call `Queues`, which `queues.work_queues` implements. The queues call `Client`,
+which `connection` implements. To *settle* a job is to ack, nack or reject it.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +46,8 @@ class Delivery(Protocol):
         ...
 
     def acknowledged(self, reason: ReasonCode) -> None:
-        """Handle the client's PUBACK, PUBCOMP or failing PUBREC. It is called once, and only for QoS 1
-        and 2.
+        """Handle the client's PUBACK, PUBCOMP or failing PUBREC. This is called at most once for a delivery,
+        and never for QoS 0.
         """
         ...
 
@@ -58,7 +62,9 @@ class Client(Protocol):
 
     @property
     def is_v5(self) -> bool:
-        """Whether the client speaks version 5. Others have no properties, and settle by PUBACK or PUBCOMP."""
+        """Whether the client speaks version 5. Older clients have no properties, and settle a job by its
+        PUBACK or PUBCOMP.
+        """
         ...
 
     @property
@@ -102,14 +108,17 @@ class Queues(Protocol):
         ...
 
     def rights_for_settings(self, topic: str, payload: bytes) -> list[tuple[str, str]]:
-        """Return the further rights that a message needs if it has settings of a queue: pairs of "read" or
-        "write", and a filter or topic.
+        """Return the rights that a message with settings for a queue needs, beyond the right to publish it.
+        Each is a pair: "read" and a topic filter, or "write" and a topic.
         """
         ...
 
     def start_job(self, client: Client, publish: Publish) -> Awaitable[Answer] | None:
-        """Do what `publish` does, but without a task: the job has its place in the queue's order on return.
-        The result must be awaited, at any time. Returns None for any message but a valid job without a delay.
+        """The fast path of `publish`, which needs no task: begin to store a job, and return what to await for
+        the answer. On return, the job has its place in the queue's order. The result must be awaited, at any
+        time.
+
+        Returns None unless the message is a valid job without a delay. The caller then uses `publish`.
         """
         ...
 
@@ -118,7 +127,7 @@ class Queues(Protocol):
         returns, so the message must be durable by then. A message with QoS 2 is passed on once, however often
         it was sent.
 
-        Several may be under way for one client; they begin in the order in which they came.
+        Several calls may be under way for one client. They begin in the order in which their messages came.
         Raises Unavailable.
         """
         ...
@@ -140,7 +149,8 @@ class Queues(Protocol):
         ...
 
     async def copy_to_queues(self, client: Client, publish: Publish) -> None:
-        """Store a message of an ordinary topic in the queues that bind it. It is acknowledged after that.
+        """Store a message of an ordinary topic in the queues that bind it. The gateway acknowledges the
+        message only after this has returned.
 
         Raises Unavailable.
         """

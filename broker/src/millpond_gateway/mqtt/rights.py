@@ -1,4 +1,9 @@
-"""What a login allows over MQTT. It does no I/O."""
+"""Decides what a login allows over MQTT. It does no I/O.
+
+A login has rules for MQTT topics (`publishes`, `subscribes` and `views`), and rights for the cluster's topics
+that hold MQTT's data (`allowed`). A *viewer* may only view: it sees messages, but takes nothing from other
+clients. `connection`, `session_pool` and `session_pools` call these functions.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,8 @@ _SETTLING: Final = ("/$ack", "/$nack", "/$reject")
 
 def may(login: Login, operation: str, topic: str) -> bool:
     """Whether a login allows an operation on one of the cluster's topics that hold MQTT's data."""
-    if operation == "view" and may(login, "read", topic):  # earlier brokers name only that
+    # "read" includes "view", and older brokers report only "read".
+    if operation == "view" and may(login, "read", topic):
         return True
     return login.is_unrestricted or f"{operation} {topic}" in login.allowed
 
@@ -27,8 +33,11 @@ def may_connect(login: Login) -> bool:
 
 
 def session_name(login: Login, client_id: str) -> str:
-    """Return the name of a client's session. A viewer's are apart from all others, which it could otherwise
-    take over, or block by coming first. No client id has U+0000 [MQTT-1.5.4-2].
+    """Return the name under which a client's session is stored. That is its client id, except for a viewer.
+
+    A viewer's sessions have names of their own. Otherwise a viewer could take over another client's session,
+    or block that client by using its id first. The names cannot collide, because no client id has U+0000
+    [MQTT-1.5.4-2].
     """
     acts = (
         login.publishes or login.subscribes or may(login, "read", MESSAGES) or may(login, "write", MESSAGES)
@@ -48,7 +57,9 @@ def may_publish(login: Login, topic: str) -> bool:
 
 
 def may_subscribe(login: Login, topic_filter: str) -> bool:
-    """Whether a login allows reading all that a filter matches. A viewer takes nothing from others."""
+    """Whether a login allows reading all that a filter matches. The right to view is not enough for a shared
+    subscription or a queue, where a subscriber takes messages away from others.
+    """
     if topic_filter.startswith(SHARE):
         topic_filter = topic_filter.split("/", 2)[-1]
     elif is_ordinary(topic_filter) and (

@@ -1,11 +1,15 @@
 """A session pool: the clients on one connection to the cluster, and the tables and readers they share.
 
 Pools know each other only through the cluster, so it makes no difference whether they are in one process.
-Messages with QoS 1 and 2 are records of one topic, which each pool reads once for all its clients. Those with
-QoS 0 go to the clients of the same pool at once, and to other pools if there are any.
+Messages with QoS 1 and 2 are records of one topic, the *log*, which each pool reads once for all its clients.
+Messages with QoS 0 go to the clients of the same pool at once, and are forwarded to the other pools if there
+are any.
 
-The pool with the gateway's own credential serves any number of devices, and applies their rights. Other pools
-serve one credential each, and do without the topics that it may not use.
+The pool with the gateway's own credential serves any number of devices, and checks their rights itself. Every
+other pool serves the clients of one credential, and does without those of the gateway's topics that this
+credential may not use.
+
+`session_pools` creates and runs the pools. `connection` calls its pool for each client's packets.
 """
 
 from __future__ import annotations
@@ -57,13 +61,15 @@ from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.tasks import Background
 
 CHECK_SECONDS: Final = 0.5
+"""How often the clients' keep-alives and stalled sockets are checked."""
 CLOSE_SECONDS: Final = 3.0
 """How long each step of a shutdown may take if the cluster is unreachable."""
 TABLE: Final = {"cleanup_policy": "compact", "segment_bytes": 4 << 20}
 TOPICS: Final[dict[str, tuple[int, dict[str, Any]]]] = {
     MESSAGES: (PARTITIONS, {}),
     LIVE: (LIVE_PARTITIONS, {"flush": "interval", "retention_ms": 60_000, "segment_bytes": 4 << 20}),
-    SESSIONS: (1, TABLE),  # one partition: a pool that reads its own value has read all earlier ones
+    # One partition, so that a pool that reads its own write back has also read all earlier writes.
+    SESSIONS: (1, TABLE),
     RETAINED: (4, TABLE),
 }
 """The gateway's topics, with their partitions and settings. Existing topics are not changed."""
@@ -82,7 +88,11 @@ class SessionPool:
         refused: Collection[str] = (),
         unannounced: set[SessionPool] | None = None,
     ) -> None:
-        """`unannounced`: the pools of this gateway that read `mqtt.live`, but may not send heartbeats."""
+        """`refused`: the filters that nobody may subscribe to.
+        `unannounced`: a set that this gateway's pools share. It has the pools that read `mqtt.live`, but have
+        no right to send heartbeats. The other pools forward their messages with QoS 0 while the set is not
+        empty.
+        """
         self._unannounced = set() if unannounced is None else unannounced
         self._login = UNRESTRICTED
         self.has_all_rights = True
@@ -94,13 +104,18 @@ class SessionPool:
         """Filters that nobody may subscribe to."""
         self._loop = asyncio.get_running_loop()
         self._own = secrets.token_hex(6)
+        """This pool's id. A pool that is restarted gets a new id."""
         self._peers = Peers(self._own)
         self._routes: Routes[Any] = Routes()
         self._retained = RetainedMessages()
         self._leaving: set[asyncio.Task[None]] = set()
+        """The tasks that close the sessions of clients that have left."""
         self._has_others = False
+        """Whether another pool may be alive, and so may need this pool's messages with QoS 0."""
         self._beats = 0
+        """How many calls of `_send_heartbeat` there have been since a heartbeat was last stored."""
         self._said: bytes = b""
+        """The heartbeat that was last stored. Emptying it makes the next call store one."""
         self._is_open = False
         self._is_ending = False
         self._stopping = asyncio.Event()
@@ -133,7 +148,8 @@ class SessionPool:
             for key, value in table.items():
                 if key.startswith(POOL):
                     self._peers.record_existing(key.removeprefix(POOL).decode(), value)
-                    self._has_others = True  # until their heartbeats, or the lack of them, tell
+                    # That pool counts as alive until its heartbeats, or their absence, show whether it is.
+                    self._has_others = True
             self._is_open = True
             await self._keeper.load()
             await (self._log.open() if self._may("view", MESSAGES) else self._log.open_for_writing())
@@ -149,8 +165,8 @@ class SessionPool:
                 await self._shut_down()
 
     async def _learn_rights(self, client: millpond.Client) -> None:
-        """Ask what the pool may do, and create the topics that it may. Raises Forbidden if that is
-        nothing.
+        """Ask the brokers for the pool's rights, and create those of the gateway's topics that it may
+        administer. Raises Forbidden if the pool may neither view nor write messages.
         """
         self.logins = Logins(client)
         await self.logins.open()
@@ -172,7 +188,9 @@ class SessionPool:
         return Forbidden(principal=self._login.principal, operation="write", resource=f"topic:{RETAINED}")
 
     async def _open_tables(self, client: millpond.Client, stack: AsyncExitStack) -> tuple[Any, Any]:
-        """Return the tables of sessions and of retained messages, as far as the pool's rights go."""
+        """Return the tables of sessions and of retained messages. Where the pool lacks the rights for the
+        cluster's table, it gets a substitute from `own_tables`.
+        """
         sessions: Any = MemoryTable(self._on_session_changed)
         retained: Any = WriteOnlyTable(await self.cluster.producer(), RETAINED)
         if self._may("read", MESSAGES, SESSIONS) and self._may("write", MESSAGES, SESSIONS):
@@ -219,12 +237,13 @@ class SessionPool:
         self._stopping.set()
 
     async def _shut_down(self) -> None:
-        """Disconnect all clients, and store their sessions for other gateways. Wills are held back, since the
-        clients may reconnect there.
+        """Disconnect all clients, and store their sessions for other gateways. Their wills are not published,
+        since the clients may reconnect to those gateways.
         """
         self._is_ending = self.sessions.is_over = True
         left = list(self.sessions.connected.values())
         for client in left:
+            # This pool's heartbeat is deleted below, so each session needs offsets of its own.
             client.session.is_apart = True
             client.end(Answer(ReasonCode.SERVER_SHUTTING_DOWN))
         with suppress(MillpondError, TimeoutError):
@@ -271,6 +290,7 @@ class SessionPool:
             self.sessions.on_takeover_request(name, value)
         elif kind == POOL and self._peers.record_heartbeat(name, value, self._loop.time()):
             self._has_others = True
+            # A new pool has appeared. It is answered at once, even if our heartbeat has not changed.
             self._said = b""
             self._send_heartbeat_soon()
 
@@ -283,7 +303,9 @@ class SessionPool:
                 client.enforce_timeouts(now)
 
     async def _heartbeat_loop(self) -> None:
-        """Send heartbeats. The pool with the lowest rank also removes expired retained messages."""
+        """Send heartbeats, until cancelled. The pool with the lowest rank also removes expired retained
+        messages.
+        """
         while True:
             await asyncio.sleep(BEAT_SECONDS)
             self._has_others = self._peers.may_have_others
@@ -295,8 +317,11 @@ class SessionPool:
                 _log.warning("MQTT sessions cannot be stored for now: %s", errors.exceptions[0])
 
     async def _send_heartbeat(self) -> None:
-        """Send a heartbeat: store the sessions of lagging clients, then the offsets that all other clients
-        have reached.
+        """Store how far this pool's persistent sessions have come, as a heartbeat.
+
+        Sessions that keep up share one set of *settled* offsets in the heartbeat, so they need no write each.
+        A lagging session would hold those offsets back. It is therefore set *apart*, and stored with offsets
+        of its own before the heartbeat moves past them.
         """
         kept = [client for client in self.sessions.connected.values() if client.session.is_persistent]
         async with asyncio.TaskGroup() as tasks:
@@ -325,7 +350,9 @@ class SessionPool:
     # --- messages -----------------------------------------------------------------------------------------
 
     async def _dispatch_batch(self, batch: Batch) -> None:
-        """Offer each message of a batch from the log to its subscribers, after those that it follows."""
+        """Offer each message of a batch from the log to its subscribers. First wait for any forwarded
+        messages with QoS 0 that the same publishers sent earlier.
+        """
         found = list(messages_of(batch, self._routes.for_topic))
         since_ms = now_ms() - FORWARDED_MS
         if awaited := [
@@ -340,15 +367,19 @@ class SessionPool:
                 each.client.offer(message, each)
 
     def _cut_offsets(self, partition: int, end: int) -> None:
-        """Make all clients forget the offsets from `end` on, which new messages get."""
-        self.catching_up.interrupt()  # its passes may be beyond `end`
+        """Make all clients forget a partition's offsets from `end` on. The log may have lost those records,
+        and then gives their offsets to new messages.
+        """
+        self.catching_up.interrupt()  # a replay may already have read beyond `end`
         for client in self.sessions.connected.values():
             client.order.cut_from(partition, end)
             for held in client.session.cut_from(partition, end):
                 self._routes.replace(client, held)
 
     async def _dispatch_live(self, batch: Batch) -> None:
-        """Deliver the messages with QoS 0 that other pools have forwarded, after those that they follow."""
+        """Deliver the messages with QoS 0 that other pools have forwarded. Each first waits until its
+        publisher's earlier message in the log has been dispatched.
+        """
         for message, _ in messages_of(batch, self._has_subscribers, but=self._live.own):
             if (after := message.after) and after.place.isdigit():
                 await self._log.wait_for_mark(int(after.place), after.number)
@@ -389,7 +420,9 @@ class SessionPool:
         return found is not None
 
     def _publish_live(self, message: Message) -> Mark | None:
-        """Deliver a message with QoS 0 to this pool's clients, and forward it to the other pools."""
+        """Deliver a message with QoS 0 to this pool's clients, and forward it to the other pools. Returns its
+        mark, or None if there is no pool to forward it to.
+        """
         self._fan_out(message, self._routes.for_topic(message.topic))
         served = [
             share.name
@@ -417,7 +450,8 @@ class SessionPool:
             except RecordTooLarge as error:
                 return self._refuse(error)
         is_bound = queues.is_binding
-        if not publish.qos and self.has_all_rights:  # otherwise the log takes it, or refuses it
+        # A pool without all rights writes QoS 0 to the log too, where the cluster accepts or refuses it.
+        if not publish.qos and self.has_all_rights:
             message = Message.of(publish, client.id, now_ms())
             if self._has_others or self._unannounced:
                 message.after = client.order.mark_for_live()
@@ -442,7 +476,9 @@ class SessionPool:
         return None
 
     def _refuse(self, error: MillpondError) -> Awaitable[object]:
-        """Return the outcome of a message that is refused at once. It is answered in its turn."""
+        """Return an awaitable with the error of a message that is refused at once. The connection answers
+        that message in its turn, after the earlier ones.
+        """
         refused: asyncio.Future[object] = self._loop.create_future()
         refused.set_result(error)
         return refused
@@ -479,8 +515,9 @@ class SessionPool:
     # --- subscriptions ------------------------------------------------------------------------------------
 
     async def open_session(self, client: Connection, client_id: str, connect: Connect) -> bool:
-        """Give a client its session, and return whether it had one. Raises MillpondError: Forbidden if it may
-        not publish its will, or the session is another principal's.
+        """Give a client its session, and return whether an earlier session was resumed. Raises MillpondError.
+        That is Forbidden if the client may not publish its will, or if the session belongs to another
+        principal.
         """
         login = self._login if client.login is UNRESTRICTED else client.login
         if (will := connect.will) is not None:
@@ -525,8 +562,8 @@ class SessionPool:
         return not (topic_filter.startswith(SHARE) or self.queues.owns(topic_filter))
 
     async def subscribe(self, client: Connection, packet: Subscribe) -> list[Answer]:
-        """Handle SUBSCRIBE, and return an answer for each filter. Subscriptions that are due retained
-        messages are queued in the session.
+        """Handle SUBSCRIBE, and return an answer for each filter. Subscriptions that should get retained
+        messages are noted in the session, and the connection sends those messages after the SUBACK.
         """
         session = client.session
         answers = list[Answer]()
@@ -559,8 +596,8 @@ class SessionPool:
         return answers
 
     async def _add_subscription(self, client: Connection, held: HeldSubscription) -> Answer:
-        """Add one subscription. It joins the session before the first await, so a disconnect removes it
-        too.
+        """Add one subscription, and return the answer for it. The subscription enters the session before the
+        first await, so that a disconnect during the wait removes it too.
         """
         topic_filter = held.subscription.filter
         session = client.session
@@ -652,14 +689,18 @@ class SessionPool:
             self._routes.remove(client, topic_filter)
         self._shares.remove_client(client)
         self.catching_up.remove(client)
-        client.session.fall_behind(self._log.ends)  # the log goes on until the session is stored
+        # The pool keeps dispatching until the session is stored. This keeps the stored offsets from moving
+        # past messages that the client never got.
+        client.session.fall_behind(self._log.ends)
         self.start_task(self._leave_queues(client, is_clean=is_clean), "mqtt-leave-queues")
         leaving = self.start_task(self._close_session(client), "mqtt-leave")
         self._leaving.add(leaving)
         leaving.add_done_callback(self._leaving.discard)
 
     async def _leave_queues(self, client: Connection, *, is_clean: bool) -> None:
-        """Remove a client from queues and shares once its tasks are done, since one may be subscribing."""
+        """Remove a client from queues and shared subscriptions. First wait for the client's tasks, since one
+        of them may still be adding a subscription.
+        """
         while client.tasks:
             await asyncio.wait(client.tasks)
         self._shares.remove_client(client)

@@ -1,4 +1,9 @@
-"""Chooses the session pool for each MQTT client, runs those pools, and restarts the ones that fail."""
+"""Chooses the session pool for each MQTT client, runs those pools, and restarts the ones that fail.
+
+A client with a credential joins the gateway's own pool if that pool can check its rights. Otherwise the
+client gets a pool that connects to the cluster with the client's credential. `app` creates `SessionPools`,
+and `connection` calls `admit` for each CONNECT.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ from millpond_gateway.shared.credential import ANONYMOUS, Credential, credential
 from millpond_gateway.shared.pool import PROVEN_MAX, Admit, Pool
 
 WARM_UP_SECONDS: Final = 5.0
-"""How long a starting gateway waits for the anonymous pool."""
+"""How long a starting gateway waits for its own pool, which is that of the credential ANONYMOUS."""
 OPEN_SECONDS: Final = 8.0
 """How long a client waits for its pool."""
 RESTART_SECONDS: Final = 1.0
@@ -48,7 +53,9 @@ class Options:
     allows_anonymous: bool = True
     """Whether clients without a credential get in, with the gateway's own rights."""
     has_own_credential: bool = False
-    """Whether the gateway has a credential, which the cluster may accept after it has refused it."""
+    """Whether the gateway has a credential of its own. If so, it keeps trying its own pool after a refusal,
+    because the cluster may accept that credential later.
+    """
     credentials_max: int = PROVEN_MAX
     """How many credentials may have connections of their own to the cluster."""
     is_on_demand: bool = False
@@ -56,8 +63,8 @@ class Options:
 
 
 class SessionPoolRunner:
-    """Keeps a pool running for one credential. After a transient failure it starts a new pool on a new
-    connection, which discards whatever the failed one left open.
+    """Keeps a session pool running for one credential. After a transient failure it starts a new pool on a
+    new connection to the cluster. Closing the old connection discards whatever the failed pool left open.
     """
 
     def __init__(self, pools: SessionPools, credential: Credential) -> None:
@@ -66,7 +73,7 @@ class SessionPoolRunner:
         self._cluster = pools.connect(credential)
         self._pool: SessionPool | None = None
         self._error: MillpondError = ClientClosed(what="gateway")
-        """The reason why there is no pool, which is raised to clients once `run` has returned."""
+        """The reason why there is no pool. Once `run` has returned, `wait_for_pool` raises this error."""
         self._decided = asyncio.Event()
         """Set while the pool is open, and once `run` has returned."""
         self._has_warned = False
@@ -141,7 +148,9 @@ class SessionPoolRunner:
 
 
 class SessionPools(Pool[SessionPoolRunner]):
-    """The pools of an MQTT port: the gateway's own, and one for each credential that it cannot serve."""
+    """The session pools of an MQTT port: the gateway's own pool, and one for each credential that the
+    gateway's own pool cannot serve.
+    """
 
     def __init__(
         self,
@@ -155,6 +164,7 @@ class SessionPools(Pool[SessionPoolRunner]):
         self.queues: Final = queues
         self.options: Final = options
         self.unannounced: Final[set[SessionPool]] = set()
+        """The pools that read `mqtt.live`, but have no right to send heartbeats. They add themselves."""
 
     async def warm_up(self) -> None:
         """Open the anonymous pool before the first client needs it. Gives up quietly on an error or
@@ -166,8 +176,8 @@ class SessionPools(Pool[SessionPoolRunner]):
 
     @asynccontextmanager
     async def admit(self, connect: Connect) -> AsyncIterator[tuple[SessionPool, Login]]:
-        """Yield a client's pool, which stays open during the block, and the rights that it has to apply to
-        the client. Raises MillpondError if the client is refused, or the cluster is unreachable.
+        """Yield a client's pool, which stays open during the block, and the login that the pool has to check
+        for this client. Raises MillpondError if the client is refused, or the cluster is unreachable.
         """
         credential = _credential_of_connect(connect)
         if credential == ANONYMOUS:
@@ -194,7 +204,9 @@ class SessionPools(Pool[SessionPoolRunner]):
         if login is None or login.is_foreign:
             return None
         if not login.is_unrestricted and may(login, "administer", SESSIONS):
-            return None  # it is no device: the brokers apply its rules for queues, and its quotas
+            # An administrator is not a device. It gets a connection of its own, so that the brokers apply its
+            # rules for queues, and its quotas.
+            return None
         if not may_connect(login):
             raise Forbidden(principal=login.principal, operation="use", resource="any MQTT topic")
         if await runner.wait_for_pool() is not pool:

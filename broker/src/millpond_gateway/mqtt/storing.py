@@ -1,4 +1,7 @@
-"""Stores ordinary messages for a session pool: in the log, as retained messages, and in bound queues."""
+"""Stores ordinary messages for a session pool: in the log, as retained messages, and in bound queues.
+
+`session_pool` is the only caller.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +45,14 @@ class MessageStore:
         self._sessions = sessions
         self._background = background
         self._waiting_for_room = 0
+        """How many messages wait for room in the producer's buffer. While any do, later messages have to wait
+        too, or they would overtake them.
+        """
 
     def store(self, client: Connection, publish: Publish) -> Awaitable[object]:
-        """Start storing a message. Returns what to await for its Ack, or for the error that kept it out."""
+        """Start storing a message. Returns an awaitable that gives the message's Ack, or else returns or
+        raises the error that kept it from being stored.
+        """
         is_bound = self._queues.is_binding
         if publish.qos == 2 and client.session.is_persistent:
             return self.start_storing(self._store_exactly_once(client, publish))
@@ -72,8 +80,8 @@ class MessageStore:
         return self._background.start_for_result(work, "mqtt-store")
 
     async def store_copies(self, client: Connection, publish: Publish, retained: Message | None) -> None:
-        """Retain a message, and store it in the queues that bind its topic. Neither step waits for the other,
-        or later messages could overtake it.
+        """Retain a message, and store it in the queues that bind its topic. Both steps begin at once: if one
+        waited for the other, a later message could overtake this one.
         """
         retaining = None if retained is None else self.start_storing(self._retained.put(retained))
         if self._queues.is_binding:
@@ -96,9 +104,12 @@ class MessageStore:
         return await delivery
 
     async def _store_exactly_once(self, client: Connection, publish: Publish) -> object:
-        """Store a message with QoS 2 exactly once, even if this gateway dies before the PUBREC and another
-        one receives the message again. Its idempotency key is first stored with the session. The key begins
-        with the time at which the message first arrived.
+        """Store a message with QoS 2 exactly once, even if this gateway dies before the PUBREC, and the
+        client sends the message again to another gateway.
+
+        For that, the message gets an idempotency key, which is stored with the session before the message is
+        written. The key begins with the time at which the message first arrived. That time keeps a repeated
+        message from replacing a newer retained one.
         """
         async with client.once:
             received = client.session.received
@@ -122,13 +133,15 @@ class MessageStore:
         if publish.retain:
             message = Message.of(publish, client.id, int(name.partition("-")[0]))
             latest = self._retained.message_of(publish.topic)
-            if latest is None or latest.at_ms <= message.at_ms:  # otherwise it has been replaced since
+            if latest is None or latest.at_ms <= message.at_ms:  # otherwise a newer message is retained
                 retained = message
         await self.store_copies(client, publish, retained)
         return Ack(MESSAGES, result.partitions[0], result.offsets[0], result.timestamps[0])
 
     async def store_will(self, will: Message, publish: Publish) -> None:
-        """Store a will, and retain it if it asks for that. `publish`: the will as a packet."""
+        """Store a will in the log, and retain it if it has the retain flag. `publish`: the
+        will as a packet.
+        """
         if will.retain:  # first, so that whoever has got the will also finds it retained
             await self._retained.put(will)  # [MQTT-3.1.2-15]
         await self._messages.send(

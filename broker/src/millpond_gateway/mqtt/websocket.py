@@ -1,4 +1,7 @@
-"""MQTT over WebSockets (section 6): the HTTP handshake, and the framing of MQTT's bytes. It does no I/O."""
+"""MQTT over WebSockets (section 6): the HTTP handshake, and the framing of MQTT's bytes. It does no I/O.
+
+`framing` uses it for clients whose first bytes are an HTTP request.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,9 @@ class WebSocket:
     """The server's side of one WebSocket connection."""
 
     def __init__(self, origins: Collection[str] | None) -> None:
-        """`origins`: the hosts whose pages may connect, beside those of this machine; None for all."""
+        """`origins`: the hosts whose web pages may connect, in addition to localhost. None
+        allows all hosts.
+        """
         self._connection = WSConnection(ConnectionType.SERVER)
         self._origins = origins
 

@@ -1,4 +1,7 @@
-"""Encodes and decodes the packets of MQTT 3.1, 3.1.1 and 5.0. `Reader` splits bytes into packets."""
+"""Encodes and decodes the packets of MQTT 3.1, 3.1.1 and 5.0. `Reader` splits bytes into packets.
+
+`connection` reads a client's packets with it, and `sessions.writer` writes the packets for a client.
+"""
 
 from __future__ import annotations
 
@@ -44,15 +47,21 @@ from millpond_gateway.mqtt.packets.types import (
 PROTOCOL: Final = "MQTT"
 _V5: Final = Version.V5_0
 _PUBLISH: Final = int(Kind.PUBLISH)
-"""Every packet is compared with it, and Python 3.11 is slow to look up a member of an enum."""
+"""The number of PUBLISH as a plain int. Every packet's type is compared with this number, and Python 3.11 is
+slow to look up a member of an enum.
+"""
 _PROTOCOLS: Final[Mapping[int, str]] = MappingProxyType(
     {Version.V3_1: "MQIsdp", Version.V3_1_1: PROTOCOL, _V5: PROTOCOL}
 )
 _BRIDGE: Final = 0x80
+"""The bit that a bridge sets in the protocol level of its CONNECT."""
 _DUPLICATE: Final = 8
+"""The flag DUP, in a packet's first byte."""
 
 _FLAGS: Final = MappingProxyType({Kind.PUBREL: 2, Kind.SUBSCRIBE: 2, Kind.UNSUBSCRIBE: 2})
-"""[MQTT-2.1.3-1], [MQTT-3.6.1-1], [MQTT-3.8.1-1], [MQTT-3.10.1-1]: fixed bits. Other kinds have none."""
+"""The flags that these kinds of packets must have in their first byte: [MQTT-2.1.3-1], [MQTT-3.6.1-1],
+[MQTT-3.8.1-1], [MQTT-3.10.1-1]. All other kinds except PUBLISH must have no flags.
+"""
 
 _RECEIVED: Final = frozenset((0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99))
 _RELEASED: Final = frozenset((0x00, 0x92))
@@ -66,6 +75,7 @@ _REASONS: Final[Mapping[Kind, frozenset[int]]] = MappingProxyType(
         Kind.DISCONNECT: frozenset((0x00, 0x04, *range(0x80, 0x84), 0x87, 0x89, 0x8B, *range(0x8D, 0xA3))),
     }
 )
+"""The reason codes that each kind of packet may have."""
 _CONNECT_CODES: Final = MappingProxyType(
     {
         ReasonCode.SUCCESS: 0,
@@ -86,6 +96,7 @@ class UnsupportedVersion(Malformed):
         what = f"the protocol {name[:20]!r}, level {level}, is not MQTT 3.1, 3.1.1 or 5.0"
         super().__init__(what, ReasonCode.UNSUPPORTED_PROTOCOL_VERSION)
         self.answers_in: Final = _V5 if name == PROTOCOL and level > _V5 else Version.V3_1_1
+        """The version in which to encode the CONNACK that refuses the client."""
 
 
 class Reader:
@@ -102,7 +113,8 @@ class Reader:
     def feed(self, data: bytes) -> Iterator[Packet]:
         """Yield the packets that this data completes. Exhaust the iterator before the next call.
 
-        Raises Malformed after the packets before that; then the stream is of no more use.
+        Raises Malformed at an invalid packet, after it has yielded the packets before that one. The stream
+        cannot be read any further then.
         """
         if self._rest:
             self._rest += data
@@ -156,13 +168,14 @@ def decode(first: int, data: bytes, version: Version | None) -> Packet:
     number = first >> 4
     if number == _PUBLISH:
         return _read_publish(first, data, version)
+    # The fast path for an acknowledgement that has only a packet id, which may not be 0.
     if len(data) == 2 and (plain := _PLAIN.get(first)) is not None and data != b"\0\0":
         return plain(int.from_bytes(data))
     if not number:
         raise Malformed("there is no packet of type 0")
     kind = Kind(number)
     if version is Version.V3_1 and kind in _FLAGS:
-        first &= ~_DUPLICATE  # this version also marks these packets when it repeats them
+        first &= ~_DUPLICATE  # version 3.1 also sets DUP on these packets when it repeats them
     if first & 15 != _FLAGS.get(kind, 0):
         raise Malformed(f"{kind.name} has flags that it may not have")
     body = Body(data)
@@ -345,7 +358,9 @@ _ACKNOWLEDGEMENTS: Final[Mapping[Kind, type[Puback | Pubrec | Pubrel | Pubcomp]]
 _PLAIN: Final = MappingProxyType(
     {kind << 4 | _FLAGS.get(kind, 0): found for kind, found in _ACKNOWLEDGEMENTS.items()}
 )
-"""The packets that may consist of only a packet id, as nearly all acknowledgements do, by first byte."""
+"""By first byte, the classes of the packets that may consist of only a packet id. Nearly all acknowledgements
+have that form.
+"""
 _READERS: Final[Mapping[Kind, Callable[[Body, Version], Packet]]] = MappingProxyType(
     {
         Kind.CONNECT: _read_connect,
@@ -426,7 +441,7 @@ def _write_connect(packet: Connect, _: Version) -> bytes:
 def _write_connack(packet: Connack, version: Version) -> bytes:
     if version is _V5:
         return bytes((packet.session_present, packet.reason)) + write_properties(packet.properties)
-    is_present = packet.session_present and version is not Version.V3_1  # which has no such flag
+    is_present = packet.session_present and version is not Version.V3_1  # version 3.1 has no such flag
     return bytes((is_present, _CONNECT_CODES.get(packet.reason, 3)))
 
 

@@ -1,4 +1,7 @@
-"""The data types that packets are made of (section 1.5), and the properties of version 5 (section 2.2.2)."""
+"""The data types that packets are made of (section 1.5), and the properties of version 5 (section 2.2.2).
+
+`codec` builds packets from them.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,9 @@ STRING_BYTES_MAX: Final = 65_535
 
 
 class Malformed(ValueError):
-    """The received bytes are not a valid packet, or one not allowed now. The connection is closed."""
+    """The received bytes are not a valid packet, or the packet is not allowed at this point. The gateway
+    closes the connection, with `reason` as the reason code.
+    """
 
     def __init__(self, text: str, reason: ReasonCode = ReasonCode.MALFORMED_PACKET) -> None:
         super().__init__(text)
@@ -211,6 +216,9 @@ PROPERTIES: Final[Mapping[int, _Property]] = MappingProxyType(
     }
 )
 _REPEATED: Final = ("subscription_ids", "user_properties")
+"""The properties that are tuples, since a packet may have them several times. As an exception, a SUBSCRIBE
+may have only one subscription identifier.
+"""
 _IDS: Final = MappingProxyType({found.field: number for number, found in PROPERTIES.items()})
 assert set(_IDS) == {field.name for field in fields(Properties)}, "each field has a number"
 

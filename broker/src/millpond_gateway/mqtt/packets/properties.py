@@ -8,8 +8,8 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class Properties:
-    """The properties of one packet. None, or an empty tuple, stands for one that was not sent. The codec
-    checks which packets may have which.
+    """The properties of one packet. A property that was not sent is None, or an empty tuple. `fields` checks
+    which kinds of packets may have which properties.
     """
 
     payload_format: int | None = None

@@ -52,7 +52,9 @@ class Connect:
     client_id: str
     version: Version = Version.V5_0
     clean_start: bool = True
-    """Version 3.1.1 calls it clean session, where it also ends the session with the connection."""
+    """Whether to discard an earlier session. Version 3.1.1 calls this flag "clean session", and there it also
+    makes the new session end with the connection.
+    """
     keep_alive_s: int = 0
     will: Will | None = None
     user_name: str | None = None

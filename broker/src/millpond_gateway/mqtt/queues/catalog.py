@@ -1,7 +1,11 @@
-"""The queues that were made over MQTT, and the ordinary topics that they bind.
+"""The catalog of queues that were created over MQTT: their settings, and the ordinary topics that they bind.
 
-They are in a compacted topic, which every gateway follows. So all of them store what is published to a bound
-topic, from a moment after the binding was made. Many may read that topic, so `webhooks` keeps what is secret.
+A queue that *binds* a topic filter gets a copy of each message that is published to a matching topic. The
+catalog is a compacted topic, which every gateway follows. So shortly after a binding is made, every gateway
+applies it. Many principals may read that topic, so webhooks and their secrets are stored apart, by
+`webhooks`.
+
+`work_queues` owns the catalog. `making` writes to it, and `storing`, `subscribers` and `reports` read it.
 """
 
 from __future__ import annotations
@@ -36,29 +40,33 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Catalog:
-    """The settings and bindings of queues. Callers wait until `run` has read them, since any topic might be
-    bound.
+    """The settings and bindings of queues. Callers wait until `run` has read the table, because until then
+    any topic might be bound.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._table: millpond.Table[str, StoredSettings] | None = None
-        """None until the table is read, and for good if this credential may not read it."""
+        """None until the table is read. It stays None if this credential may not read the table."""
         self._read = asyncio.Event()
         self._webhooks = Webhooks(cluster)
         self._has_exposed = asyncio.Event()
-        """Set when the table has a webhook in clear, as earlier gateways store it."""
+        """Set when the table has a webhook in plain text, which is how older gateways store it."""
         self._bound: tuple[tuple[str, str], ...] = ()
         """The bindings, as pairs of an MQTT topic filter and the topic of the queue that binds it."""
         self._known: dict[str, tuple[str, ...]] = {}
         """A cache from MQTT topics to the topics of the queues that bind them."""
         self._settings: dict[str, StoredSettings] = {}
-        """A copy of the table, which is quicker to ask for each job."""
+        """A copy of the table, by the queue's topic. Each job needs a look-up, and a plain dict is faster."""
         self._dead_letters: dict[str, str] = {}
-        """The topics of queues, by the MQTT topics that they have chosen for their dead letters."""
+        """For each MQTT topic that a queue has chosen for its dead letters, the cluster's topic of that
+        queue.
+        """
 
     async def run(self) -> None:
-        """Open the table, and retry until the cluster answers. Then keep secrets out of it."""
+        """Open the table, and retry until the cluster answers. Then, until cancelled, move out of the table
+        any webhooks that older gateways write there.
+        """
         while not self._read.is_set():
             try:
                 self._table = await self._open_table()
@@ -69,7 +77,7 @@ class Catalog:
                 continue
             self._follow_table()
             self._read.set()
-        with suppress(Forbidden):  # left to a client that has the rights
+        with suppress(Forbidden):  # without the rights, this is left to a pool that has them
             while True:
                 await self._has_exposed.wait()
                 self._has_exposed.clear()
@@ -82,9 +90,12 @@ class Catalog:
                     await asyncio.sleep(RETRY_SECONDS)
 
     async def _move_exposed_webhooks(self) -> None:
-        """Store settings again that have a webhook in clear, and remove the records that had it."""
+        """Move webhooks in plain text to `webhooks`, and store their queues' settings again without them.
+        Then compact the topic, which removes the old records.
+        """
         for topic in self._exposed():
-            # The slow step comes first, so that the second overwrites no change that was made meanwhile.
+            # Writing the webhook is slow, so it comes first. The settings are then stored only if nobody has
+            # changed them meanwhile.
             if (found := self._settings.get(topic)) is not None and found.hidden != NO_WEBHOOK:
                 await self._webhooks.write(topic, found.hidden)
                 if self._settings.get(topic) == found:
@@ -92,9 +103,11 @@ class Catalog:
         await (await self._cluster.client()).admin.compact_topic(TOPIC)
 
     def _exposed(self) -> list[str]:
+        """Return the topics of the queues whose stored settings have a webhook in plain text."""
         return [topic for topic, settings in self._settings.items() if settings.hidden != NO_WEBHOOK]
 
     async def _open_table(self) -> millpond.Table[str, StoredSettings]:
+        """Open the table, and create its topic if that is missing."""
         client = await self._cluster.client()
         for has_made in (False, True):
             try:
@@ -158,7 +171,7 @@ class Catalog:
         return self._settings.get(topic) or self._settings.get(FIRST_USE + topic)
 
     async def unsealed(self, topic: str, settings: Settings) -> Settings:
-        """Return a queue's stored settings with its webhook. Raises Forbidden."""
+        """Return a queue's stored settings with the webhook and its secret filled in. Raises Forbidden."""
         if settings.hidden != NO_WEBHOOK or not settings.may_have_webhook:
             return settings
         webhook = await self._webhooks.read(topic)
@@ -174,7 +187,9 @@ class Catalog:
         return mqtt_topic in self._dead_letters
 
     async def check_name_is_free(self, topic: str) -> None:
-        """Raise InvalidRequest if another queue's dead letters have an MQTT topic that this one needs."""
+        """Raise InvalidRequest if the name of this new queue is taken, because another queue has chosen an
+        MQTT topic of that name for its dead letters.
+        """
         await self.wait_until_loaded()
         for chosen, owner in self._dead_letters.items():
             if owner != topic and topic_of(parse_address(chosen).queue) == topic:
@@ -190,13 +205,17 @@ class Catalog:
             self._follow_table()
 
     async def record_group(self, topic: str, group: str) -> None:
-        """Record that workers make a group on a topic that is not ours, so that `millpond apply` keeps it."""
-        with suppress(Forbidden):  # its workers need no right to write here
+        """Record that MQTT workers create a group on a topic that is not in the catalog, so that
+        `millpond apply` keeps the group.
+        """
+        with suppress(Forbidden):  # a worker may create its group without the right to write here
             await self.record_first_use(f"{topic} {group}")  # no topic's name has a space
 
     async def store(self, topic: str, settings: Settings, *, with_webhook: bool) -> None:
         """Store a queue's settings. On return they are durable, and this gateway applies their bindings.
-        `with_webhook`: the settings' webhook, or their lack of one, replaces the stored one.
+
+        `with_webhook`: the caller means to set the webhook. So if these settings have none, a stored webhook
+        is removed.
         """
         await self.wait_until_loaded()
         if self._table is not None:

@@ -1,4 +1,8 @@
-"""Enforces a queue's `depth` while it has no group of workers. Brokers enforce it only for groups."""
+"""Enforces a queue's `depth` until it has a group of workers. Brokers enforce a depth only for groups.
+
+The gateway counts the queue's records, allows itself a part of the remaining room, and counts again when that
+part is used. `storing` asks before it stores a job.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +18,34 @@ from millpond_gateway.mqtt.queues.source import Start
 from millpond_gateway.shared.cluster import Cluster
 
 SHARES: Final = 4
-"""A gateway counts again when it has used this part of the room, since other gateways send too."""
+"""After each count, a gateway may fill 1/SHARES of the queue's remaining room. It leaves the rest because
+other gateways send jobs too.
+"""
 FULL_SECONDS: Final = 0.5
 """How long a full queue refuses jobs without counting again."""
 COUNT_SECONDS: Final = 2.0
-"""How long jobs wait for a count. Then they go on by the one before."""
+"""How long jobs wait for a new count. After that, they are admitted or refused by the previous count."""
 JOBS_WITH_GROUP: Final = 10_000
-"""How many jobs may follow a check that the queue has a group. The next check begins after half of them."""
+"""How many jobs are admitted after a check has found that the queue has a group. The next check begins in the
+background when half of them are used.
+"""
 QUEUES_MAX: Final = 10_000
+"""For how many queues a tally is kept."""
 
 
 @dataclass(slots=True)
 class _Tally:
+    """What this gateway knows about how full one queue is."""
+
     depth: int
     jobs: int = 0
     """The jobs in the queue, with those that this gateway is storing."""
     allowed: int = 0
-    """How many more may be stored before the next count."""
+    """How many more jobs may be stored before the next count."""
     full_until: float = 0.0
+    """Until this time on the event loop's clock, the queue is taken to be full without a new count."""
     has_group: bool = False
-    """As of the last count that succeeded."""
+    """Whether the queue had a group at the last count that succeeded."""
 
 
 class FirstJobs:
@@ -45,7 +57,9 @@ class FirstJobs:
         self._tallies: dict[str, _Tally] = {}
 
     def try_admit(self, topic: str, depth: int) -> bool:
-        """Count a job in, or return False if it needs `admit`."""
+        """Admit and count a job without asking the cluster. Returns False if the caller has
+        to use `admit`.
+        """
         tally = self._tallies.get(topic)
         return tally is not None and tally.depth == depth and self._take(topic, tally)
 
@@ -59,7 +73,9 @@ class FirstJobs:
         return True
 
     async def _check_group(self, topic: str, tally: _Tally) -> None:
-        """Allow more jobs if the queue still has a group, before any has to wait for that answer."""
+        """Allow more jobs if the queue still has a group. This runs ahead of time, so that no job has to wait
+        for the answer.
+        """
         with suppress(MillpondError, TimeoutError):
             async with asyncio.timeout(COUNT_SECONDS):
                 groups = await (await self._cluster.client()).admin.list_queues(topic)
@@ -68,8 +84,10 @@ class FirstJobs:
                 tally.allowed = JOBS_WITH_GROUP
 
     async def admit(self, topic: str, depth: int, storing: int) -> None:
-        """Count a job in, after asking the cluster if necessary. Raises QueueFull. A topic's jobs come one at
-        a time. `storing`: how many of the earlier ones may not be stored yet.
+        """Admit and count a job, after asking the cluster if necessary. Raises QueueFull. The caller must not
+        make two calls for one topic at the same time.
+
+        `storing`: how many of the topic's earlier jobs may not be stored yet.
         """
         tally = self._tallies.get(topic)
         if tally is None:
@@ -86,16 +104,18 @@ class FirstJobs:
             raise QueueFull(topic=topic, group=DEFAULT_GROUP, depth=depth)
 
     async def _allow_more(self, topic: str, tally: _Tally, storing: int) -> None:
+        """Count the queue's jobs again, and set how many more this gateway may store."""
         with suppress(MillpondError, TimeoutError):
             async with asyncio.timeout(COUNT_SECONDS):
                 stored = await self._count(topic)
             tally.has_group = stored is None
-            if stored is not None:  # the count may include some of those that are being stored
+            if stored is not None:  # the count may already include some of the jobs that are being stored
                 tally.jobs = max(stored, min(tally.jobs, stored + storing))
         if tally.has_group:
             tally.jobs = 0
             tally.allowed = JOBS_WITH_GROUP
             return
+        # The remaining room divided by SHARES, rounded up.
         tally.allowed = max(0, -((tally.jobs - tally.depth) // SHARES))
         if not tally.allowed:
             tally.full_until = asyncio.get_running_loop().time() + FULL_SECONDS

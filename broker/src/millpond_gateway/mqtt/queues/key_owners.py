@@ -1,4 +1,7 @@
-"""Chooses the subscriber that gets the messages of a key. It does no I/O."""
+"""Chooses the subscriber that gets the messages of a key. It does no I/O.
+
+Each `source.Source` has one `KeyOwners`, whose members are its subscribers.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,24 @@ T = TypeVar("T")
 class KeyOwners(Generic[T]):
     """Spreads keys over members by rendezvous hashing.
 
-    A key has the same owner until the members change. Then only the keys of a member that has left move, or
-    those that a new member takes over. A member that returns with its name gets the same keys again.
+    A key has the same owner until the members change. When a member leaves, only its keys move. When a member
+    joins, only the keys that it takes over move. A member that returns with the same name gets the same keys
+    again.
     """
 
     def __init__(self) -> None:
         self._seeds: dict[T, int] = {}
         """For each member, the hash of its name."""
         self._resting: set[T] = set()
-        """The members that get no keys while any other can."""
+        """The members that seem to hang. They get no keys, unless all members are resting."""
         self._busy: set[T] = set()
-        """The members whose keys go to others, if any of those is neither busy nor failing."""
+        """The members that have had no room for too long. Their keys go to another member, if there is one
+        that is not busy and may stand in.
+        """
         self._failing: set[T] = set()
-        """The members that get only first attempts of their own keys while any other does not fail."""
+        """The members that seem broken. They still get first attempts of their own keys, but neither retries
+        nor the keys of busy members, unless all members are failing.
+        """
         self._owners: dict[int, T] = {}
         """The owners of the buckets that were asked for since the last change."""
 
@@ -44,19 +52,21 @@ class KeyOwners(Generic[T]):
         self._owners.clear()
 
     def set_resting(self, member: T, *, is_resting: bool) -> None:
-        """Give a member's keys to the others, or give them back."""
+        """Mark a member as resting, which gives its keys to the others, or remove that mark."""
         self._mark(self._resting, member, is_marked=is_resting)
 
     def set_busy(self, member: T, *, is_busy: bool) -> None:
-        """Let members that do not fail stand in for this one, or end that."""
+        """Mark a member as busy, so that others stand in for it, or remove that mark."""
         self._mark(self._busy, member, is_marked=is_busy)
 
     def set_failing(self, member: T, *, is_failing: bool) -> None:
-        """Keep retries and the keys of others from a member, or end that."""
+        """Mark a member as failing, so that it gets no retries and stands in for nobody, or
+        remove that mark.
+        """
         self._mark(self._failing, member, is_marked=is_failing)
 
     def may_stand_in(self, member: T) -> bool:
-        """Whether a member may have the messages of a busy one."""
+        """Whether a member may get retries, and the messages of busy members."""
         return member not in self._failing or len(self._failing) == len(self._seeds)
 
     def _mark(self, marked: set[T], member: T, *, is_marked: bool) -> None:
@@ -66,7 +76,8 @@ class KeyOwners(Generic[T]):
 
     def owner_of(self, key: bytes, failures: int = 0) -> T | None:
         """Return the owner of a key, or None if there are no members. Each failure of a message passes it to
-        the next member in the key's ranking, so that one broken member does not use up its attempts.
+        the next member in the key's ranking, so that one broken member does not use up all of the message's
+        attempts.
         """
         if not self._seeds:
             return None
@@ -81,6 +92,9 @@ class KeyOwners(Generic[T]):
         return self._owners[bucket]
 
     def _first_or_stand_in(self, ranking: list[T]) -> T:
+        """Return the first member of a ranking. If it is busy, return the next that can stand in, if there is
+        any.
+        """
         if ranking[0] not in self._busy:
             return ranking[0]
         free = (each for each in ranking if each not in self._busy and self.may_stand_in(each))
@@ -99,4 +113,7 @@ class KeyOwners(Generic[T]):
 
 
 def _odd_hash(data: bytes) -> int:
+    """Return an odd hash of 64 bits. Multiplying by an odd number modulo 2**64 keeps different hashes
+    different.
+    """
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest()) | 1

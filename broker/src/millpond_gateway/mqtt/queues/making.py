@@ -1,4 +1,8 @@
-"""Creates queues on first use, and creates or changes them for requests to `$admin/queue/…`."""
+"""Creates queues on first use, and creates or changes them for requests to `$admin/queue/…`.
+
+`work_queues` passes it those requests. `storing` and `subscribers` call it when a queue or a group is
+missing.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,9 @@ _log: Final = logging.getLogger("millpond")
 
 
 class _Creation:
-    """The lock for creating one queue, and a count of creations by which waiters see that it is done."""
+    """The lock for creating one queue. `count` grows with each creation, so a task that has waited for the
+    lock can see that another task has done the work.
+    """
 
     def __init__(self) -> None:
         self.lock: Final = asyncio.Lock()
@@ -86,7 +92,9 @@ class QueueAdmin:
         for found in await admin.list_queues(topic):
             if found.group == group:
                 if is_unnamed(group) and found.settings.depth is None and settings and settings.depth:
-                    with suppress(Forbidden):  # it had been abandoned
+                    # `disregard_abandoned_groups` removed the depth while this group had no workers. Restore
+                    # it.
+                    with suppress(Forbidden):
                         await admin.alter_queue(topic, group, **settings.for_new_group("depth"))
                 return found.settings.order
         if settings is None:
@@ -104,15 +112,16 @@ class QueueAdmin:
             except InvalidConfig as error:
                 if error.key != "order":
                     raise
-                # The chosen order beats a default of fair turns. Older brokers would refuse this key.
+                # The chosen order conflicts with the cluster's default of fair turns, and the order wins.
+                # `fair` is sent only now, because older brokers would refuse that setting.
                 made = await admin.alter_queue(topic, group, **wanted | {"fair": None})
-        except Forbidden:  # the cluster makes the group for its first worker, with its own settings
+        except Forbidden:  # the cluster then creates the group for its first worker, with default settings
             return "none"
         return made.settings.order
 
     async def group_for_unnamed(self, topic: str, group: str, *, is_dead: bool) -> str:
-        """Return the group of a worker whose id a library made up: the one that this id names if an earlier
-        version has created it, or else the default group.
+        """Return the group for a worker whose client id was made up by its library. That is the default
+        group, unless an older gateway has already created `group`, the one that the id names.
         """
         with suppress(UnknownTopic, Forbidden):
             suffix = ".dlq" if is_dead else ""
@@ -122,8 +131,9 @@ class QueueAdmin:
         return DEFAULT_GROUP
 
     async def disregard_abandoned_groups(self, topic: str) -> None:
-        """Take the depth from unnamed groups without workers, if the queue has a group that somebody means.
-        They keep their state, and no longer fill the queue.
+        """Remove the `depth` limit from unnamed groups that have no workers, if the queue also has another
+        group. Nobody may ever return to such a group, and its backlog would make the queue refuse jobs for
+        ever. The groups keep their state.
         """
         admin = (await self._cluster.client()).admin
         with suppress(Forbidden, UnknownTopic):
@@ -133,7 +143,8 @@ class QueueAdmin:
                 return
             unnamed = [group for group in limited if is_unnamed(group)]
             idle = [group for group in unnamed if not (await admin.describe_queue(topic, group)).workers]
-            if idle == limited and DEFAULT_GROUP in idle:  # no other group would hold senders back
+            # Keep one limit, or nothing would hold senders back.
+            if idle == limited and DEFAULT_GROUP in idle:
                 idle.remove(DEFAULT_GROUP)
             for group in idle:
                 await admin.alter_queue(topic, group, depth=None)
@@ -175,8 +186,8 @@ class QueueAdmin:
         before = await self._catalog.settings_of(topic)
         changes = flattened(changes, before or DEFAULTS)
         if "total_timeout" in changes and await self._has_time_limits():
-            # Earlier gateways set no time limit. A client that only repeats what it has told one of them
-            # needs no right to add it.
+            # Older gateways stored `total_timeout` without setting the time limit `give_up_after`. A client
+            # that only repeats the stored value must not be refused for lacking the right to add that limit.
             is_repeated = before is not None and before.total_timeout == changes["total_timeout"]
             with suppress(Forbidden) if is_repeated else nullcontext():
                 await self._change(topic, with_time_limit(changes, before or DEFAULTS), groups, before)
@@ -198,6 +209,7 @@ class QueueAdmin:
             try:
                 before = await self._catalog.unsealed(topic, before)
             except Forbidden:
+                # A client that may not read the webhook may still repeat its present values.
                 if not all(before.has_sealed(topic, name, changes[name]) for name in HIDDEN & changes.keys()):
                     raise
                 changes = {name: value for name, value in changes.items() if name not in HIDDEN}
@@ -208,11 +220,13 @@ class QueueAdmin:
         else:
             settings = with_changes(before, changes)
         await self._check_dead_letter_topic(topic, settings)
-        # Others may have changed the queue since. What is so already needs no right to change it.
+        # Compare with the topic and the groups themselves, since other tools may have changed them. A setting
+        # that already has the wanted value needs no right to change it.
         if changes.keys() & {"partitions", *SET_BY.values()}:
             await self._configure_topic(topic, settings, changes)
         wanted = {name: it for name, it in settings.group_settings().items() if name in touched_by(changes)}
-        # Brokers hide these from those who may not change them, so only the stored ones can be compared.
+        # Brokers hide a group's webhook from clients that may not change it. So whether the webhook stays the
+        # same can be told only from the catalog.
         same = {name for name in HIDDEN if before and getattr(before, name) == getattr(settings, name)}
         for found in groups:
             if differing := _differing(found, wanted):
@@ -225,7 +239,9 @@ class QueueAdmin:
                 await self._catalog.store(topic, settings, with_webhook=not HIDDEN.isdisjoint(changes))
 
     async def _configure_topic(self, topic: str, settings: Settings, changes: dict[str, Any]) -> None:
-        """Change only what was asked for: the topic may have settings that were not chosen here."""
+        """Apply `changes` to the queue's topic. Its other settings stay, since other tools may
+        have set them.
+        """
         admin = (await self._cluster.client()).admin
         found = await admin.describe_topic(topic)
         config = {
@@ -238,7 +254,9 @@ class QueueAdmin:
             await admin.alter_topic(topic, partitions=settings.partitions if grows else None, config=config)
 
     async def _check_dead_letter_topic(self, topic: str, settings: Settings) -> None:
-        """Raise ValueError if the topic that a queue has chosen for its dead letters has other messages."""
+        """Raise ValueError if the MQTT topic that a queue has chosen for its dead letters is already in use,
+        by a queue or for another queue's dead letters.
+        """
         if (chosen := settings.dead_letter_topic) is None:
             return
         address = parse_address(chosen)
@@ -255,7 +273,11 @@ class QueueAdmin:
 def _in_effect(
     groups: Sequence[QueueListing], changes: Mapping[str, Any], stored: Settings
 ) -> dict[str, Any]:
-    """An order and fair turns exclude each other. Return the end of one that no group has any more."""
+    """Return the extra change that clears a stale setting in the catalog, if there is one.
+
+    An order and fair turns exclude each other. If `changes` turn one of them on, and no group has the other
+    any more, then the other is turned off, so that its stored value does not get the change refused.
+    """
     if groups and changes.get("fair") and all(each.settings.order == "none" for each in groups):
         return {"order": "none"}
     is_in_the_way = stored.more.get("fair") and changes.get("order", "none") != "none"
@@ -265,7 +287,9 @@ def _in_effect(
 
 
 def _differing(group: QueueListing, wanted: Mapping[str, Any]) -> set[str]:
-    """The wanted settings that a group does not show. Brokers keep times in whole milliseconds."""
+    """Return the names of the wanted settings that differ from those that a group shows. Times are compared
+    in whole milliseconds, as brokers keep them.
+    """
 
     def as_kept(name: str, value: Any) -> Any:
         match value and QUEUE_SETTINGS[name].kind:

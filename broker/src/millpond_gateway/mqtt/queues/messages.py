@@ -1,4 +1,7 @@
-"""Converts between MQTT properties and the headers and options of a queue's records."""
+"""Converts between MQTT properties and the headers and options of a queue's records.
+
+`work_queues` and `storing` use it for jobs that clients send, and `subscriber` for jobs that are delivered.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +30,18 @@ OFFSET: Final = "offset"
 SOURCE: Final = "source-topic"
 """The header with the MQTT topic of a message that a queue has received through a binding."""
 DELIVERY_PROPERTIES: Final = (MESSAGE_ID, ATTEMPT, GROUP_ID, QUEUE, OFFSET, PARTITION_KEY)
-"""The user properties that each delivery gets. A forwarded message loses its old values of them."""
+"""The user properties that the gateway sets on each delivery. Stored headers with these names are left out,
+such as those of a job that a worker has passed on with its old properties.
+"""
 
 CONTENT_TYPE: Final = "content-type"
 RESPONSE_TOPIC: Final = "mqtt-response-topic"
 CORRELATION_DATA: Final = "mqtt-correlation-data"
 IS_TEXT: Final = "mqtt-payload-format"
 EXPIRES: Final = "millpond-expires"
-"""The SDK's header for when a message expires. For scheduled messages the gateway sets it itself."""
+"""The SDK's header for the time at which a message expires. For a job with a delay, the gateway sets this
+header itself.
+"""
 
 STRING_BYTES_MAX: Final = 65_535
 SECONDS_MAX: Final = 366 * 86_400.0
@@ -168,7 +175,7 @@ def properties_of(
 
 def to_mqtt_string(data: bytes) -> str | None:
     """Convert bytes to a valid MQTT string, or return None if they are too long for one."""
-    if len(data) > STRING_BYTES_MAX // 3:  # what is not UTF-8 grows to three bytes each
+    if len(data) > STRING_BYTES_MAX // 3:  # each byte that is not valid UTF-8 would grow to three bytes
         try:
             text = data.decode()
         except UnicodeDecodeError:

@@ -1,7 +1,10 @@
 """Parses MQTT topics under `$queue/` and `$admin/`, and maps queues to topics of the cluster.
 
-A queue `tasks/resize` is the topic `tasks--resize`. One whose name the cluster allows is a topic of that
-name, so that workers of every kind share it. The mapping is reversible, and no two queues meet in one topic.
+A queue `tasks/resize` is the topic `tasks--resize`. A queue whose name is already a valid name of a topic has
+that topic, so MQTT's workers can share it with those of other protocols. Characters with a special meaning
+are escaped. The mapping is reversible, so no two queues have the same topic.
+
+The module also derives a worker's group from its client id. Most modules of `queues` use it.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ _SPECIAL: Final = re.compile(
     """,
     re.VERBOSE,
 )
+"""Matches the characters of a queue's name that `topic_of` has to escape."""
 
 
 DEFAULT_GROUP: Final = "mqtt"
@@ -53,10 +57,12 @@ _MADE_UP: Final = re.compile(
     """,
     re.VERBOSE,
 )
-"""The part before the first dash of the client ids that libraries make up, anew at each start."""
+"""Matches the client ids that MQTT libraries make up anew at each start, up to their first dash."""
 _UUID: Final = re.compile(r"(auto-)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}.*", re.IGNORECASE)
 _MAYBE_CHOSEN: Final = re.compile(r"(auto|[0-9a-f]{8})-", re.IGNORECASE)
-"""Ids that begin like this are made up only if they are UUIDs, unlike `auto-scaler-1`."""
+"""An id that begins like this counts as made up only if it is a whole UUID. A user may have chosen it, as
+with `auto-scaler-1`.
+"""
 
 
 class BadName(ValueError):
@@ -64,7 +70,9 @@ class BadName(ValueError):
 
 
 class Verb(StrEnum):
-    """The operation that an MQTT topic selects. The value is the topic's last level; MESSAGES has none."""
+    """The operation that an MQTT topic selects. The value is the topic's last level, and is empty for
+    MESSAGES, whose topic ends with the queue's name.
+    """
 
     MESSAGES = ""
     ACK = "$ack"
@@ -165,6 +173,9 @@ def topic_of(queue: str) -> str:
 
 
 def _escape_match(found: re.Match[str]) -> str:
+    """Return the escape for special characters: `-.`, their code points in hex with dots between them, and
+    `-`.
+    """
     return f"-.{'.'.join(f'{ord(character):x}' for character in found[0])}-"
 
 
@@ -177,8 +188,8 @@ def default_group_of(client_id: str) -> str:
 
 
 def is_unnamed(group: str) -> bool:
-    """Whether nobody has chosen this group's name: it is the default, or comes from an id that a library made
-    up.
+    """Whether a group is *unnamed*, which means that no user has chosen its name. That is the default group,
+    and any group named after a client id that a library made up.
     """
     return group == DEFAULT_GROUP or _MADE_UP.fullmatch(group) is not None
 

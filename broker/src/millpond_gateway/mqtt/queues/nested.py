@@ -1,4 +1,7 @@
-"""Reads a queue's settings in the nested form of other brokers, where durations are texts such as "5s"."""
+"""Reads a queue's settings in the nested form of other brokers, where durations are texts such as "5s".
+
+`flattened` translates them into the flat names of `settings.Settings`, for `making` and `work_queues`.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ _UNLESS_ZERO: Final = {
     "dead_letter_topic": None,
     "total_timeout": SECONDS_MAX,
 }
-"""What a zero or an empty text means."""
+"""For these flat settings, the value that a zero or an empty text in the nested form stands for."""
 
 
 class _Duration(float):

@@ -1,4 +1,7 @@
-"""The reports sent to subscribers of `$admin/queue/…/stats` and `…/config`."""
+"""The reports sent to subscribers of `$admin/queue/…/stats` and `…/config`.
+
+`subscribers` creates the reports, and runs their subscriptions.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ from millpond_gateway.mqtt.queues.names import Verb, topic_of
 from millpond_gateway.shared.cluster import Cluster
 
 EVERY_SECONDS: Final = 10.0
+"""How often a subscriber gets the statistics, and how often the settings are checked for a change."""
 GROUP_FIELDS: Final = (
     "group",
     "ready",
@@ -30,7 +34,9 @@ GROUP_FIELDS: Final = (
     "paused",
     "reasons",
 )
-"""The fields reported for each group. Its workers are left out, since they are gateways and not clients."""
+"""The fields reported for each group. The group's workers are left out, because the cluster sees only
+gateways as workers, and not their MQTT clients.
+"""
 
 
 class Report:
@@ -74,7 +80,8 @@ class Report:
 
     async def _fetch_config(self) -> dict[str, object]:
         admin = (await self._cluster.client()).admin
-        # The credential may be the gateway's, which is shown more than the subscribers may see.
+        # The webhook is blanked: the credential may be the gateway's, to which brokers show more than the
+        # subscribers may see.
         groups = {
             found.group: found.settings.as_dict() | {"webhook": None}
             for found in await admin.list_queues(self._topic)

@@ -1,4 +1,7 @@
-"""The settings of queues that are made over MQTT, as clients write them and as the cluster keeps them."""
+"""The settings of queues that are made over MQTT, as clients write them and as the cluster keeps them.
+
+`making` validates and applies changes with it, and `catalog` stores the result.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +31,13 @@ HEADERS_BYTES: Final = 64 << 10
 SET_BY: Final = MappingProxyType({"record_bytes_max": "message_bytes", "retention_ms": "ttl"})
 """For each topic setting, the queue setting from which it is derived."""
 HIDDEN: Final = frozenset(Webhook.__struct_fields__)
-"""The settings that are stored apart from the others, and that no report shows."""
+"""The names of the secret settings. `webhooks` stores them apart from the others, and no
+report shows them.
+"""
 _OWN_FIELDS: Final = frozenset(("more", "chosen", "digests"))
+"""The fields of `Settings` that only the gateway writes. Clients can neither set nor see them by name."""
 _IMPLIED: Final = {"total_timeout": "retries", "backoff": "retries", "webhook": "webhook_secret"}
+"""For each of these settings, the setting of groups that also changes when it does."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
 Count = Annotated[int, msgspec.Meta(ge=1)]
@@ -44,7 +51,7 @@ class Backoff(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     backoff_multiplier: Annotated[float, msgspec.Meta(ge=1, le=1000)] = 2.0
 
     def delays(self, count: int) -> Iterator[float]:
-        """Yield the first delays."""
+        """Yield the delays before the first `count` retries."""
         delay = self.initial_backoff
         for _ in range(count):
             delay = min(delay, self.max_backoff)
@@ -67,7 +74,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The delays before retries, or their number."""
     backoff: Backoff | None = None
     total_timeout: Annotated[float, msgspec.Meta(gt=0, le=SECONDS_MAX)] = 3 * 3600.0
-    """Retries whose delays add up to more are left out. If it is given, it also sets `give_up_after`."""
+    """The most seconds that the delays of all retries may add up to. Retries beyond that are left out. If a
+    client gives this setting, it also sets `give_up_after`.
+    """
     dead_letter: bool = True
     dead_letter_topic: str | None = None
     """Another MQTT topic for the dead letters, beside `$queue/dlq/NAME`."""
@@ -81,20 +90,26 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     rate: Annotated[float, msgspec.Meta(gt=0)] | None = None
     binds: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
     more: dict[str, Any] = {}
-    """The settings of groups for which this gateway has no default of its own."""
+    """Further settings of groups, which have no field here because the gateway has no default for them."""
     chosen: frozenset[str] = frozenset()
-    """The settings of groups that a client has given. Earlier gateways do not store this."""
+    """The names of the settings of groups that a client has given explicitly. Older gateways do not store
+    this field.
+    """
     digests: dict[str, str] = {}
-    """Hashes of the HIDDEN settings. With them, a client that may not read those can still declare them."""
+    """Hashes of the HIDDEN settings. With these, a client that may not read the webhook can still repeat the
+    same settings without being refused.
+    """
 
     @property
     def hidden(self) -> Webhook:
-        """The HIDDEN settings, as far as this object has them."""
+        """The HIDDEN settings of this object. They are None in settings that are `sealed`."""
         return Webhook(self.webhook, self.webhook_secret)
 
     @property
     def may_have_webhook(self) -> bool:
-        """Whether a webhook may be stored apart. Earlier gateways drop `digests` when they store."""
+        """Whether `webhooks` may have a webhook for this queue. `digests` alone cannot tell, because older
+        gateways drop that field when they store settings.
+        """
         return bool(self.digests) or not HIDDEN.isdisjoint(self.chosen)
 
     def sealed(self, topic: str) -> Settings:
@@ -114,14 +129,19 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return {name: value for name, value in values.items() if name in QUEUE_SETTINGS}
 
     def for_new_group(self, *only: str) -> dict[str, Any]:
-        """Return arguments of `admin.alter_queue`. What nobody has chosen yields to `queue defaults`."""
+        """Return the arguments of `admin.alter_queue` for a new group: all settings, or `only` those named.
+        Settings that no client has chosen are only fallbacks, so those of `millpond queue defaults` win over
+        them.
+        """
         values = {name: value for name, value in self.group_settings().items() if name in only or not only}
         usual = DEFAULTS.group_settings()
         chosen = {name: it for name, it in values.items() if name in self.chosen or it != usual.get(name)}
         return chosen | {"fallbacks": values}
 
     def shown(self) -> dict[str, Any]:
-        """Return what clients are told."""
+        """Return the settings as reports show them: without the gateway's own fields, and with the HIDDEN
+        settings blanked.
+        """
         fields = {name: it for name, it in msgspec.structs.asdict(self).items() if name not in _OWN_FIELDS}
         return fields | self.more | dict.fromkeys(HIDDEN)
 
@@ -154,7 +174,9 @@ _More: Final = msgspec.defstruct("More", [(name, kind | None, None) for name, ki
 
 
 def _digest(topic: str, value: str) -> str:
-    """Hash a value with its queue's topic, so that two queues do not show that they share it."""
+    """Hash a secret together with its queue's topic, so that the hashes do not reveal that two queues have
+    the same secret.
+    """
     return hashlib.sha256(f"{topic} {value}".encode()).hexdigest()
 
 
@@ -170,8 +192,9 @@ def parse_changes(payload: bytes) -> dict[str, Any]:
 
 
 def with_time_limit(changes: Mapping[str, Any], before: Settings) -> dict[str, Any]:
-    """Return the changes with the `give_up_after` that their `total_timeout` means. If a client has set that
-    too, now or before, the shorter one holds. Invalid values are left for `with_changes` to refuse.
+    """Return the changes, together with the time limit `give_up_after` that their `total_timeout` implies. If
+    a client has also set `give_up_after` itself, now or earlier, the shorter limit holds. Invalid values are
+    left for `with_changes` to refuse.
     """
     total = changes.get("total_timeout")
     given = changes.get("give_up_after")
@@ -220,7 +243,7 @@ def with_changes(settings: Settings, changes: Mapping[str, Any]) -> Settings:
     count = made.retries
     if not isinstance(count, int) and changes.get("backoff") and "retries" not in changes:
         count = len(count)
-    if isinstance(count, int):  # gateways of earlier versions can only read a list
+    if isinstance(count, int):  # store the delays, because older gateways cannot read a number
         made = msgspec.structs.replace(made, retries=tuple((made.backoff or Backoff()).delays(count)))
     if made.webhook is not None and made.webhook_secret is None:
         made = msgspec.structs.replace(made, webhook_secret=new_webhook_secret())

@@ -1,8 +1,14 @@
-"""A worker of the cluster that clients of one gateway share.
+"""A *source*: one worker of the cluster, which a session pool's subscribers of one queue and group share.
 
 With one worker for each client, every client would have its own connections, and a queue with order by key
 would keep no more clients busy than it has partitions. So the gateway is one worker of the group, and its
-clients take turns. In a queue with an order, a message with a key waits for the client that owns the key.
+clients take turns.
+
+In a queue with an order, a message with a key goes to the subscriber that owns the key (`key_owners`). While
+that subscriber has no room, the message is *reserved* for it. If messages wait too long, or too many wait,
+the owner is marked as *busy*, and other subscribers stand in until it has room again.
+
+`subscribers` opens and closes the sources. Each `subscriber.Subscriber` calls `wait_for_turn`.
 """
 
 from __future__ import annotations
@@ -26,25 +32,34 @@ WAIT_SECONDS: Final = 3600.0
 """How long one poll for messages waits."""
 CLOSE_SECONDS: Final = 10.0
 ASK_SECONDS: Final = 1.0
+"""How long a look-up of the queue's lease may take."""
 LEASE_KNOWN_SECONDS: Final = 5.0
+"""How long the result of that look-up is used."""
 SHARE_MAX: Final = 16
 """The most messages that a subscriber gets from one poll, and so the most that wait for its socket."""
 COUNTED_MAX: Final = 16
-"""A poll asks for a whole share for this many subscribers, and for one message for each further one."""
+"""A poll asks for as many messages as the first COUNTED_MAX waiting subscribers have room for, and for one
+message for each further subscriber.
+"""
 POLL_MAX: Final = 500
-"""The most messages of one poll. They are sent before other tasks run."""
+"""The most messages of one poll. It is limited because all of them are sent before other tasks can run."""
 RESERVED_MAX: Final = 500
 RESERVED_BYTES_MAX: Final = 16 << 20
-"""When this much waits for busy subscribers and another has room, the one with the most rests."""
+"""The limits for reserved messages. When either is reached while another subscriber has room, the subscriber
+with the most reserved messages is marked as busy.
+"""
 RESERVED_SECONDS: Final = 2.0
-"""A subscriber rests when a message has waited this long for it."""
+"""A subscriber is marked as busy when a reserved message has waited this long for it."""
 PUT_BACK_SECONDS: Final = 3.0
-"""Messages that no subscriber has had room for in this time are put back, and come again. Otherwise they
-would keep their partition from passing to another gateway, for which a broker allows five seconds. A job
-that begins at the end of this wait can still miss that, and the broker then tries again later.
+"""Messages that no subscriber has had room for in this time are put back, and come again with a later poll.
+
+Otherwise they would keep their partition from moving to another gateway, for which a broker allows five
+seconds. A job that begins at the end of this wait can still miss those five seconds, and the broker then
+tries the move again later.
 """
 
 Start = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
+"""Starts a background task, given its coroutine and its name."""
 
 
 class SourceSubscriber(Protocol):
@@ -52,7 +67,7 @@ class SourceSubscriber(Protocol):
 
     @property
     def room(self) -> int:
-        """How many more messages it takes now, up to SHARE_MAX."""
+        """How many more messages the subscriber can take now, up to SHARE_MAX."""
         ...
 
     def hold(self, message: Message[Any, Any]) -> None:
@@ -60,7 +75,9 @@ class SourceSubscriber(Protocol):
         ...
 
     def send_held(self) -> bool:
-        """Send what it has taken over, as far as that needs no wait. Returns whether it wants more now."""
+        """Send the messages from `hold` to the client, as far as possible without waiting. Returns whether
+        the subscriber has sent them all and has room for more.
+        """
         ...
 
 
@@ -74,8 +91,8 @@ class SourceKey(NamedTuple):
 
 
 class _Reserved:
-    """Messages that wait until the subscribers that own their keys have room. Those of the owner None are
-    for any subscriber.
+    """Messages that wait until the subscribers that own their keys have room. Messages under the owner None
+    may go to any subscriber.
     """
 
     def __init__(self) -> None:
@@ -116,11 +133,11 @@ class _Reserved:
         return message
 
     def open_to_all(self, subscriber: SourceSubscriber) -> None:
-        """Let any subscriber have the messages of this one."""
+        """Make the messages that are reserved for this subscriber available to any subscriber."""
         self._messages.setdefault(None, deque()).extend(self._messages.pop(subscriber))
 
     def put_back(self, owner: SourceSubscriber | None) -> None:
-        """Put back all messages of an owner. They return together, and so in their order."""
+        """Put back all messages of an owner. They come again together, and so keep their order."""
         while owner in self:
             self.pop(owner).put_back()
 
@@ -146,6 +163,7 @@ class Source:
         self._waiting: OrderedDict[SourceSubscriber, asyncio.Future[None]] = OrderedDict()
         """The subscribers that wait for messages. The first has the next turn."""
         self._is_wanted = asyncio.Event()
+        """Wakes `_poll`: set when a subscriber begins to wait, or reserved messages have gone."""
         self._has_order = False
         self._owners = KeyOwners[SourceSubscriber]()
         self._reserved = _Reserved()
@@ -171,11 +189,13 @@ class Source:
                 )
 
     async def read_lease(self, now: float) -> None:
-        """Look up the queue's lease, unless that was done a moment ago. Any tool may have changed it."""
+        """Look up the duration of the queue's lease, unless that was done a moment ago. It is looked up again
+        and again because any tool may change it.
+        """
         if now < self._lease_read_at + LEASE_KNOWN_SECONDS or self.place.is_dead:
             return
         self._lease_read_at = now
-        with suppress(MillpondError):  # the last one stays
+        with suppress(MillpondError):  # on an error, the last known lease stays
             admin = (await self._cluster.client()).admin
             for found in await admin.list_queues(self.place.topic, timeout=ASK_SECONDS):
                 if found.group == self.place.group:
@@ -197,17 +217,23 @@ class Source:
         self._put_back_reserved()
 
     def set_failing(self, subscriber: SourceSubscriber, *, is_failing: bool) -> None:
-        """Keep retries and the messages of busy subscribers from one that seems broken, or end that."""
+        """Mark a subscriber that seems broken, or remove the mark. A failing subscriber gets no retries, and
+        no messages of busy subscribers.
+        """
         self._owners.set_failing(subscriber, is_failing=is_failing)
 
     def _put_back_reserved(self) -> None:
-        """Put back the messages that wait for busy subscribers, so that they are dealt anew."""
+        """Put back all reserved messages, so that they are dealt anew after the owners of keys
+        have changed.
+        """
         for owner in self._reserved.owners:
             self._reserved.put_back(owner)
             self._is_wanted.set()
 
     def end_long_waits(self, now: float) -> None:
-        """Find other subscribers for the messages that have waited too long for busy ones."""
+        """Find other subscribers for the messages that have waited too long for their owners. Put back the
+        messages for which no subscriber has had room.
+        """
         for owner in self._reserved.owners:
             if owner is None or owner not in self._reserved:
                 continue
@@ -218,8 +244,10 @@ class Source:
             self._is_wanted.set()
 
     def _rest_until_room(self, busy: SourceSubscriber) -> None:
-        """Give a busy subscriber's keys to the others. Its reserved messages go to whoever has room first:
-        if they were put back, they would count against the queue's rate again.
+        """Mark a subscriber as busy, which gives its keys to the others until it has room again.
+
+        Its reserved messages go to whichever subscriber has room first. They are not put back, because they
+        would then count against the queue's rate a second time.
         """
         self._owners.set_busy(busy, is_busy=True)
         self._reserved.open_to_all(busy)
@@ -229,8 +257,9 @@ class Source:
                 turn.set_result(None)
 
     async def wait_for_turn(self, subscriber: SourceSubscriber) -> None:
-        """Give a subscriber that has room its turns to `hold` messages, until it has no room left or holds
-        some that it could not send at once. Raises MillpondError.
+        """Let a subscriber that has room take part in the turns, in which the source calls its `hold` and
+        `send_held`. Returns when the subscriber has no room left, or holds messages that it still has to
+        send. Raises MillpondError.
         """
         self._owners.set_busy(subscriber, is_busy=False)
         if self._hand_over_reserved(subscriber):
@@ -263,13 +292,15 @@ class Source:
         return has_got_any
 
     async def _poll(self) -> None:
-        """Poll for all waiting subscribers at once. No more is taken than they have room for."""
+        """Poll for all waiting subscribers at once, until cancelled. A poll takes no more messages than those
+        subscribers have room for.
+        """
         assert self._worker is not None, "it is open"
         waiting = self._waiting
         while True:
             while not waiting or self._reserved.is_full:
                 self._is_wanted.clear()
-                if waiting:  # the reserve is full, and must not hold up those that have room
+                if waiting:  # the reserve is full, which must not hold up subscribers that have room
                     fullest = max(self._reserved.owners, key=self._reserved.count_of)
                     if fullest is not None:
                         self._rest_until_room(fullest)
@@ -285,9 +316,11 @@ class Source:
                         turn.set_exception(error)
 
     def _deal(self, messages: deque[Message[Any, Any]]) -> None:
-        """Give the waiting subscribers the messages of their keys, and of the others one each in turn, while
-        they have room. One that sends them all and wants more queues up again, which spares the messages a
-        wait for its task.
+        """Deal the messages of one poll to the waiting subscribers, as far as these have room.
+
+        A message with an owner goes to that owner. The other messages go round, one to each subscriber in
+        turn. A subscriber that can send all its messages at once and wants more goes straight back into
+        `_waiting`. So its task need not wake up, and the next messages need not wait for that task.
         """
         turns: dict[SourceSubscriber, asyncio.Future[None]] = {}
         if self._has_order:
@@ -309,14 +342,14 @@ class Source:
                 self._waiting[subscriber] = turn
             elif not turn.done():
                 turn.set_result(None)
-        for message in messages:  # their subscribers have left during the poll
+        for message in messages:  # the subscribers that these were polled for have left meanwhile
             message.put_back()
 
     def _deal_by_key(
         self, messages: Iterable[Message[Any, Any]], turns: dict[SourceSubscriber, asyncio.Future[None]]
     ) -> deque[Message[Any, Any]]:
-        """Give each message to the owner of its key, or reserve it. Moves the owners that wait to `turns`,
-        and returns the messages that have no owner.
+        """Give each message with a key to the key's owner, or reserve it if the owner has no room. Owners
+        that were waiting move from `_waiting` to `turns`. Returns the messages that have no owner.
         """
         others: deque[Message[Any, Any]] = deque()
         for message in messages:

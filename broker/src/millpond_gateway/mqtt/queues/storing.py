@@ -1,4 +1,9 @@
-"""Stores messages in queues: those that clients send there, and those of ordinary topics that queues bind."""
+"""Stores messages in queues: those that clients send there, and those of ordinary topics that queues bind.
+
+The jobs of one queue reach the producer in the order in which they came, except for jobs with a delay.
+Usually that happens at once. When a job has to wait, the later jobs of its queue wait in a *line* behind it.
+`work_queues` is the only caller.
+"""
 
 from __future__ import annotations
 
@@ -41,15 +46,17 @@ from millpond_gateway.mqtt.queues.source import Start
 from millpond_gateway.shared.cluster import Cluster
 
 UNANSWERED_BYTES_MAX: Final = 64 << 20
-"""The limit for messages with QoS 0 that are being stored. No acknowledgement slows their senders."""
+"""The most memory for messages with QoS 0 that are being stored. They need a limit of their own, because
+their senders wait for no acknowledgement that would slow them down.
+"""
 OVERHEAD_BYTES: Final = 4096
-"""The memory that such a message takes in addition to its payload."""
+"""The memory that a message with QoS 0 takes in addition to its payload."""
 TELL_SECONDS: Final = 60.0
 """The shortest interval between two warnings about dropped messages."""
 
 T = TypeVar("T")
 _OWN_FAULTS: Final = (RecordTooLarge, InvalidRecord, InvalidTopicName, QueueFull, ValueError)
-"""Errors that concern only one job, and not those that wait behind it."""
+"""Errors that concern only the job that gets them, and not the jobs that wait behind it."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -63,14 +70,15 @@ class PendingJob:
     options: dict[str, Any]
     """Arguments for the producer."""
     sent_to: str = ""
-    """The MQTT topic, if a client has addressed the queue itself."""
+    """The MQTT topic to which the client has sent the job. Empty for a copy that comes through a binding."""
     is_admitted: bool = False
-    """Whether it has passed the queue's limits, and counts towards its depth."""
+    """Whether the job has passed the queue's limits, and counts towards the queue's depth."""
     turn: asyncio.Future[None] | None = None
-    """If the job had to wait: done once it has a new delivery, or an error."""
+    """Set when the job joins a line. It is done once the job has a new `delivery`, or an `error`."""
     delivery: millpond.Delivery | None = None
     error: Exception | None = None
     is_resent: bool = False
+    """Whether the job was sent again because its queue's topic was missing. That is done only once."""
 
 
 class QueueWriter:
@@ -88,11 +96,13 @@ class QueueWriter:
         self._start = start
         self._first_jobs = FirstJobs(cluster, start)
         self._producer: millpond.Producer[bytes, bytes] | None = None
-        """Set once the catalog is loaded too."""
+        """None until the catalog is loaded. So with a producer, the catalog can be asked without waiting."""
         self._sent: dict[str, dict[PendingJob, None]] = {}
         """The jobs that the producer has got, by topic and in order, until `_stored` has their outcome."""
         self._waiting: dict[str, deque[PendingJob]] = {}
-        """The messages that wait, by topic. Connections limit how many each client has in progress."""
+        """For each topic, the line of jobs that wait to be handed to the producer. It needs no limit here,
+        because each connection limits its client's messages in progress.
+        """
         self._unanswered_bytes = 0
         """The size of the messages with QoS 0 that are being stored."""
         self._dropped = 0
@@ -128,7 +138,7 @@ class QueueWriter:
 
     def store(self, topic: str, publish: Publish, wanted: JobOptions) -> Awaitable[None]:
         """Begin to store a job. The result must be awaited, and raises BadName, Unavailable and
-        MillpondError. A job with a delay begins only then.
+        MillpondError. A job with a delay is stored only once the result is awaited.
         """
         if publish.properties is NO_PROPERTIES:
             return self._send_in_order(PendingJob(topic, publish.payload, {}, publish.topic))
@@ -157,8 +167,11 @@ class QueueWriter:
         return self._producer
 
     def _check(self, job: PendingJob) -> int | None:
-        """Raise unless the queue takes such a job, and return the queue's depth. The topic's limit for sizes
-        is higher than the queue's, to allow for keys and headers.
+        """Raise BadName or RecordTooLarge unless the queue takes this job. Returns the queue's depth limit,
+        or None.
+
+        The size is checked here because the topic's own limit is higher than the queue's, to allow for keys
+        and headers.
         """
         if self._catalog.has_dead_letters(job.sent_to):
             raise BadName("only workers can make dead letters")
@@ -180,6 +193,7 @@ class QueueWriter:
                 if job.is_admitted:
                     self._note_sent(job, self._producer.send_nowait(job.topic, job.payload, **job.options))
             except (UnknownTopic, BufferFull):
+                # The job joins the line below, whose task creates the queue or waits for room.
                 pass
             except (MillpondError, ValueError) as error:
                 job.error = error
@@ -195,7 +209,8 @@ class QueueWriter:
         """Wait until a job is durable."""
         try:
             while True:
-                while job.turn is not None and not job.turn.done():  # it may be resent before this wakes
+                # A loop, since the job may be resent, with a new turn, before this task wakes up.
+                while job.turn is not None and not job.turn.done():
                     await job.turn
                 if job.error is not None:
                     raise job.error
@@ -218,15 +233,19 @@ class QueueWriter:
                     del self._sent[job.topic]
 
     def _resend(self, topic: str) -> None:
-        """Resend the jobs of a queue that was just deleted, all at once and ahead of those that wait."""
+        """Resend the jobs that the producer has for a queue that was just deleted. They all go to the front
+        of the line, so that they keep their order.
+        """
         for job in reversed(self._sent.get(topic, {})):
             if not job.is_resent:
                 job.is_resent = True
                 self._line_for(job).appendleft(job)
 
     def _line_for(self, job: PendingJob) -> deque[PendingJob]:
-        """Return the line in which a job has to wait: for the catalog, a count of the queue's jobs, the queue
-        to be created, or room in the producer. The caller puts it there.
+        """Give a job a new `turn`, and return the line of its topic, into which the caller puts the job.
+
+        A job waits there for the catalog, for a count of the queue's jobs, for the queue to be created, or
+        for room in the producer.
         """
         if job.topic not in self._waiting:
             self._waiting[job.topic] = deque()
@@ -235,8 +254,11 @@ class QueueWriter:
         return self._waiting[job.topic]
 
     async def _enqueue_waiting(self, topic: str) -> None:
-        """Pass a topic's waiting messages to the producer in order. If one fails through no fault of its own,
-        those behind it fail too: they would overtake it, and each would wait as long again.
+        """Pass a topic's waiting jobs to the producer in order.
+
+        If a job fails for a reason other than _OWN_FAULTS, the jobs behind it fail too. Otherwise they would
+        overtake it when its client sends it again, and each of them would wait just as long for the same
+        error.
         """
         waiting = self._waiting[topic]
         failure: Exception = Unavailable("the message could not be handed to the cluster")
@@ -249,7 +271,7 @@ class QueueWriter:
                         continue
                 except _OWN_FAULTS as error:
                     fault = error
-                waiting.remove(job)  # resent ones may be ahead of it by now
+                waiting.remove(job)  # resent jobs may be ahead of this one by now
                 _end_turn(job, fault)
         except (MillpondError, Unavailable) as error:
             failure = error
@@ -263,7 +285,7 @@ class QueueWriter:
         if job.delivery is not None:
             with suppress(UnknownTopic):
                 await job.delivery
-                return True  # it was stored before its queue was deleted, or in the new one
+                return True  # the job was stored after all: before the deletion, or in the new queue
         if not job.is_admitted and (depth := self._check(job)) is not None:
             await self._first_jobs.admit(job.topic, depth, len(self._sent.get(job.topic, ())))
         job.is_admitted = True
@@ -292,8 +314,8 @@ class QueueWriter:
     async def copy_to_queues(self, publish: Publish) -> None:
         """Store a message of an ordinary topic in all queues that bind it. Raises Unavailable.
 
-        A queue that is full stores nothing, which the log tells: those who publish to an ordinary topic are
-        not to wait for its workers.
+        A queue that is full is skipped, with a warning in the gateway's log. A client that publishes to an
+        ordinary topic should not have to wait for that queue's workers.
         """
         topics = await self._catalog.queue_topics_bound_to(publish.topic)
         if not topics:
@@ -320,6 +342,7 @@ class QueueWriter:
 
 
 def _end_turn(job: PendingJob, error: Exception | None) -> None:
+    """Wake the task that waits for a job's turn. With an `error`, the job has failed."""
     job.error = error
     if job.turn is not None and not job.turn.done():
         job.turn.set_result(None)

@@ -1,4 +1,7 @@
-"""Delivers messages of a queue to one client, and keeps those that the client has not settled."""
+"""Delivers messages of a queue to one client, and keeps those that the client has not settled.
+
+`subscribers` creates one `Subscriber` for each subscription. The messages come from a `source.Source`.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,13 @@ from millpond_gateway.mqtt.queues.names import Verb
 from millpond_gateway.mqtt.queues.source import SHARE_MAX, Source
 
 SETTLED_IDS_MAX: Final = 1000
-"""How many settled messages are remembered, for a client that missed the answer and settles one again."""
+"""How many settled messages are remembered. A client that has missed the answer to its ack, nack or reject
+may repeat it, and then gets the same answer.
+"""
 FAILURES_MAX: Final = 3
 """After this many nacks without an ack between them, a client counts as broken until its next ack."""
 LIMIT_SECONDS: Final = 3600.0
-"""The default time limit for one message, as for all other workers."""
+"""The default time limit for one message, which is the same as for the SDK's workers."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -54,7 +59,7 @@ class Job:
     __slots__ = ("_subscriber", "id", "message", "publish", "taken_at")
 
     publish: Publish
-    """Set when it is sent."""
+    """The packet for the client. It is set just before the job is sent."""
 
     def __init__(self, subscriber: Subscriber, message: Message[Any, Any], taken_at: float) -> None:
         self._subscriber = subscriber
@@ -63,7 +68,9 @@ class Job:
         self.taken_at: Final = taken_at
 
     def acknowledged(self, reason: ReasonCode) -> None:
-        """Handle the packet's acknowledgement. A failure code is a nack, and a success may be an ack."""
+        """Handle the acknowledgement of the job's packet. A failure code nacks the job. A success acks it
+        only if the subscription settles by PUBACK.
+        """
         if reason.is_failure:
             self._subscriber.settle(self, Verb.NACK, reason=f"the client answered {reason.name}")
         elif self._subscriber.terms.settles_by_puback:
@@ -84,27 +91,37 @@ class Subscriber:
         self.is_paused = False
         """Whether deliveries have stopped. The client may still settle the messages that it holds."""
         self.is_over = False
-        """Whether the subscription ends once those messages are settled."""
+        """Whether the subscription ends as soon as the client has settled the messages that it holds."""
         self.return_timer: asyncio.TimerHandle | None = None
-        """Ends the subscription of a client whose connection was lost, when its time to return is over."""
+        """Runs after the client's connection was lost. It ends the subscription when the client's time to
+        return is over.
+        """
         self._idle = idle
         self._held: dict[str, Job] = {}
         """The unsettled messages by id. Oldest first."""
         self._unsent: deque[Job] = deque()
-        """Those of them that have not reached the client yet."""
+        """The held messages that have not been sent to the client yet."""
         self._settling: dict[str, Job] = {}
-        """The messages whose outcome is not durable yet."""
+        """By id, the messages that the client has settled with `settle_by_id`, while their outcomes are not
+        durable yet.
+        """
         self._settled: dict[str, Verb] = {}
-        """The latest messages that the client has settled by id."""
+        """By id, the outcomes of the latest messages that the client has settled with `settle_by_id`."""
         self._unanswered: set[str] = set()
-        """The ids that a PUBACK is still to settle. If the lease releases them, they are not resent."""
+        """The ids of the messages whose PUBACK is still expected, and will settle them. If such a message is
+        released at the end of the lease and comes back here, it is not sent again, since the client still has
+        it.
+        """
         self._has_room = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._settled_at = self._loop.time()
+        """When the client last showed that it works, by settling a message."""
         self._failures = 0
         """The nacks since the last ack."""
         self._rests_until = math.inf
-        """While other subscribers have its keys, because it has not settled in time: when that ends."""
+        """When a client that has not settled in time gets its keys back from the other subscribers. Infinite
+        while it has them.
+        """
 
     # --- deliveries -----------------------------------------------------------------------------------
 
@@ -120,7 +137,9 @@ class Subscriber:
         self._unsent.append(job)
 
     def send_held(self) -> bool:
-        """Deliver the unsent messages while the client has room. Returns whether it takes more now."""
+        """Deliver the unsent messages while the client has room. Returns whether all were sent, and the
+        client can take more.
+        """
         unsent = self._unsent
         while unsent:
             job = unsent[0]
@@ -181,6 +200,7 @@ class Subscriber:
         return True
 
     def _settle_undeliverable(self, job: Job, error: Exception) -> None:
+        """Nack or reject a message that could not be sent to the client."""
         if isinstance(error, TooLarge):
             what = f"the message is larger than the packets that client {self.client.id} takes"
             self.settle(job, Verb.NACK, reason=what)
@@ -201,7 +221,9 @@ class Subscriber:
     # --- outcomes -------------------------------------------------------------------------------------
 
     def on_puback(self, job: Job) -> None:
-        """Ack a message. If it has come back to this client since, ack that attempt: the work is done."""
+        """Ack a message for its PUBACK. If the message has been delivered to this client again meanwhile, ack
+        that later attempt, since the work is done.
+        """
         self.settle(self._held.get(job.id, job), Verb.ACK)
 
     async def settle_by_id(self, message_id: str, verb: Verb, delay: float | None, reason: str) -> bool:
@@ -249,13 +271,17 @@ class Subscriber:
         self.source.set_failing(self, is_failing=count >= FAILURES_MAX)
 
     def silent_seconds(self, now: float) -> float:
-        """Return for how long the client has held messages under the lease, and has settled none."""
+        """Return for how long the client has held messages without settling any. Returns 0 if the
+        subscription has a time limit of its own, which replaces the lease.
+        """
         if self.terms.limit_s is not None or not self._held:
             return 0.0
         return now - max(self._settled_at, next(iter(self._held.values())).taken_at)
 
     def nack_overdue(self, now: float) -> None:
-        """Take back messages that the client has held beyond its time limit, or in silence for the lease."""
+        """Take back the messages that the client has held beyond the time limit. If the client has settled
+        nothing for as long as the queue's lease, take back all its messages.
+        """
         if now >= self._rests_until:
             self._rests_until = math.inf
             self.source.set_hanging(self, is_hanging=False)
@@ -269,7 +295,9 @@ class Subscriber:
             self._rest(now + limit_s)
 
     def _rest(self, until: float) -> None:
-        """Leave the client's keys to others for a while. If it hangs, every retry would fail here too."""
+        """Give the client's keys to other subscribers until the time `until`. The client may hang, and then
+        every retry that came back to it would fail too.
+        """
         self._rests_until = until
         self._set_failures(FAILURES_MAX)
         self.source.set_hanging(self, is_hanging=True)
@@ -289,8 +317,11 @@ class Subscriber:
         self._report_if_idle()
 
     def release_held(self, failure: str | None) -> None:
-        """Release the client's messages to other workers. With a failure, the first message may be the cause,
-        and counts an attempt: a message that crashes or blocks its clients has to end as a dead letter.
+        """Release the client's messages to other workers.
+
+        With a `failure`, the oldest message is nacked with that reason, and so uses up an attempt. That
+        message may be the cause, and a message that crashes or blocks its clients has to end as a dead
+        letter.
         """
         held = self._held
         self._held = {}

@@ -1,4 +1,8 @@
-"""Tracks clients' subscriptions to queues, until all their messages are settled or released."""
+"""Tracks clients' subscriptions to queues, until all their messages are settled or released.
+
+It also shares one `Source` among the subscriptions of the same queue and group, and runs the subscriptions to
+reports. `work_queues` is the only caller.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +35,14 @@ from millpond_gateway.mqtt.queues.subscriber import Subscriber, SubscriptionOpti
 from millpond_gateway.shared.cluster import Cluster
 
 CREDIT: Final = 20
-"""How many unsettled messages a client without a Receive Maximum may hold. Most libraries take as many."""
+"""How many unsettled messages a client without a Receive Maximum may hold. Most MQTT libraries take this many
+messages at once.
+"""
 CREDIT_MAX: Final = 10_000
 RETURN_SECONDS: Final = 5.0
 """How long a disconnected client has to return and settle, before its messages are redelivered."""
 POLL_SECONDS: Final = 1.0
+"""How often the time limits of held and reserved messages are checked."""
 
 
 class Subscribers:
@@ -54,6 +61,7 @@ class Subscribers:
         self._found: dict[str, dict[Subscriber, None]] = {}
         """The subscriptions by client id, which stays the same when a client reconnects."""
         self._listening: dict[Client, dict[str, asyncio.Task[None]]] = {}
+        """For each client, the tasks that send it reports, by topic filter."""
         self._reports: WeakValueDictionary[tuple[str, Verb], Report] = WeakValueDictionary()
 
     # --- subscribing ----------------------------------------------------------------------------------
@@ -73,7 +81,8 @@ class Subscribers:
             terms = terms._replace(credit=min(settings.batch, client.receive_max or CREDIT_MAX))
         if not terms.group:
             terms = terms._replace(group=await self._default_group(client, topic, is_dead=is_dead))
-        # A group that works on a queue gets no dead letters of it but those that are to be tried again.
+        # Dead letters are read by a group with another name. Under the name of a group that works on the
+        # queue, the worker would get only the dead letters that are to be tried again.
         group = f"{terms.group}.dlq" if is_dead else terms.group
         place = SourceKey(topic, group, is_dead)
         granted = Answer(ReasonCode(terms.qos))
@@ -102,6 +111,7 @@ class Subscribers:
         return granted
 
     async def _default_group(self, client: Client, topic: str, *, is_dead: bool) -> str:
+        """Return the group for a subscription that names none, from the client's id."""
         group = default_group_of(client.id)
         if group == DEFAULT_GROUP or not is_made_up(client.id):
             return group
@@ -115,7 +125,8 @@ class Subscribers:
     async def _run_subscriber(self, subscriber: Subscriber) -> None:
         try:
             await subscriber.run()
-        except MillpondError as error:  # there will be no more messages, maybe because it has lost its rights
+        except MillpondError as error:
+            # No more messages will come, perhaps because the client has lost its rights.
             try:
                 answer = answer_of(error)
             except Unavailable as told:
@@ -207,7 +218,9 @@ class Subscribers:
         return True
 
     def on_disconnect(self, client: Client, *, is_clean: bool) -> None:
-        """Handle a disconnect. Without a DISCONNECT, the client has a moment to return and settle."""
+        """Handle the end of a client's connection. After a DISCONNECT, its messages are released at once.
+        Otherwise the client has RETURN_SECONDS to return and settle them.
+        """
         for task in self._listening.pop(client, {}).values():
             task.cancel()
         loop = asyncio.get_running_loop()

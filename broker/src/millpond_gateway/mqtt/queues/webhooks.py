@@ -1,7 +1,8 @@
-"""The addresses and signing secrets of the webhooks of queues that were made over MQTT.
+"""Stores the addresses and signing secrets of webhooks, for queues that were created over MQTT.
 
-A group gets them when its first worker comes, so they must be kept until then. They have a topic of their
-own, whose records brokers show only to those who administer it. It is opened for each use: uses are rare.
+A group is created with these settings when its first worker subscribes, so the gateway must keep them until
+then. They have a topic of their own, whose records brokers show only to those who may administer that topic.
+The table is opened anew for each use, since uses are rare. `catalog` is the only caller.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ NO_WEBHOOK: Final = Webhook()
 
 
 class Webhooks:
-    """Reads and writes webhooks by the topic of their queue. Both raise Forbidden, among others."""
+    """Reads and writes webhooks by the topic of their queue. Both methods raise MillpondError, such as
+    Forbidden.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster

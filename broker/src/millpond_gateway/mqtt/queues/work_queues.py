@@ -1,4 +1,8 @@
-"""Serves `$queue/…` and `$admin/…`, as the `Queues` interface of `mqtt/queue_port.py`."""
+"""Serves `$queue/…` and `$admin/…`, as the `Queues` interface of `mqtt/queue_port.py`.
+
+It parses each request, passes it to `storing`, `subscribers` or `making`, and turns errors into answers. Each
+session pool has one `WorkQueues`.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +67,7 @@ class WorkQueues:
         )
         self._storing = QueueWriter(cluster, self._catalog, self._maker, self._start_task, creates=creates)
         self._checked_at: dict[str, float] = {}
+        """By topic, when a full queue was last checked for abandoned groups."""
         self._running: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
@@ -84,7 +89,7 @@ class WorkQueues:
 
     def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = self._tasks.create_task(_run_and_log_errors(work, name), name=name)
-        task.add_done_callback(lambda _task: work.close())  # it may have been cancelled before it began
+        task.add_done_callback(lambda _task: work.close())  # the task may have been cancelled before it began
         return task
 
     # --- the port -------------------------------------------------------------------------------------
@@ -181,7 +186,7 @@ class WorkQueues:
     async def _answer_job(
         self, client: Client, topic: str, publish: Publish, stored: Awaitable[None] | None
     ) -> Answer:
-        if stored is None:  # it has QoS 0, and was dropped
+        if stored is None:  # the job has QoS 0, and was dropped for lack of memory
             return SUCCESS
         try:
             await stored
@@ -198,7 +203,10 @@ class WorkQueues:
         return SUCCESS
 
     def _look_for_abandoned_groups(self, topic: str) -> None:
-        """Check whether a queue is full only for a group whose gateway was killed. The rate is limited."""
+        """Check in the background whether a queue is full only because of an abandoned group. A gateway that
+        was killed cannot remove the limit of its unnamed groups itself. Each queue is checked at most once in
+        ABANDONED_CHECK_SECONDS.
+        """
         now = asyncio.get_running_loop().time()
         self._checked_at = {
             name: at for name, at in self._checked_at.items() if now - at < ABANDONED_CHECK_SECONDS
@@ -208,6 +216,9 @@ class WorkQueues:
             self._start_task(self._maker.disregard_abandoned_groups(topic), "mqtt-abandoned")
 
     async def _handle_settlement(self, client: Client, address: Address, publish: Publish) -> Answer:
+        """Ack, nack or reject the jobs whose ids a message names, and answer once the
+        outcomes are durable.
+        """
         properties = publish.properties
         ids = list(dict.fromkeys(value for name, value in properties.user_properties if name == MESSAGE_ID))
         if not ids:
@@ -259,5 +270,5 @@ async def _run_and_log_errors(work: Coroutine[Any, Any, None], name: str) -> Non
         await work
     except MillpondError as error:
         _log.warning("%s has ended: %s", name, error)
-    except Exception:  # a mistake of ours in what one client asked for, and others go on
+    except Exception:  # a bug of ours in one client's request must not affect the others
         _log.exception("%s has ended", name)

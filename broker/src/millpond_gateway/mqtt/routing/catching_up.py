@@ -1,8 +1,10 @@
 """Replays the log for clients that are behind, because they were offline or could not take more.
 
-Clients that wait at the same time share one pass. Most of them miss the last moments only, which the session
-pool still has in memory. Partitions are merged by time, so that the latest message of a topic comes last,
-whoever published it.
+A *pass* reads the log once, for all clients that were waiting when it began. Most clients have missed only
+the last moments, which the session pool still has in memory. Partitions are merged by time, so that the
+latest message of a topic comes last, whoever published it.
+
+`session_pool` runs `CatchingUp`, and `connection` adds its client when that has room for more messages.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ class _Cursor:
         """The messages that were read and are wanted, but have not been replayed."""
         self._batches: AsyncGenerator[Batch, None] | None = None
         self._stop_offset = 0
-        """The offset that `_batches` reaches at least."""
+        """The offset up to which `_batches` reads at least: the partition's end when the read began."""
 
     @property
     def resume_offset(self) -> int:
@@ -63,12 +65,16 @@ class _Cursor:
 
     @property
     def needs_reading(self) -> bool:
-        """Whether the partition may have an older message than the pending ones of other partitions."""
+        """Whether this cursor has to read before the merge can go on. It has no pending message, but its
+        partition has more records, which may be older than the pending messages of other partitions.
+        """
         ends = self._log.ends
         return not self.pending and self._partition < len(ends) and self.read_offset < ends[self._partition]
 
     async def next_batch(self) -> Batch | None:
-        """Return the next batch. None: the cursor has skipped offsets that are gone, or hold no messages."""
+        """Return the next batch, from the pool's cache or else from the cluster. Returns None if the cursor
+        has only skipped offsets that are gone or hold no messages.
+        """
         log = self._log
         partition = self._partition
         if self.read_offset >= log.first_cached_offset(partition):
@@ -82,7 +88,9 @@ class _Cursor:
         batch = await anext(self._batches, None)
         if batch is None:
             self._batches, self.read_offset = None, max(self.read_offset, self._stop_offset)
-        else:  # otherwise the pool would dispatch these messages again
+        else:
+            # Do not get ahead of the pool. It would otherwise dispatch these messages to a client that has
+            # already got them from this pass.
             await log.wait_until_dispatched(partition, batch.next_offset)
         return batch
 
@@ -98,7 +106,9 @@ class _ReplayPass:
     def __init__(self, log: Log, routes: Routes[ReplayClient], clients: Iterable[ReplayClient]) -> None:
         self._routes = routes
         self.group: Final = {client: frozenset(client.session.behind) for client in clients}
-        """The partitions that each client gets from this pass. It may fall behind in others meanwhile."""
+        """For each client of this pass, the partitions in which it was behind when the pass began. The pass
+        replays only those, although the client may fall behind in others meanwhile.
+        """
         firsts: dict[int, int] = {}
         for client in self.group:
             for partition, offset in client.session.behind.items():
@@ -117,7 +127,9 @@ class _ReplayPass:
                     self._replay_oldest(pending)
                 else:
                     break
-            for client, partitions in self.group.items():  # nothing was awaited since the last check
+            # These clients have caught up. Nothing was awaited since the cursors were found at the log's end,
+            # so no message can have been dispatched in between.
+            for client, partitions in self.group.items():
                 for partition in partitions:
                     del client.session.behind[partition]
                 if not client.session.behind:
@@ -139,8 +151,8 @@ class _ReplayPass:
         return any(each.client in self.group for each in self._routes.for_topic(topic))
 
     def _replay_oldest(self, pending: list[deque[Message]]) -> None:
-        """Queue messages by their time, until one partition has no more. A client whose queue is full leaves
-        the pass.
+        """Queue the pending messages for their subscribers, oldest first, until one partition has none left.
+        A client whose queue is full leaves the pass.
         """
         while self.group and all(pending):
             oldest = min(pending, key=lambda messages: messages[0].at_ms)
@@ -155,7 +167,7 @@ class _ReplayPass:
             oldest.popleft()
 
     def leave(self, client: ReplayClient) -> None:
-        """Remove a client from this pass, and note where the next one resumes."""
+        """Remove a client from this pass, and note in its session where its next pass resumes."""
         behind = client.session.behind
         for each in self.group.pop(client):
             behind[each] = max(behind[each], self._cursors[each].resume_offset)
@@ -195,7 +207,9 @@ class CatchingUp:
                 each.leave(client)
 
     def interrupt(self) -> None:
-        """End all passes. Their clients ask for new ones, which begin where their sessions are by then."""
+        """End all passes. Their clients ask for new passes, which begin at the offsets that their sessions
+        have by then.
+        """
         for each in self._passes:
             for client in list(each.group):
                 each.leave(client)

@@ -1,4 +1,8 @@
-"""Forwards messages with QoS 0 between session pools, in the topic `mqtt.live`, without acknowledgements."""
+"""Forwards messages with QoS 0 between session pools, in the topic `mqtt.live`, without acknowledgements.
+
+Each pool numbers the messages that it forwards, and writes them all to one partition. So a reader knows from
+a number that all earlier messages of that pool have passed, or are lost. `session_pool` is the only caller.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,11 @@ FROM: Final = "mqtt-hub"
 MARK: Final = "mqtt-mark"
 """The header that numbers the messages of a pool."""
 LATE_SECONDS: Final = 1.0
-"""How long the log waits for a forwarded message, which may be lost."""
+"""How long a message from the log waits for an earlier forwarded message of its publisher, which may have
+been lost.
+"""
 POOLS_MAX: Final = 10_000
+"""For how many pools the number of the last message is remembered."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -41,10 +48,12 @@ class LiveForwarder:
         """The header on this pool's messages."""
         self._dispatch = dispatch
         self._sent = Mark(own, 0)
+        """This pool's id, and the number of the last message that it has forwarded."""
         self._passed: dict[str, int] = {}
         """For each pool, the number of its last message that was dispatched here."""
         self._advanced = asyncio.Event()
         self._is_read = False
+        """Whether this pool reads the topic. A pool without the rights for that never calls `open`."""
         self.lost = 0
         """How many messages could not be sent."""
 
@@ -79,7 +88,9 @@ class LiveForwarder:
         return mark.place == self._sent.place or self._passed.get(mark.place, 0) >= mark.number
 
     async def wait_until_passed(self, marks: list[Mark]) -> None:
-        """Wait briefly until these forwarded messages have been dispatched. Then they count as lost."""
+        """Wait up to LATE_SECONDS until these forwarded messages have been dispatched. Those that have not
+        arrived by then count as lost, and nothing waits for them again.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(LATE_SECONDS):
                 while not all(map(self.has_passed, marks)):
@@ -89,8 +100,8 @@ class LiveForwarder:
             self._record_passed(mark)
 
     def send(self, message: Message, served: Iterable[str]) -> Mark:
-        """Forward a message to the other pools, and return its mark. `served`: the shared subscriptions that
-        already have it.
+        """Forward a message to the other pools, and return its mark. `served`: the shared subscriptions for
+        which this pool has already delivered the message.
         """
         self._sent = Mark(self._sent.place, self._sent.number + 1)
         publish = Publish(

@@ -1,8 +1,12 @@
 """The log of messages with QoS 1 and 2, `mqtt.messages`. A session pool reads it once for all its clients.
 
-A new leader may lack the last records of a partition, and gives their offsets to others (rule 3). So before
-the first batch of a new leader epoch is dispatched, all offsets in the pool's memory are cut back to where
-that batch begins. Offsets that are stored have the pool's `epochs` beside them.
+A new leader may lack the last records of a partition, and then gives their offsets to new records (rule 3).
+So before the first batch of a new leader epoch is dispatched, all offsets in the pool's memory are *cut* back
+to where that batch begins. Offsets in the table of sessions are stored together with the pool's `epochs`, so
+that they can be cut when the session is resumed.
+
+`session_pool` owns the `Log`. `catching_up` replays from it, and `sessions.table` checks stored offsets
+against it.
 """
 
 from __future__ import annotations
@@ -28,21 +32,29 @@ PARTITIONS: Final = 8
 RECENT_BYTES_MAX: Final = 32 << 20
 """The size of the cache of recent batches, for clients that were offline for a moment."""
 PART_RECORDS: Final = 200
+"""Larger batches are dispatched in parts of this many records."""
 PASSED_SECONDS: Final = 2.0
+"""How long `wait_until_dispatched` waits at most."""
 RECORD_BYTES: Final = 200
 """The approximate memory that a record takes in addition to its value."""
 NO_EPOCH: Final = -1
 EPOCH_ENDS_MAX: Final = 1000
-"""How many ends of earlier leader epochs are remembered. Others are asked for again."""
+"""How many ends of earlier leader epochs are remembered. A forgotten one is looked up in the
+cluster again.
+"""
 
 Batch = Any
 """A RecordBatch of the SDK."""
 
 
 class Log:
-    """Reads new records of `mqtt.messages`, and caches the recent ones. `dispatch` gets each batch once, in
-    the order of its partition, and must not wait once it has begun to offer its messages. `on_cut` gets a
-    partition, and an offset from which the offsets in use may belong to lost records.
+    """Reads new records of `mqtt.messages`, and caches the recent ones.
+
+    `dispatch` gets each batch once, in the order of its partition. It must not await anything once it has
+    begun to offer the batch's messages to clients.
+
+    `on_cut` gets a partition and an offset. Whoever holds offsets from there on must forget them, because
+    their records may be lost.
     """
 
     def __init__(
@@ -59,20 +71,25 @@ class Log:
         self.stored: list[int] = []
         """For each partition the offset after the last record that this pool knows to be acknowledged."""
         self.epochs: list[int] = []
-        """For each partition the leader epoch that belongs to the offsets in the pool's memory."""
+        """For each partition, the leader epoch in which the offsets in the pool's memory are valid."""
         self._resumed_to: dict[int, int] = {}
-        """By partition, the highest offset that a resumed session has brought along."""
+        """By partition, the highest offset in any session that was resumed here since the last change of
+        leader.
+        """
         self._new_epoch_at_ms: dict[int, int] = {}
+        """By partition, when this pool saw the present leader epoch begin."""
         self._epoch_ends: dict[tuple[int, int], int] = {}
         """By partition and earlier leader epoch, the offset at which that epoch ends."""
         self._asking = asyncio.Lock()
         self._awaited_in_vain: dict[int, int] = {}
+        """By partition, the highest offset for which `wait_for_mark` has timed out."""
         self._recent: list[deque[Batch]] = []
         self._sizes: deque[tuple[int, int]] = deque()
         """Partition and size of each recent batch, the oldest first."""
         self._recent_bytes = 0
         self._advanced = asyncio.Event()
         self._is_read = True
+        """Whether this pool reads the log. False after `open_for_writing`."""
 
     async def open(self) -> None:
         """Start reading at the end of the log."""
@@ -132,10 +149,11 @@ class Log:
         self._epoch_ends[partition, epoch] = end
 
     async def ends_of_epochs(self, epochs: Sequence[int]) -> dict[int, int]:
-        """Return by partition how far offsets that were stored with these leader epochs are still valid.
-        Raises MillpondError.
+        """Return, by partition, the offset up to which offsets that were stored with these leader epochs are
+        still valid. Raises MillpondError.
 
-        Only epochs before the pool's own are looked up. It has yet to read what follows the others.
+        Only epochs before the pool's own are looked up. For any other epoch, the pool has not read the
+        beginning of the next epoch yet, and will cut the offsets when it does.
         """
         found = {}
         for partition, (epoch, own) in enumerate(zip(epochs, self.epochs, strict=False)):
@@ -154,13 +172,15 @@ class Log:
         return end
 
     def record_resumed(self, offsets: Mapping[int, int]) -> None:
-        """Note the highest offsets of a session that is resumed here. They may be past the pool's own."""
+        """Note the highest offsets of a session that is resumed here, so that a change of leader cuts them
+        too. They may be beyond what this pool has read.
+        """
         for partition, offset in offsets.items():
             self._resumed_to[partition] = max(offset, self._resumed_to.get(partition, 0))
 
     def _ensure_partition(self, partition: int) -> None:
-        """Extend the per-partition lists to this partition. One that is added later is read from its
-        beginning.
+        """Extend the per-partition lists to this partition. A partition that is added to the topic later is
+        read from its beginning.
         """
         while len(self.ends) <= partition:
             self.ends.append(0)
@@ -184,7 +204,9 @@ class Log:
         self._recent_bytes = sum(size for _, size in self._sizes)
 
     def record_acknowledged(self, ack: Ack) -> None:
-        """Note that the cluster has acknowledged a record, unless a former leader may have done so."""
+        """Note that the cluster has acknowledged a record. A record from before the last change of leader is
+        ignored, because it may be lost and its offset reused.
+        """
         self._ensure_partition(ack.partition)
         if ack.timestamp > self._new_epoch_at_ms.get(ack.partition, 0):
             self.stored[ack.partition] = max(self.stored[ack.partition], ack.offset + 1)
@@ -213,7 +235,7 @@ class Log:
         except OffsetOutOfRange as error:
             if error.offset <= error.log_end:
                 raise
-            return  # the records are lost, which the pool learns with the next one
+            return  # these records are lost; the pool learns that when it reads the next record
         try:
             async for batch in consumer.batches():
                 yield batch
@@ -235,8 +257,8 @@ class Log:
                     await self._advanced.wait()
 
     async def wait_for_mark(self, partition: int, offset: int) -> None:
-        """As `wait_until_dispatched`, but in vain only once: the record may be lost, and any number of
-        messages may follow it.
+        """Like `wait_until_dispatched`, but never wait again for an offset after a time-out. Its record may
+        be lost, and any number of later messages may name it, each of which would wait in vain.
         """
         if offset > self._awaited_in_vain.get(partition, 0):
             await self.wait_until_dispatched(partition, offset)
@@ -245,7 +267,9 @@ class Log:
 
 
 def _split_batch(batch: Batch) -> Iterator[Batch]:
-    """Split a batch into pieces, between which other tasks run, since each message may fan out widely."""
+    """Split a batch into parts. Other tasks run between the parts, since each message may have many
+    subscribers.
+    """
     if len(batch) <= PART_RECORDS:
         yield batch
         return
@@ -257,8 +281,8 @@ def _split_batch(batch: Batch) -> Iterator[Batch]:
 def messages_of(
     batch: Batch, wanted: Callable[[str], Any], but: tuple[str, bytes] | None = None
 ) -> Iterator[tuple[Message, Any]]:
-    """Yield each message of a batch with what `wanted` returns for its topic, unless that is empty. Messages
-    with the header `but` are skipped.
+    """Yield each message of a batch, together with the result of `wanted(topic)`. A message is skipped if
+    that result is empty or false, or if it has the header `but`, given as name and value.
     """
     for index, key in enumerate(batch.keys):
         if key is None or len(key) > BYTES_MAX:

@@ -1,9 +1,13 @@
 """Keeps each publisher's messages in order, across topics and QoS. It does no I/O.
 
-Messages with QoS 1 and 2 are in order because they go to one partition of the log. Those with QoS 0 take a
-faster path, so a message that changes paths waits for the earlier ones. Other session pools read the two
-paths
-separately: for them, a message names the last one that took the other path.
+Messages with QoS 1 and 2 stay in order because they all go to one partition of the log. Messages with QoS 0
+take the faster *live* path. So a message that takes another path than its predecessor first waits for the
+publisher's earlier messages.
+
+Other session pools read the two paths separately. For those pools, each message has a *mark*, which names the
+publisher's last message on the other path, and they deliver that message first.
+
+Each `connection` has a `PublisherOrder`. `session_pool` and `storing` take the marks from it.
 """
 
 from __future__ import annotations
@@ -23,9 +27,13 @@ class Path(Enum):
     """How an ordinary message gets to its subscribers."""
 
     LIVE = auto()
+    """With QoS 0: to this pool's clients at once, and to other pools through `mqtt.live`."""
     LOG = auto()
+    """With QoS 1 or 2: through `mqtt.messages`."""
     LOG_AFTER_SESSION = auto()
-    """With QoS 2, a persistent session is stored before the message."""
+    """With QoS 2 and a persistent session: through the log too, but only after the session
+    has been stored.
+    """
 
 
 def path_of(publish: Publish, *, is_persistent: bool) -> Path | None:
@@ -49,14 +57,17 @@ class PublisherOrder:
 
     def __init__(self) -> None:
         self.path = Path.LIVE
+        """The path of the client's latest ordinary message."""
         self.logged: tuple[int, int] | None = None
-        """The partition of its latest acknowledged message, and the offset after that."""
+        """The partition of the client's latest acknowledged message in the log, and the offset after that
+        message.
+        """
         self._forwarded: Mark | None = None
         self._forwarded_at_ms = 0
 
     def changes_path(self, path: Path | None) -> bool:
-        """Whether a message on this path could overtake earlier ones. This pool delivers live ones at
-        once.
+        """Whether a message on this path could overtake the client's earlier messages. Earlier messages on
+        the live path cannot be overtaken here, because this pool has delivered them at once.
         """
         return path is not None and path is not self.path and self.path is not Path.LIVE
 
@@ -71,9 +82,13 @@ class PublisherOrder:
             self.logged = partition, min(self.logged[1], end)
 
     def mark_for_log(self, now_ms: int) -> Mark | None:
-        """Return the forwarded message that the next one in the log follows, if that may be under way."""
+        """Return the mark for the client's next message in the log: its last forwarded message, or None if
+        that can no longer be under way.
+        """
         return self._forwarded if now_ms < self._forwarded_at_ms + FORWARDED_MS else None
 
     def mark_for_live(self) -> Mark | None:
-        """Return the position in the log that the next forwarded message follows."""
+        """Return the mark for the client's next forwarded message: the end of its last message in the log, if
+        there is one.
+        """
         return None if self.logged is None else Mark(str(self.logged[0]), self.logged[1])

@@ -1,4 +1,7 @@
-"""Retained MQTT messages. The compacted topic `mqtt.retained` stores them; each session pool keeps a copy."""
+"""Retained MQTT messages. The compacted topic `mqtt.retained` stores them; each session pool keeps a copy.
+
+`storing` writes them, and `session_pool` looks them up for new subscriptions.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,9 @@ Devices republish at round intervals, so an odd duration makes a removal unlikel
 """
 
 CATCH_UP_SECONDS: Final = 2.0
-"""How long the table may take to catch up. Then new subscribers get what this pool has."""
+"""How long a new subscription waits for the table to catch up. After that, it gets the retained messages that
+this pool has.
+"""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -42,9 +47,13 @@ class RetainedMessages:
         self._topics = TopicTree()
         self._deadlines = DeadlineQueue()
         self._newer: dict[str, Message] = {}
-        """Messages that are being stored. New subscribers get them already."""
+        """By topic, the messages that are still being written to the table. New subscribers
+        already get them.
+        """
         self._removing: dict[str, bytes | None] = {}
-        """Topics whose expired messages are being removed, with what was published there meanwhile."""
+        """The topics whose expired messages are being removed. The value is a new message that was retained
+        for the topic during the removal, or None.
+        """
         self._catching_up = asyncio.Lock()
         self._catch_ups_started = 0
 
@@ -57,9 +66,12 @@ class RetainedMessages:
                 await asyncio.sleep(0)
 
     async def catch_up(self) -> None:
-        """Wait until this pool has what any pool stored before the call. Calls may share a request."""
+        """Wait until this pool has read all retained messages that any pool stored before the call.
+        Concurrent calls may share one request.
+        """
         started = self._catch_ups_started
         async with self._catching_up:
+            # A catch-up that has started since this call began covers this call too.
             if started == self._catch_ups_started and isinstance(self._table, millpond.Table):
                 self._catch_ups_started += 1
                 try:
@@ -68,7 +80,7 @@ class RetainedMessages:
                     _log.debug("retained MQTT messages may be out of date: %s", error)
 
     def on_table_changed(self, key: bytes, value: bytes | None) -> None:
-        """Record that any pool has replaced or removed a topic's message."""
+        """Record that some pool, perhaps this one, has replaced or removed a topic's retained message."""
         topic = key.decode(errors="replace")
         expires_ms = None
         if value is not None:
@@ -95,7 +107,9 @@ class RetainedMessages:
             raise
 
     async def _remove(self, topic: str) -> None:
-        """Remove an expired message, and restore a new one that any gateway publishes at the same moment."""
+        """Remove an expired message. If a gateway retains a new message for the topic at the same moment, the
+        deletion may hit that one, which is then written again.
+        """
         assert self._table is not None, "it was read"
         key = topic.encode()
         self._removing[topic] = None

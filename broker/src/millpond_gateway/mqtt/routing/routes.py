@@ -1,4 +1,7 @@
-"""Finds the connected clients that subscribe to a topic, with the QoS and options for each."""
+"""Finds the connected clients that subscribe to a topic, with the QoS and options for each.
+
+`session_pool` keeps the routes up to date. It and `catching_up` look up each message's topic.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,13 @@ class Route(NamedTuple, Generic[C]):
     since: tuple[int, ...]
     """For each partition, the first offset that the client may get."""
     is_plain: bool = False
-    """Whether the route needs no bytes of its own for QoS 0: it has no subscription ids and no No Local."""
+    """Whether the client can be sent the same bytes as other clients, for a message with QoS 0. That needs a
+    route without subscription ids and without the option No Local.
+    """
     own: Route[C] | None = None
-    """How the client gets messages that it published itself; None if it does not. [MQTT-3.8.3-3]"""
+    """The route for messages that this client has published itself. None if it does not get those, because
+    all its matching subscriptions have No Local. [MQTT-3.8.3-3]
+    """
 
 
 class Routes(Generic[C]):
@@ -85,5 +92,7 @@ def _merge_subscriptions(client: C, held: Sequence[HeldSubscription]) -> Route[C
 
 
 def _lowest_offsets(sinces: Iterable[tuple[int, ...]]) -> tuple[int, ...]:
-    """Return the lowest offset for each partition. A partition that one of them lacks begins at 0."""
+    """Return the lowest offset for each partition. If a subscription has no offset for a partition, the
+    result has none either, which means from offset 0.
+    """
     return tuple(map(min, zip(*sinces, strict=False)))

@@ -1,8 +1,11 @@
 """Shared subscriptions (section 4.8.2): each message goes to one of the clients that share them.
 
 The session pools whose clients share a subscription form a consumer group of the log, so each partition is
-served by one of them. An unacknowledged message is redelivered to another client, even after the loss of a
-gateway. While all clients with persistent sessions are away, messages wait.
+served by one pool. An unacknowledged message is redelivered to another client, even after the loss of a
+gateway. If only offline clients with persistent sessions have the subscription, its messages wait in the log.
+
+Messages with QoS 0 do not pass the group: `session_pool`, which owns the `Shares`, gives them to
+`next_client_for`.
 """
 
 from __future__ import annotations
@@ -71,6 +74,7 @@ class Share:
         self.members: Final[dict[Connection, HeldSubscription]] = {}
         """The subscribers, in round-robin order."""
         self._under_way: dict[_Delivery, None] = {}
+        """The deliveries that wait for a client's acknowledgement, in the order in which they were sent."""
         self._progress = Progress()
         self._unsettled: dict[tuple[int, int], Message] = {}
         """By partition and offset, the messages whose acknowledgements `_progress` waits for."""
@@ -78,6 +82,7 @@ class Share:
         """For each partition, the offset after the last batch that was handed to clients."""
         self._committed: dict[int, int] = {}
         self._topics: dict[str, bool] = {}
+        """A cache of whether each topic matches the filter."""
 
     async def open(self, client: millpond.Client) -> None:
         """Join the share's consumer group. A new group begins at the end of the log."""
@@ -122,7 +127,9 @@ class Share:
             self._reached[partition] = batch.next_offset
 
     def _go_back_to(self, partition: int, position: int) -> None:
-        """Forget the offsets beyond the consumer's position. It goes back if the log has lost records."""
+        """Forget a partition's offsets from the consumer's `position` on, if the consumer has gone back. It
+        goes back when the log has lost records.
+        """
         if position >= self._reached.get(partition, 0):
             return
         self._reached[partition] = position
@@ -137,7 +144,8 @@ class Share:
 
     def _settle(self, message: Message) -> None:
         place = message.partition, message.offset
-        if self._unsettled.get(place) is message:  # otherwise the offset may be another message's by now
+        # If the entry is gone or is another message, the offset was cut, and may have been given anew.
+        if self._unsettled.get(place) is message:
             del self._unsettled[place]
             self._progress.mark_acknowledged(*place)
 
@@ -169,7 +177,7 @@ class Share:
             self._under_way.pop(delivery, None)
             break
         else:
-            return  # nobody is left: the offset stays where it is
+            return  # no member is left, so the message stays unsettled and is not committed
         self._settle(message)
 
     def acknowledged(self, delivery: _Delivery) -> None:
@@ -212,6 +220,7 @@ class Share:
                 await self._commit()
 
     async def _commit(self) -> None:
+        """Commit, for each assigned partition, the offset below which all messages are settled."""
         for topic, partition in self._consumer.assignment:
             self._go_back_to(partition, self._consumer.position(topic, partition))
         firsts = self._progress.first_unacknowledged
@@ -314,9 +323,13 @@ class Shares:
             self._background.start(self._close_share(share), "mqtt-share-close")
 
     async def _close_share(self, share: Share) -> None:
+        """Close a shared subscription, and delete its consumer group unless another client still has that
+        subscription.
+        """
         await share.close()
         if not self._is_kept(share.name) and share.name not in self._shares:
-            with suppress(MillpondError):  # another pool has just joined it, or it was never stored
+            # An error means that another pool has just joined the group, or that the group was never stored.
+            with suppress(MillpondError):
                 await self._client.admin.delete_group(group_of(share.name))
 
     async def close(self) -> None:

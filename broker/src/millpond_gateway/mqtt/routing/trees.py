@@ -1,4 +1,7 @@
-"""Finds the subscriptions that a topic matches, and the topics that a filter matches, level by level."""
+"""Finds the subscriptions that a topic matches, and the topics that a filter matches, level by level.
+
+`routes` and `shares` use `FilterTree`, and `retained` uses `TopicTree`.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +88,7 @@ class TopicTree:
     """A set of topics that is searched by filter."""
 
     _END: Final = "\0"
-    """Marks a topic that ends here. No level has this name."""
+    """The key that marks a node as the end of a topic. No level can have this name."""
 
     def __init__(self) -> None:
         self._root: dict[str, dict[str, object]] = {}

@@ -1,4 +1,7 @@
-"""The deadlines of offline sessions and retained messages. It does no I/O and has no clock."""
+"""The deadlines of offline sessions and retained messages. It does no I/O and has no clock.
+
+In `keeper`, each name is a client id. In `routing.retained`, each name is an MQTT topic.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 OUTDATED_MIN: Final = 1000
+"""The heap is rebuilt when its outdated entries outnumber the current ones by more than this."""
 
 
 class DeadlineQueue:

@@ -1,4 +1,7 @@
-"""A client's CONNECT and the messages that it publishes (sections 3.1, 3.3 and 4.3). It does no I/O."""
+"""Checks a client's CONNECT and the messages that it publishes (sections 3.1, 3.3 and 4.3). It does no I/O.
+
+`connection` calls it. Each `session.MqttSession` has one `Incoming`.
+"""
 
 from __future__ import annotations
 
@@ -36,19 +39,22 @@ class Incoming:
 
     def __init__(self, *, limits: bool) -> None:
         self.limits = limits
-        """Whether RECEIVE_MAX is enforced. Version 3.1.1 cannot announce it, so such clients are read more
-        slowly instead.
+        """Whether RECEIVE_MAX is enforced. Version 3.1.1 has no way to tell a client that limit, so the
+        gateway pauses reading from such a client instead.
         """
         self._aliases: dict[int, str] = {}
         """The client's topic aliases, which end with the connection. [MQTT-3.3.2-7]."""
         self.storing = 0
         """How many messages with QoS 1 are not acknowledged yet."""
         self.held: dict[int, bool] = {}
-        """Packet ids with QoS 2, from PUBLISH to PUBCOMP, and whether the message is stored."""
+        """The packet ids of messages with QoS 2, from their PUBLISH until their PUBCOMP. The value says
+        whether the message is stored.
+        """
 
     def must_wait(self, publish: Publish) -> bool:
-        """Whether a message exceeds RECEIVE_MAX only until earlier ones are stored. Some libraries ignore the
-        limit, which they never reach with brokers that acknowledge from memory.
+        """Whether a message exceeds RECEIVE_MAX, but should wait for earlier messages to be stored instead of
+        being refused. Some libraries ignore the limit, because they never reach it with brokers that
+        acknowledge from memory.
         """
         if not (self.limits and publish.qos and self.storing):
             return False

@@ -1,7 +1,8 @@
 """Maintains offline sessions: publishes their wills, expires them, and adopts those of dead session pools.
 
-Every pool knows what is due when. The pool with the lowest rank acts first, and the others follow if it
-fails.
+Every pool knows all deadlines. The pool with the lowest rank (`Peers.rank`) acts first. Each other pool waits
+RANK_DELAY_MS longer than the one before it, and so acts only if those before it have failed to.
+`session_pool` runs one `SessionKeeper`.
 """
 
 from __future__ import annotations
@@ -20,10 +21,13 @@ from millpond_gateway.mqtt.sessions.table import CLIENT, POOL, TOGETHER, WITH_PO
 POLL_SECONDS: Final = 0.25
 """How often deadlines are checked, and so how late a will may be."""
 RANK_DELAY_MS: Final = 2000
-"""How long each pool waits for the one before it, which may have died a moment ago."""
+"""How much longer each pool waits than the pool with the next lower rank, which may have died
+a moment ago.
+"""
 RETRY_MS: Final = 5000
 """The pause after sessions could not be expired."""
 SLICE: Final = 1000
+"""Other tasks run after this many sessions while the table is loaded."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -77,9 +81,9 @@ class SessionKeeper:
         if rank == 0:
             dead = self._peers.dead_pools()
             if self._peers.should_adopt():
-                await (
-                    self._adopt_sessions()
-                )  # needs the values of the dead pools, so they are deleted afterwards
+                # Adoption needs the offsets in the dead pools' heartbeats, so those are deleted only
+                # afterwards.
+                await self._adopt_sessions()
             for pool_id in dead:
                 await self._sessions.table.delete(POOL + pool_id.encode())
                 self._peers.forget(pool_id)
@@ -104,7 +108,8 @@ class SessionKeeper:
                     tasks.create_task(self._sessions.expire(client_id), name="mqtt-expire")
             is_done = True
         finally:
-            # Without an error, a session is left if it has not had all of its uptime yet.
+            # If nothing failed, a session can still be there because its expiry counts uptime, and not enough
+            # of that has passed. It is checked again soon.
             pause_ms = int(1000 * POLL_SECONDS) if is_done else RETRY_MS
             for client_id in names:
                 due_ms = self._next_deadline_ms(self._sessions.table.get(CLIENT + client_id.encode()))

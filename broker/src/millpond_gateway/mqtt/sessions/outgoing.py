@@ -1,4 +1,8 @@
-"""Messages on their way to one client (sections 4.3, 4.4 and 4.9). It does no I/O and knows no clock."""
+"""Messages on their way to one client (sections 4.3, 4.4 and 4.9). It does no I/O and knows no clock.
+
+A message is first *waiting* in the client's queue. With QoS 1 or 2 it is then *in flight*, until the client
+acknowledges it. Each `session.MqttSession` has one `Outgoing`, which `connection` also calls.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +18,14 @@ from millpond_gateway.mqtt.queue_port import Delivery
 
 PACKET_ID_MAX: Final = 65_535
 WAITING_MAX: Final = 1000
-"""How many messages wait in memory for a client. More of them stay in the log until these are sent."""
+"""How many messages wait in memory for a client. Further messages stay in the log, and are replayed once
+these have been sent.
+"""
 WAITING_BYTES_MAX: Final = 1 << 20
 SENT_MAX: Final = 128
-"""The most messages in flight to one client, even if it allows more: each is stored in its session."""
+"""The most messages in flight to one client, even if the client allows more. Each of them takes room in the
+stored session.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -35,7 +43,9 @@ class OutgoingMessage:
     is_released: bool = False
     """With QoS 2: whether PUBREC has arrived, so that PUBREL is resent instead of the PUBLISH."""
     is_lost: bool = False
-    """Whether the log has lost the message, so that its offset may be another's."""
+    """Whether the log has lost the message's record, so that its offset may belong to another
+    message by now.
+    """
 
 
 class Outgoing:
@@ -61,7 +71,9 @@ class Outgoing:
         """Packet ids of messages that were sent on an earlier connection, and will be sent again."""
         self._waiting_bytes = 0
         self._deferred: list[OutgoingMessage] = []
-        """Messages with QoS 0 that wait for earlier ones to be replayed from the log."""
+        """Messages with QoS 0 that are held back while the client is behind, until the earlier messages have
+        been replayed from the log.
+        """
         self._deferred_bytes = 0
         self._last_id = 0
 
@@ -88,8 +100,11 @@ class Outgoing:
         self._waiting_bytes += len(due.message.payload)
 
     def queue_in_order(self, due: OutgoingMessage, *, is_behind: bool) -> bool:
-        """Queue a message with QoS 0 behind earlier ones. Returns False if it has to be sent at once: none
-        wait, or too many, and overtaking is better than being lost.
+        """Queue a message with QoS 0 behind earlier messages. Returns False if the caller has to send it at
+        once. That is the case if no message waits, and also if too many wait, because overtaking is better
+        than being lost.
+
+        `is_behind`: the client still has earlier messages to get from the log.
         """
         if is_behind:
             if len(self._deferred) >= WAITING_MAX or self._deferred_bytes >= WAITING_BYTES_MAX:
@@ -103,7 +118,7 @@ class Outgoing:
         return True
 
     def queue_deferred(self, until_ms: float = math.inf) -> None:
-        """Queue the deferred messages that were published up to this time."""
+        """Move to the queue those held-back messages with QoS 0 that were published up to this time."""
         while self._deferred and self._deferred[0].message.at_ms <= until_ms:
             due = self._deferred.pop(0)
             self._deferred_bytes -= len(due.message.payload)

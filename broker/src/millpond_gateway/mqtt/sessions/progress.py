@@ -1,7 +1,7 @@
 """Tracks which messages from the log a client has acknowledged. It does no I/O.
 
-A session is kept as an offset for each partition, below which it has everything, and the few messages above
-that it has as well.
+The progress is one offset for each partition, below which everything is acknowledged, and the few
+acknowledged messages above those offsets. `session` and `routing.shares` use it.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ class Progress:
             self._order.pop(partition, None)
 
     def skip_if_acknowledged(self, partition: int, offset: int) -> bool:
-        """Whether the client acknowledged this message before its session resumed. If so, mark it as
-        taken.
+        """Whether the client acknowledged this message before its session was resumed. If so, the message is
+        recorded as taken and acknowledged, and the caller does not send it again.
         """
         if (partition, offset) not in self.done:
             return False

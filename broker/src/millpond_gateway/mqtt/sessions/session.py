@@ -1,8 +1,10 @@
-"""A connected client's session, as a state machine: packets, messages and the time in, packets out. It does
-no I/O.
+"""A connected client's session, as a state machine: packets, messages and the time go in, and packets come
+out. It does no I/O.
 
-What the client gets from the log is kept as offsets (`progress`): if it cannot take more, the rest stays in
-the log, and the session is `behind` until that was read again.
+The session keeps its place in the log as offsets (`progress`). If the client cannot take more messages, the
+rest stays in the log, and the session is `behind` until `routing.catching_up` has replayed them.
+
+`table` creates and stores the session, and `connection` drives it.
 """
 
 from __future__ import annotations
@@ -42,15 +44,24 @@ from millpond_gateway.mqtt.sessions.writer import Writer
 V3_EXPIRY_SECONDS: Final = 45 * 24 * 3600
 """The uptime for which a client of version 3.1.1, which cannot choose an expiry, may stay away."""
 KEEP_ALIVE_FACTOR: Final = 1.5
+"""A client is disconnected after this many keep-alive intervals without a packet ([MQTT-3.1.2-22])."""
 STUCK_TICKS: Final = 5
-"""A session's own offsets are stored once the same message has stayed unacknowledged for this many ticks."""
+"""A session counts as lagging once the same message has stayed unacknowledged for this many ticks. The
+session pool ticks for each heartbeat.
+"""
 SUBSCRIBED_BYTES_MAX: Final = 900_000
-"""The limit for the subscriptions of a transient session: as much as fits into a persistent one's record."""
+"""The limit for the subscriptions of a transient session. It is as much as fits into the record of a
+persistent session.
+"""
 OWED_BYTES_MAX: Final = SUBSCRIBED_BYTES_MAX
-"""The limit for subscriptions that await retained messages: enough for all of a session's, once each."""
+"""The limit for subscriptions that await retained messages. It lets all subscriptions of a session wait at
+the same time, once each.
+"""
 SUBSCRIPTION_BYTES: Final = 30
 PROPERTY_BYTES: Final = 8
-"""What a subscription and a user property count for beside their texts: about what they take in a record."""
+"""The bytes that a subscription and a user property count for, in addition to their texts. That is about what
+they take in a stored session.
+"""
 
 
 def expiry_of(connect: Connect) -> int:
@@ -68,13 +79,17 @@ class MqttSession:
         self.writer: Final = Writer(connect)
         self.expiry_s = expiry_of(connect)
         self.epoch = 0.0
+        """Orders this connection among those of the same client. See `StoredSession.epoch`."""
         self.owner = ""
+        """The principal that has opened the session. See `StoredSession.owner`."""
         self._is_old_bridge = connect.is_bridge and not self.is_v5
         self.keep_alive_s = connect.keep_alive_s
         self.outgoing: Final = Outgoing()
         self.outgoing.receive_max = min(connect.properties.receive_max or SENT_MAX, SENT_MAX)
         self.received: Final[dict[int, str]] = {} if before is None else dict(before.received)
-        """The idempotency keys of unreleased messages with QoS 2, by packet id."""
+        """By packet id, the idempotency keys of the client's messages with QoS 2 whose PUBREL has not
+        arrived.
+        """
         self.incoming: Final = Incoming(limits=self.is_v5)
         self.subscriptions: Final[dict[str, HeldSubscription]] = (
             {} if before is None else dict(before.subscriptions)
@@ -88,12 +103,17 @@ class MqttSession:
         self.behind: Final[dict[int, int]] = {}
         """For each partition in which the client is behind, the offset from which to replay the log."""
         self.is_apart = False
-        """Whether only this session's own offsets count, and not those in its session pool's heartbeat."""
+        """Whether the session is stored with offsets of its own. Otherwise, after a crash of the gateway, it
+        also resumes from the settled offsets in its session pool's heartbeat.
+        """
         self.retained_again: Final[list[UnacknowledgedMessage]] = []
         """Retained messages that were unsent or unacknowledged when an earlier connection ended."""
         self._resent: dict[tuple[int, int], UnacknowledgedMessage] = {}
-        """Messages in flight on an earlier connection that have not been found in the log yet."""
+        """By partition and offset, the messages that were in flight on an earlier connection, and that the
+        replay has not reached yet. They are sent again with their old packet ids.
+        """
         self._firsts: dict[int, int] = {}
+        """Each partition's first unacknowledged offset, as of the last `tick`."""
         self._stuck_ticks = 0
         will = connect.will
         self.will = None if will is None else will
@@ -102,6 +122,7 @@ class MqttSession:
             self._restore_in_flight(before.sent)
 
     def _restore_in_flight(self, sent: Sequence[UnacknowledgedMessage]) -> None:
+        """Restore the unacknowledged messages of an earlier connection, and keep their packet ids in use."""
         for each in sent:
             if each.is_released:
                 due = OutgoingMessage(_placeholder_message(), 2, packet_id=each.packet_id, is_released=True)
@@ -133,8 +154,9 @@ class MqttSession:
     # --- subscriptions ------------------------------------------------------------------------------------
 
     def with_implied_options(self, subscription: Subscription) -> Subscription:
-        """Return a subscription with the options that a bridge expects, and cannot ask for before version 5:
-        it gets retain flags, and not its own messages, which would circle for ever.
+        """Return a subscription with the options that a bridge expects, but cannot ask for before version 5.
+        The bridge gets retain flags as they were published. It does not get its own messages back, which
+        would otherwise circle for ever.
         """
         if not self._is_old_bridge:
             return subscription
@@ -184,8 +206,10 @@ class MqttSession:
     # --- messages for the client --------------------------------------------------------------------------
 
     def offer(self, message: Message, wanted: Route[Any]) -> OutgoingMessage | None:
-        """Offer a message that matches the client's subscriptions. One with QoS 0 is returned, to be sent
-        by the caller. Others are queued for `take_sendable`, unless the session is behind.
+        """Offer a message that matches the client's subscriptions.
+
+        If the client gets it with QoS 0, it is returned, and the caller sends it. Otherwise it is queued for
+        `take_sendable`, or left in the log if the session is behind or its queue is full.
         """
         due = self._outgoing_for(message, wanted)
         if due is None or not due.qos:
@@ -196,13 +220,15 @@ class MqttSession:
         return None
 
     def fall_behind(self, ends: Sequence[int]) -> None:
-        """Take no more messages as they are dispatched: those from `ends` on have to be replayed."""
+        """Stop taking messages as the pool dispatches them. The messages from the offsets `ends` on have to
+        be replayed. A partition in which the session is already behind keeps its offset.
+        """
         for partition, end in enumerate(ends):
             self.behind.setdefault(partition, end)
 
     def cut_from(self, partition: int, end: int) -> list[HeldSubscription]:
-        """Forget the offsets of a partition from `end` on, which new messages get. Those in memory are still
-        sent. Returns the subscriptions that have changed.
+        """Forget a partition's offsets from `end` on, because the log may give them to new messages. Messages
+        that are already in the client's queue are still sent. Returns the subscriptions that have changed.
         """
         self.progress.cut_from(partition, end)
         if partition in self.behind:
@@ -220,7 +246,9 @@ class MqttSession:
         return changed
 
     def catch_up(self, message: Message, wanted: Route[Any]) -> None:
-        """Queue a message that was replayed from the log. Those that would have QoS 0 are skipped."""
+        """Queue a message that was replayed from the log. A message that the client would get with QoS 0 is
+        skipped.
+        """
         partition = message.partition
         offset = message.offset
         if offset < self.behind.get(partition, offset + 1) or self.progress.skip_if_acknowledged(
@@ -273,7 +301,7 @@ class MqttSession:
                 yield due, self.writer.encode_packet(Pubrel(due.packet_id))
                 continue
             data = self.writer.encode_message(due, now_ms)
-            if data is None:  # [MQTT-3.1.2-25]: as if it had been sent
+            if data is None:  # expired or too large: it counts as sent [MQTT-3.1.2-25]
                 self.outgoing.discard_unsent(due)
                 self._record_progress(due)
             else:
@@ -294,7 +322,9 @@ class MqttSession:
         self.outgoing.reserved &= {due.packet_id for due in self.outgoing.waiting}
 
     def _give_up(self, sent: UnacknowledgedMessage) -> None:
-        """Give up a message that the log lacks. With QoS 2 a PUBREL takes its place (`only_to_release`)."""
+        """Give up an unacknowledged message that the log no longer has. With QoS 2, a PUBREL is sent in its
+        place, so that the client frees the packet id (see `only_to_release`).
+        """
         if sent.qos == 2:
             due = OutgoingMessage(_placeholder_message(), 2, packet_id=sent.packet_id, is_released=True)
             self.outgoing.add(due)
@@ -366,7 +396,9 @@ class MqttSession:
     def to_stored(
         self, pool_id: str, ends: Sequence[int], epochs: Sequence[int], will: Message | None
     ) -> StoredSession:
-        """Return the state that another gateway needs to resume the session. `epochs`: those of the pool."""
+        """Return the state that another gateway needs to resume the session. `ends` and `epochs`: how far the
+        pool has read each partition of the log, and in which leader epoch.
+        """
         epochs = tuple(epochs) if self.is_persistent else ()
         sent = [
             _to_sent_entry(due)
@@ -401,7 +433,9 @@ def _size_of(held: HeldSubscription) -> int:
 
 
 def _can_be_read_again(due: OutgoingMessage) -> bool:
-    """Whether a resumed session can send a message again. A queue or a group does that for its own."""
+    """Whether a resumed session can read a message again, to resend it. Messages of a queue or a shared
+    subscription are redelivered by that queue or consumer group instead.
+    """
     return due.delivery is None and not due.is_lost
 
 

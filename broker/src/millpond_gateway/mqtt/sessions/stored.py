@@ -1,4 +1,8 @@
-"""The stored form of a session, from which any gateway can resume it: JSON, keyed by client id."""
+"""The stored form of a session, from which any gateway can resume it: JSON, keyed by client id.
+
+`session` builds it, `table` writes and reads it, and `keeper` takes the deadlines from it. All offsets are
+those of the log `mqtt.messages`.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +33,15 @@ class HeldSubscription(NamedTuple):
         return self.properties.subscription_ids[0] if self.properties.subscription_ids else 0
 
     def cut_from(self, partition: int, end: int) -> HeldSubscription:
-        """Return a subscription that covers a partition from `end` on, or from earlier as before."""
+        """Return this subscription with its first offset in a partition lowered to `end`, if
+        it was higher.
+        """
         return self._replace(since=_at_most(self.since, partition, end))
 
 
 class UnacknowledgedMessage(NamedTuple):
-    """A message that is unacknowledged, or was about to be sent. When the client returns, it is read again:
-    from the log, or by its topic if it is a retained message.
+    """A message that is unacknowledged, or was about to be sent. Its content is not stored. When the client
+    returns, the message is read again: from the log, or by its topic if it is a retained message.
     """
 
     packet_id: int
@@ -59,27 +65,37 @@ class StoredSession:
     owner: str = ""
     """The principal that has opened the session; empty if the cluster does not require security."""
     epoch: float = 0
-    """Orders the connections of this client, by their time in ms. A later one has taken over from all earlier
-    ones. It has a fraction, since a client can reach two gateways within one millisecond.
+    """Orders the connections of this client: it is the time in ms at which this connection began. A
+    connection with a higher epoch has taken over from all others. The value has a fraction, since a client
+    can reach two gateways within one millisecond. It has nothing to do with the leader epochs below.
     """
     expiry_s: int = 0
     """For how long the session is kept after the connection has ended."""
     counts_uptime: bool = False
-    """Whether `expiry_s` is the gateway's choice, and counts only time in which the client could connect."""
+    """Whether `expiry_s` counts only the time in which the client could have connected. That is so for
+    clients before version 5, whose expiry the gateway chooses.
+    """
     away_since_ms: int = 0
+    """When the client went offline, in wall-clock time. Its will's delay and its expiry count from here."""
     subscriptions: dict[str, HeldSubscription] = field(default_factory=dict)
     at: tuple[int, ...] = ()
     """For each partition, the first offset that the client may not have received."""
     at_epochs: tuple[int, ...] = ()
-    """The leader epochs that belong to `at`, which may come from a heartbeat. Absent or -1: unknown."""
+    """The leader epoch of each offset in `at`. These can differ from `epochs`, because `at` may come from a
+    pool's heartbeat. An epoch that is absent or -1 is unknown.
+    """
     epochs: tuple[int, ...] = ()
-    """The leader epochs that belong to all other offsets, likewise."""
+    """For each partition, the leader epoch of the offsets in `subscriptions`, `done` and `sent`. An epoch
+    that is absent or -1 is unknown.
+    """
     is_apart: bool = False
-    """While the client is connected: whether only `at` counts. Otherwise the client also has everything below
-    its pool's settled offsets.
+    """Whether only `at` says what the client has received. Otherwise the client also has everything below the
+    settled offsets in its pool's heartbeat. This matters only while `pool_id` is set.
     """
     done: tuple[tuple[int, int], ...] = ()
+    """The partition and offset of each message that was acknowledged while an earlier one was not."""
     sent: tuple[UnacknowledgedMessage, ...] = ()
+    """The messages that have to be sent, or sent again, when the client returns."""
     received: dict[int, str] = field(default_factory=dict)
     """The packet ids of the client's unreleased messages with QoS 2, each with its idempotency key."""
     will: Message | None = None
@@ -106,7 +122,7 @@ class StoredSession:
         self.at = tuple(offset for _, offset in furthest)
 
     def highest_offsets(self) -> dict[int, int]:
-        """Return by partition the offset after all that the session says anything about."""
+        """Return, by partition, an offset above all messages that the session refers to."""
         found = dict(enumerate(self.at))
         ends = [each for held in self.subscriptions.values() for each in enumerate(held.since)]
         ends += [(partition, offset + 1) for partition, offset in self.done]
@@ -116,8 +132,10 @@ class StoredSession:
         return found
 
     def without_lost(self, at_ends: Mapping[int, int], ends: Mapping[int, int]) -> StoredSession:
-        """Return the session without offsets whose records are lost. The arguments say by partition where
-        `at_epochs` and `epochs` end.
+        """Return the session without the offsets of records that the log has lost.
+
+        Both arguments have, by partition, the offset at which a leader epoch ended: `at_ends` for the epochs
+        in `at_epochs`, and `ends` for those in `epochs`.
         """
         cut = replace(self)
         for partition, end in at_ends.items():
@@ -184,8 +202,11 @@ class StoredSession:
 
 
 def only_to_release(packet_id: int) -> UnacknowledgedMessage:
-    """Return the entry of a message with QoS 2 that cannot be read again. The client has to forget its packet
-    id, or it would take the next message with that id for a repetition, and acknowledge it unseen.
+    """Return an entry that only makes the gateway send a PUBREL, for a message with QoS 2 that cannot be read
+    again.
+
+    The PUBREL makes the client forget the packet id. Otherwise the client would take the next message with
+    that id for a repetition, and acknowledge it without processing it.
     """
     return UnacknowledgedMessage(packet_id, 2, is_released=True)
 

@@ -1,8 +1,16 @@
 """The sessions of all clients, in the compacted topic `mqtt.sessions`. Each session pool has a copy.
 
-Keys start with their kind: `c/` and a client id for a session, `g/` and a pool, `t/` and a client id for a
-request to take over a session from another pool, which then closes its connection and stores what it knows.
-`l/` and a pool is only a marker: a pool that reads it has read everything before it. `u/` has the uptime.
+Each key begins with its kind:
+
+- `c/CLIENT`: a client's session.
+- `g/POOL`: a pool's heartbeat.
+- `t/CLIENT`: a request to take over a session from another pool. That pool then closes its connection to the
+  client, and stores the session.
+- `l/POOL`: only a marker. A pool that has read its marker back has read everything that was stored before.
+- `u/`: the uptime.
+
+`session_pool` owns `Sessions`, and opens and closes its clients' sessions. `keeper` has offline sessions
+expired and adopted.
 """
 
 from __future__ import annotations
@@ -35,12 +43,17 @@ TAKE: Final = b"t/"
 SYNC_MARKER: Final = b"l/"
 UPTIME: Final = b"u/"
 TAKE_SECONDS: Final = 2.0
-"""How long another pool may take to hand over a session. Then it is taken as the cluster knows it."""
+"""How long another pool may take to hand over a session. After that, the session is resumed as it was last
+stored.
+"""
 RETRY_SECONDS: Final = 1.0
 """The pause after a session could not be stored."""
 OBJECT_MS: Final = 4000
-"""How long a pool that was wrongly taken for dead has to claim a client, before its will is sent."""
+"""How long the will of an adopted session is delayed. A pool that was wrongly taken for dead has this long to
+store the session again, and so to keep its client.
+"""
 SESSION_BYTES_MAX: Final = 900_000
+"""The limit for a stored session, which has to fit into one record."""
 TOGETHER: Final = 200
 """How many sessions are expired or adopted concurrently, so that their writes are batched."""
 WITH_POOL: Final = b'{"hub":'
@@ -107,10 +120,21 @@ class Sessions:
         self._publish_will = publish_will
         self._background = background
         self._turns: dict[str, _NamedLock] = {}
+        """The locks that are in use, by name."""
         self._changed: dict[str, asyncio.Event] = {}
+        """By client id, the event that wakes a task which waits for another pool to hand over
+        that session.
+        """
         self._marker_write: asyncio.Task[object] | None = None
+        """The next write of the marker, while it has not begun. Calls of `_sync_table` share
+        it until then.
+        """
         self._saving: dict[str, asyncio.Task[object]] = {}
+        """By client id, the next write of a session, while it has not begun. Calls of `save` share it until
+        then.
+        """
         self._own = b'{"hub":"%s"' % peers.own.encode()
+        """The first bytes of a stored session whose client is connected to this pool."""
 
     # --- what is stored -----------------------------------------------------------------------------------
 
@@ -153,6 +177,7 @@ class Sessions:
 
     async def _save(self, holder: ClientConnection) -> None:
         async with self._named_lock(f"save/{holder.session.id}"):
+            # The state is read below, so later changes need a write of their own.
             del self._saving[holder.session.id]
             if self.connected.get(holder.session.id) is holder:
                 await self.put(holder.session.id, self._to_stored_session(holder))
@@ -176,14 +201,18 @@ class Sessions:
     # --- expiry -------------------------------------------------------------------------------------------
 
     async def count_uptime(self) -> None:
-        """Count the time since the last call, and store it now and then. Raises MillpondError."""
+        """Add the time since the last call to the uptime, and store the uptime now and then. Raises
+        MillpondError.
+        """
         self._uptime.note(now_ms(), self._peers.contact_s)
         value = self._uptime.take_value_to_store(self._peers.contact_s)
         if value is not None:
             await self.table.set(UPTIME, value)
 
     def earliest_end_ms(self, left: StoredSession, at_ms: int) -> int | None:
-        """Return when an offline session expires at the earliest, as seen at `at_ms`, or None for never."""
+        """Return the earliest time at which an offline session can expire, as known at `at_ms`, or None if it
+        never expires. A session that counts uptime expires later if there is an outage before that time.
+        """
         end_ms = left.expires_at_ms
         if end_ms is None or at_ms < end_ms or not left.counts_uptime:
             return end_ms
@@ -196,8 +225,8 @@ class Sessions:
     # --- connections --------------------------------------------------------------------------------------
 
     async def open(self, holder: ClientConnection, client_id: str, connect: Connect, owner: str) -> bool:
-        """Give the connection its session. Returns whether the client had one. `owner`: its principal.
-        Raises MillpondError.
+        """Give the connection its session, after ending any older connection of the same client. Returns
+        whether an earlier session was resumed. `owner`: the client's principal. Raises MillpondError.
 
         [MQTT-3.1.2-4] to -6, [MQTT-3.1.4-3] and -4.
         """
@@ -226,7 +255,8 @@ class Sessions:
                 await self._publish_will(before.will)  # [MQTT-3.1.2-8]: its session has ended
         if before is not None and goes_on:
             before = await self._fit_to_log(client_id, before)
-        # Nothing is awaited until the client is in `connected`, where the log's next cut reaches it.
+        # Nothing is awaited from here until the client is in `connected`. Only there would a cut of the log's
+        # offsets reach the session.
         session = MqttSession(client_id, connect, before if goes_on else None)
         session.owner = owner
         session.epoch = max(time.time_ns() / 1e6, 0 if before is None else before.epoch + 1)
@@ -235,12 +265,13 @@ class Sessions:
         holder.session = session
         self.connected[client_id] = holder
         if not session.is_persistent and before is None:
-            # A lookup of this client's session finds none either way, so the client need not wait.
+            # The client need not wait for this write: with or without it, another pool would find no session
+            # to resume.
             self._background.start(self._save_new_session(holder), "mqtt-connect")
             return goes_on
         try:
             await self.save(holder)
-        except BaseException:  # also if the client does not wait any longer; it is raised again
+        except BaseException:  # also a cancellation, when the client stops waiting; it is raised again
             self._background.start(self.close(holder), "mqtt-close")
             raise
         return goes_on
@@ -267,8 +298,8 @@ class Sessions:
             await self.table.delete(SYNC_MARKER + self._peers.own.encode())
 
     async def _fit_to_log(self, client_id: str, stored: StoredSession) -> StoredSession:
-        """Return a session without the offsets of records that the log has lost. Waits for the pool to reach
-        the others. Raises MillpondError.
+        """Return a session without the offsets of records that the log has lost. First wait briefly until
+        this pool has read the log up to the session's remaining offsets. Raises MillpondError.
         """
         while True:
             epochs = list(self._log.epochs)
@@ -276,7 +307,7 @@ class Sessions:
             cut = stored.without_lost(at_ends, await self._log.ends_of_epochs(stored.epochs))
             for partition, offset in cut.highest_offsets().items():
                 await self._log.wait_for_mark(partition, offset)
-            if epochs == self._log.epochs:  # each further round needs another election
+            if epochs == self._log.epochs:  # otherwise a leader has changed meanwhile, so check again
                 break
         if cut.at != stored.at:
             _log.warning(
@@ -324,7 +355,9 @@ class Sessions:
             await self.table.delete(key)
 
     def as_offline_session(self, before: StoredSession) -> StoredSession:
-        """Return a dead pool's session as if its client had just disconnected."""
+        """Turn the session of a dead or unresponsive pool into that of a client that has just disconnected.
+        It changes `before`, and returns it.
+        """
         if not before.is_apart:
             settled = self._peers.settled_offsets_of(before.pool_id)
             before.advance(settled, self._peers.settled_epochs_of(before.pool_id))
@@ -401,7 +434,9 @@ class Sessions:
     # --- changes by other pools ----------------------------------------------------------------------------
 
     def on_session_changed(self, client_id: str, value: bytes | None) -> None:
-        """Handle a write to a client's session by any pool. A newer epoch takes the client over."""
+        """Handle a write to a client's session, by any pool. If the client is connected here and the written
+        session has a higher epoch, another pool has taken the client over.
+        """
         if (event := self._changed.get(client_id)) is not None:
             event.set()
         holder = self.connected.get(client_id)
@@ -411,11 +446,12 @@ class Sessions:
         if other is not None and (other.epoch, other.pool_id) > (holder.session.epoch, self._peers.own):
             del self.connected[client_id]  # the session is no longer ours to store
             holder.end_as_taken_over()
-        else:  # a pool wrote it that did not know yet that it had lost the client
+        else:
+            # The writer did not know yet that the client is connected here, so restore this pool's version.
             self._background.start(self._save_again(holder), "mqtt-save")
 
     async def _save_again(self, holder: ClientConnection) -> None:
-        with suppress(MillpondError):  # the next change stores it, too
+        with suppress(MillpondError):  # the session's next change stores it anyway
             await self.save(holder)
 
     def on_takeover_request(self, client_id: str, pool_id: bytes | None) -> None:

@@ -1,7 +1,9 @@
-"""When clients could connect: the time in which some session pool was in touch with the cluster (rule 45).
+"""The uptime of the gateways: the time in which some session pool was in touch with the cluster, so that
+clients could connect (rule 45).
 
-A pool begins with the spans that it finds in the table of sessions, adds its own, and stores them now and
-then. Whatever it has missed makes it keep sessions longer.
+A pool begins with the spans of time that it finds in the table of sessions, adds its own, and stores them now
+and then. If a pool misses some uptime, sessions only expire later, and never too early. `table` is the only
+caller.
 """
 
 from __future__ import annotations
@@ -46,4 +48,4 @@ def _decode(value: bytes | None) -> list[Span]:
     try:
         return [Span(int(start_ms), int(end_ms)) for start_ms, end_ms in json.loads(value or b"[]")]
     except (ValueError, TypeError, OverflowError):
-        return []  # the count begins again, which ends no session
+        return []  # the count starts again, which can only make sessions expire later

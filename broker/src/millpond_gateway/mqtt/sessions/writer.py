@@ -1,4 +1,7 @@
-"""Encodes packets for one client, within what its CONNECT allows. It does no I/O."""
+"""Encodes packets for one client, within what its CONNECT allows. It does no I/O.
+
+Each `session.MqttSession` has one `Writer`.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
 ALIASES_MAX: Final = 100
 """How many topic aliases are used for one client, whatever it allows."""
 PACKET_BYTES_MAX: Final = 268_435_460
+"""The largest packet that MQTT can express, for a client that sets no limit."""
 
 
 class Writer:
@@ -26,6 +30,7 @@ class Writer:
         self._alias_max = min(properties.topic_alias_max or 0, ALIASES_MAX)
         self._aliases: dict[str, int] = {}
         self._is_kept = bool(properties.session_expiry_s)
+        """Whether the client has asked for a persistent session."""
         self.is_plain: Final = properties.packet_bytes_max is None and not self._alias_max
         """Whether this client can be sent the same bytes as others: it has no size limit and no aliases."""
         self._wants_reasons = properties.request_problem_information != 0
@@ -58,13 +63,14 @@ class Writer:
         topic = due.message.topic
         used = len(self._aliases)
         alias = self._aliases.get(topic)
-        # With QoS 2 it waits until a kept session is stored. Others pass it, and must not rely on its alias.
+        # A message with QoS 2 waits until a persistent session is stored, and other messages may overtake it
+        # meanwhile. So it must not introduce an alias, which those would then rely on.
         may_name = used < self._alias_max and not (due.qos == 2 and self._is_kept)
         if alias is not None or may_name:  # [MQTT-3.1.2-26] and -27
             data = self._encode_publish(due, left_s, topic if alias is None else "", alias or used + 1)
             if len(data) <= self._bytes_max:
                 self._aliases.setdefault(topic, used + 1)
-                return data  # otherwise the topic alone may be shorter
+                return data  # otherwise the packet may still fit without the alias
         data = self._encode_publish(due, left_s, topic, None)
         return data if len(data) <= self._bytes_max else None
 
