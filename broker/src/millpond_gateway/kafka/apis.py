@@ -1,4 +1,8 @@
-"""All requests that the gateway answers. The manual has the same table."""
+"""The table of all requests that the gateway answers, which `framing` gives to each connection.
+
+Each row has the API key, the lowest and the highest version, and the handler. The manual has the same table,
+in `docs/reference/behaviour/kafka.md`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Builds, starts and stops the Kafka gateway."""
+"""Builds, starts and stops the Kafka gateway. `process` calls it."""
 
 from __future__ import annotations
 
@@ -69,9 +69,10 @@ class KafkaGateway:
                 checking.cancel()
                 self._listener.abort_all()
             heartbeats.stop()
+            # If no client ever came, `heartbeats.run` still waits for this event.
             self.gateway.visited.set()
             await asyncio.wait((following,), timeout=LEAVE_SECONDS)
-            following.cancel()  # the cluster is unreachable, so the others cannot be told
+            following.cancel()  # if it has not ended by now, the cluster is unreachable
 
     def stop(self) -> None:
         """Stop accepting clients, and disconnect those that are connected."""

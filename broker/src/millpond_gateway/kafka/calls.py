@@ -1,4 +1,7 @@
-"""The types that request handlers work with: a request, its client, and the entry of an API."""
+"""The types that request handlers work with: a request, its client, and the entry of an API.
+
+`connection` creates a `KafkaCall` for each request, and passes it to the handler of its `Api`.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,9 @@ class Caller:
         self.received_requests = 0
         """How many requests have arrived completely."""
         self.started_requests = 0
-        """How many of them were started. This is the number of the request whose handler is running."""
+        """How many of those requests have been started. So this is also the number of the request whose
+        handler is running.
+        """
         self.wants_answers = True
         """False if the client's latest Produce request had acks=0."""
         self.sign_in: SignIn | None = None
@@ -42,6 +47,7 @@ class Caller:
         self.is_refused = False
         """Whether authentication has failed. The connection is closed after the answer."""
         self._leaving = ExitStack()
+        """The callbacks of `on_leaving`, and the release of the pooled connection to the cluster."""
         self._parts: dict[Callable[[Caller], Any], Any] = {}
         self.credential = ANONYMOUS
         self.cluster: Cluster
@@ -103,17 +109,19 @@ class KafkaCall:
 
 
 class DeferredAnswer(NamedTuple):
-    """A handler's deferred response. The client's next requests start meanwhile, and are answered after
-    it.
+    """What a handler returns if its response takes a while. The client's next requests start meanwhile, but
+    their responses are sent after this one.
     """
 
     answer: Awaitable[Any]
 
 
 Handler: TypeAlias = Callable[[KafkaCall], Awaitable[Any]]
-"""Returns an answer made with `call.types`; or Later; or None, if the client expects no answer.
+"""Returns a response made with `call.types`, or a `DeferredAnswer`, or None if the client expects no
+response. The client's next request starts only when the handler has returned.
 
-A MillpondError that it raises becomes an answer with that error alone, if this API has a place for it.
+If the handler raises a MillpondError, the response has only that error's code. If the API has no top-level
+error code, the connection is closed instead.
 """
 
 

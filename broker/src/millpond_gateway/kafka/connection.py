@@ -1,4 +1,9 @@
-"""One Kafka client's connection, which starts its requests one after another and answers them in order."""
+"""One Kafka client's connection, which starts its requests one after another and answers them in order.
+
+A handler can let later requests start early, by returning a `DeferredAnswer`. Their answers still wait for
+the earlier ones, since Kafka's clients expect answers in the order of their requests. `framing` creates the
+connection, and passes it each complete request.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ from millpond_gateway.shared.listener import Link
 UNANSWERED_MAX: Final = 64
 """No further request is started while this many are in progress."""
 UNANSWERED_BYTES_MAX: Final = 16 << 20
-"""The same limit for the bytes of those requests."""
+"""No further request is started while those in progress have this many bytes."""
 ITEM_BYTES: Final = 256
 """About the memory that an item of a request's lists takes until it is answered."""
 LEFT_SECONDS: Final = 5.0
@@ -42,7 +47,9 @@ class _PendingAnswer:
     def __init__(self, size: int) -> None:
         self.size = size
         self.large_items = 0
-        """The items of the request, if it was admitted as a large one."""
+        """The number of items in the request's lists, if `LargeWork` has admitted the
+        request. Otherwise 0.
+        """
         self.data = b""
         self.is_done = False
 
@@ -56,20 +63,24 @@ class Connection:
         self._caller = caller
         self._loop = asyncio.get_running_loop()
         self._frames: deque[bytes] = deque()
+        """The requests that have arrived completely, and have not been started."""
         self._pending_answers: deque[_PendingAnswer] = deque()
         self._bytes = 0
         """The size of all unanswered requests."""
         self._arrived = 0
         """The bytes received so far of a partial request."""
         self._is_in_line = False
-        """Whether the backlog has this connection's partial request registered."""
+        """Whether this connection's partial request is registered with the gateway's `Backlog`."""
         self._is_stalled = False
         self._is_lost = False
         self._has_failed = False
         """Whether a request has ended the connection. No further request is started."""
         self._ending: asyncio.TimerHandle | None = None
+        """The timer that cancels the remaining requests of a client with acks=0, after it has
+        disconnected.
+        """
         self._changed = asyncio.Event()
-        """Set when there is a request, or room to begin one."""
+        """Set when a request has arrived, or there may be room to start one."""
         self._tasks: set[asyncio.Task[Any]] = set()
         self._start_task(self._process_requests(), "kafka-client")
 
@@ -102,8 +113,9 @@ class Connection:
         self._changed.set()
 
     def lost(self) -> None:
-        """Handle the end of the connection. A client that waits for answers will resend its requests. One
-        with acks=0 considers its records delivered, so they are still written.
+        """Handle the end of the connection. If the client waits for answers, its requests are cancelled,
+        since it will resend them. A client with acks=0 considers its records delivered, so they are still
+        written.
         """
         self.set_partial_bytes(0)
         self._is_lost = True
@@ -207,7 +219,7 @@ class Connection:
             yield
         except* (Malformed, MillpondError) as errors:
             self._fail(f"{what}: {errors.exceptions[0]}")
-        except* Exception:  # a fault of ours
+        except* Exception:  # a bug of ours
             _log.exception("%s of %s failed", what, self._caller)
             self._fail(f"{what}: the gateway has failed")
 
@@ -237,7 +249,9 @@ class Connection:
                 self._fail("it has failed to sign in")
 
     async def _decode(self, pending: _PendingAnswer, read: Callable[[int], tuple[Any, int]]) -> Any:
-        """Decode a small request at once, and a large one when it is its turn. Raises Malformed."""
+        """Decode a small request at once. A large request waits for room, and is decoded in a thread. Raises
+        Malformed, also for a large request of a client that has not signed in.
+        """
         try:
             request, items = read(SMALL_ITEMS_MAX)
         except TooManyItems:
@@ -288,6 +302,7 @@ class Connection:
         self._complete_answer(pending, await call.gateway.large.run(write) if is_large else write())
 
     def _complete_answer(self, pending: _PendingAnswer, data: bytes) -> None:
+        """Record a request's answer, and send all answers that no longer wait for an earlier one."""
         pending.data = data
         pending.is_done = True
         answers = self._pending_answers

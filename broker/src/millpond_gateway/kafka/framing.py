@@ -1,4 +1,7 @@
-"""Splits a Kafka client's bytes into size-prefixed requests, and disconnects clients that are too slow."""
+"""Splits a Kafka client's bytes into size-prefixed requests, and disconnects clients that are too slow.
+
+`app` creates one `KafkaLink` for each client, which passes the requests to its `connection.Connection`.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,17 @@ from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.shared.listener import Link
 
 ARRIVE_SECONDS: Final = 60.0
-"""How long a request may take to arrive once those before it are answered. Clients wait no longer, either."""
+"""How long a request may take to arrive, once the requests before it are answered. Kafka's clients do not
+wait longer than this for an answer anyway.
+"""
 CROWDED_SECONDS: Final = 20.0
-"""The same limit while the backlog is full and other connections have to wait."""
+"""Replaces ARRIVE_SECONDS while the gateway's backlog is full, and other connections have to wait."""
 IDLE_SECONDS: Final = 600.0
 """A connection is closed after this long without a request. Kafka does the same, so clients reconnect."""
 STALLED_SECONDS: Final = 60.0
 """How long a client may leave its answers unread."""
 POLL_SECONDS: Final = 5.0
+"""How often the time limits of all links are checked."""
 REQUEST_BYTES_MAX: Final = 16 << 20
 """The largest request that is read."""
 UNAUTHENTICATED_BYTES_MAX: Final = 512 << 10
@@ -127,7 +133,7 @@ class KafkaLink(Link):
         if self._connection is None:
             return
         if self._stalled_at is not None:
-            self._partial_since = now  # a stalled client is not read
+            self._partial_since = now  # the gateway does not read from a stalled client
             if now > self._stalled_at + STALLED_SECONDS:
                 self._connection.end(f"it has not read its answers for {STALLED_SECONDS:g} s")
                 self.abort()

@@ -1,4 +1,7 @@
-"""The options and state that all clients of one Kafka gateway share."""
+"""The options and state that all clients of one Kafka gateway share.
+
+`app` creates the `Gateway`, and handlers reach it as `call.gateway`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,9 @@ from millpond_gateway.shared.tasks import Background
 T = TypeVar("T")
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
-"""With the largest batch being converted beside these requests, a gateway needs less than 512 MiB."""
+"""The limit for the bytes of all unanswered requests. With this much, and the conversion of the largest batch
+on top, a gateway needs less than 512 MiB.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,8 +44,11 @@ class Options:
 class Backlog:
     """Counts the bytes of all unanswered requests, including those that have arrived in part.
 
-    While it is full, the gateway reads only from clients with nothing in it, and from the one whose request
-    has been arriving longest. So partial requests complete one after another.
+    While the backlog is full, the gateway reads only from clients that have no bytes in it, and from the
+    client whose partial request is the oldest. So partial requests complete one after another, and cannot all
+    wait for each other's room.
+
+    Each `go_on` is the callback that resumes reading from one client. It also identifies that client.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,7 @@
-"""Kafka gateways find each other by heartbeats with their addresses, in the topic `kafka.gateways`."""
+"""Kafka gateways find each other by heartbeats with their addresses, in the topic `kafka.gateways`.
+
+`app` runs `Heartbeats`, which does the I/O for `peers`.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +23,16 @@ RETRY_SECONDS: Final = 2.0
 """The pause after the exchange of heartbeats failed."""
 WRITE_SECONDS: Final = 5.0
 SETTLE_SECONDS: Final = 5.0
-"""How long a starting gateway waits for the heartbeats of those that it finds in the topic."""
+"""How long a starting gateway waits for heartbeats of the other gateways that it finds in the topic."""
 LEAVE_SECONDS: Final = 2.0
-"""How long deleting its own value, and then closing the table, may take a gateway that stops."""
+"""How long a stopping gateway may take to delete its heartbeat, and then again to close the table."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 class Heartbeats:
-    """Writes this gateway's heartbeats with its own rights, and passes every heartbeat it reads to
-    `Peers`.
+    """Writes this gateway's heartbeats, with the gateway's own credential. It passes every heartbeat that it
+    reads to `Peers`.
     """
 
     def __init__(self, clusters: Pool[Cluster], peers: Peers) -> None:

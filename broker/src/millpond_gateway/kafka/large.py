@@ -1,4 +1,8 @@
-"""Keeps large requests from starving other clients, and from filling the gateway's memory together."""
+"""Keeps large requests from starving other clients, and from filling the gateway's memory together.
+
+An *item* is an entry in any list of a request, such as a topic or a partition. `connection` admits large
+requests through `LargeWork`, and handlers convert large batches in its thread.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ T = TypeVar("T")
 Item = TypeVar("Item")
 
 SMALL_ITEMS_MAX: Final = 1024
-"""A request or answer with more items is large. This many take some milliseconds."""
+"""A request or answer with more items than this is large. Handling this many takes some milliseconds."""
 ITEMS_MAX: Final = 1 << 16
 """The limit for all lists of one request together: more than the partitions of the largest cluster."""
 ADMITTED_ITEMS_MAX: Final = 1 << 15
@@ -29,13 +33,13 @@ class LargeWork:
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "kafka-large")
         self._items = 0
-        """The items of the large requests that have not been answered."""
+        """The number of items in the large requests that have not been answered."""
         self._has_room = asyncio.Event()
         self._has_room.set()
         self._admitting = asyncio.Lock()
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Do `work` beside the event loop, after the jobs that came before."""
+        """Run `work` in the thread, after the work that was submitted earlier."""
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def admit(self, decode: Callable[[], tuple[T, int]]) -> tuple[T, int]:
@@ -73,14 +77,14 @@ async def each_of(
 
 
 class Turn:
-    """The time for which one task has kept the event loop."""
+    """Measures for how long one task has run without letting other tasks run."""
 
     def __init__(self) -> None:
         self._now = asyncio.get_running_loop().time
         self._began_at = self._now()
 
     async def give_way(self) -> None:
-        """Let other tasks run, if this turn has been long."""
+        """Let other tasks run, if this task has run for more than TURN_SECONDS since it last gave way."""
         if self._now() > self._began_at + TURN_SECONDS:
             await asyncio.sleep(0)
             self._began_at = self._now()

@@ -1,8 +1,11 @@
-"""The gateways that present themselves as the brokers of one Kafka cluster. It does no I/O.
+"""Tracks the gateways that present themselves as the brokers of one Kafka cluster. It does no I/O.
 
 Every gateway can serve every partition. To spread clients out, each partition is advertised as belonging to
-one gateway, which all of them choose in the same way. Each group and transaction also belongs to one gateway,
-which holds its state.
+one gateway, and all gateways compute that owner in the same way. Each group also belongs to one gateway,
+which holds its state. A transactional id has an owner too, but only to spread clients, since brokers hold the
+state of transactions.
+
+`heartbeats` keeps `Peers` up to date, and the handlers ask it for owners.
 """
 
 from __future__ import annotations
@@ -15,11 +18,13 @@ from typing import Final, NamedTuple
 from millpond_gateway.shared.membership import Membership
 
 ID_MAX: Final = 1 << 30
-"""Java's client uses the highest ids for additional connections of its own."""
+"""The ids of gateways stay below this, because Java's client uses the highest ids for additional connections
+of its own.
+"""
 BEAT_SECONDS: Final = 2.0
 """How often a gateway sends a heartbeat."""
 FORGOTTEN_SECONDS: Final = 300.0
-"""The value of a gateway is deleted after this long without a heartbeat."""
+"""A gateway's entry in the topic is deleted after this long without a heartbeat."""
 
 
 class Peer(NamedTuple):
@@ -38,7 +43,9 @@ class Peer(NamedTuple):
 
 
 def peer_at(host: str, port: int, rack: str = "") -> Peer:
-    """Return the gateway at an address. Its id is the same after a restart, and needs no agreement."""
+    """Return the gateway at an address. Its id is a hash of the address, so it is the same after a restart,
+    and gateways need not agree on ids.
+    """
     digest = hashlib.blake2b(f"{host}:{port}".encode(), digest_size=4).digest()
     return Peer(1 + int.from_bytes(digest) % (ID_MAX - 1), host, port, rack)
 
@@ -62,8 +69,9 @@ class Peers:
     """The live gateways, and which of them owns each partition, group and transaction. `own` is this one."""
 
     def __init__(self, own: Peer, *, is_advertised: bool = True) -> None:
-        """`is_advertised`: clients can reach this gateway at its address. Otherwise the address is a guess,
-        and is used only when there are other gateways.
+        """`is_advertised`: whether clients are known to reach this gateway at its address. Otherwise the
+        address is a guess. While the gateway is alone, each client is then told the address that it has
+        connected to.
         """
         self.own: Final = own
         self._is_advertised = is_advertised
@@ -94,7 +102,9 @@ class Peers:
 
     @property
     def is_discovering(self) -> bool:
-        """Whether gateways that were found in the topic still have time to show that they are alive."""
+        """Whether this gateway has just started, and is still waiting to hear from gateways that it has found
+        in the topic. Until then, the owners that it computes may change.
+        """
         return self._members.clock < BEAT_SECONDS and not self._is_settled and self._members.has_unconfirmed
 
     def stop_discovering(self) -> None:
@@ -127,10 +137,11 @@ class Peers:
         return _chosen_among(self.all, kind, name, partition)
 
     def replicas_of(self, topic: str, partition: int, racks: Sequence[str]) -> list[Peer]:
-        """Return the gateways that stand for a partition's replicas, which are in these racks.
+        """Return the gateways that clients see as a partition's replicas. `racks` has the rack of each real
+        replica.
 
-        The owner comes first, and then one gateway of each other rack. The owner also stands for the replicas
-        that are left, so the list is as long as `racks`.
+        The owner comes first, and then one gateway for each other rack that has any. The owner is repeated
+        for the remaining replicas, so the list is as long as `racks`.
         """
         owner = self.owner_of("partition", topic, partition)
         found = [owner]

@@ -1,7 +1,7 @@
 """Logs what the gateway refuses: error codes in answers, and connections that it ends.
 
-Many clients retry an error in silence, so this log is often the only place that says why a program hangs. The
-connection passes every answer through it, and handlers need not log.
+Many clients retry an error in silence, so this log is often the only place that says why a program hangs.
+`connection` passes every answer through `RefusalLog`, so handlers need not log.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class RefusalLog:
     def answered(self, client: str, request: Any, answer: Any, reasons: Mapping[ErrorCode, str]) -> None:
         """Log each error code of an answer once, with the first part that has it.
 
-        `reasons`: the explanations for codes, which count where the answer has no message.
+        `reasons`: an explanation for each code, which is logged if the answer has no message of its own.
         """
         paths: dict[ErrorCode, tuple[Any, ...]] = {}
         counts: dict[ErrorCode, int] = {}
@@ -98,7 +98,9 @@ class RefusalLog:
         self.warn(f"the connection of {client} was closed: {reason}")
 
     def warn(self, line: str) -> None:
-        """Log a line, unless it is a repetition or one too many. The next line counts those."""
+        """Log a line, unless it is a repetition in this interval, or exceeds LINES_MAX. The next line that is
+        logged says how many were left out.
+        """
         line = _printable(line)
         now = self._clock()
         if now >= self._window_began_at + WINDOW_SECONDS:

@@ -1,7 +1,9 @@
-"""The topics whose creation was refused. They are not created by use.
+"""Remembers the topics whose creation was refused, so that they are not created automatically on first use.
 
-MirrorMaker and other tools only log that they could not create a topic, and then write to it. A topic made by
-that write would have the default settings, and so might delete records that were meant to stay.
+MirrorMaker and other tools only log that they could not create a topic, and then write to it anyway. A topic
+that this write created would have the default settings, and so might delete records that were meant to stay.
+
+`handlers.topics` records the refusals, and `handlers.metadata` asks before it creates a topic.
 """
 
 from __future__ import annotations
@@ -28,27 +30,31 @@ CONFIG: Final = {
 }
 ASK_SECONDS: Final = 5.0
 TRUST_SECONDS: Final = 5.0
-"""How long a refusal that was read from the topic is not read again. Producers ask ten times a second."""
+"""How long a refusal that was read from the topic is trusted without reading it again. Producers ask for a
+missing topic ten times a second.
+"""
 KNOWN_MAX: Final = 10_000
 
 _log: Final = logging.getLogger("millpond")
 
 
 class RefusedTopics:
-    """Shares refusals with other gateways through a topic, or keeps them in memory if that cannot be written.
-    Names are those of the cluster, with their tenant.
+    """Shares refusals with other gateways through a topic. If that topic cannot be written, they are kept
+    only in this gateway's memory. Each name is a topic's full name in the cluster, with its tenant.
     """
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._known: dict[str, float] = {}
-        """The loop's time until which each refusal is trusted. Oldest first."""
+        """For each refused topic, until when the refusal is trusted, by the event loop's clock.
+        Oldest first.
+        """
         self._reading = asyncio.Lock()
 
     async def remember(self, name: str, reason: str) -> None:
         """Record that a topic was refused."""
         self._keep(name, reason, math.inf)
-        with suppress(MillpondError):  # then only this gateway knows
+        with suppress(MillpondError):  # on an error, only this gateway knows of the refusal
             async with self._client() as client, client.producer() as producer:
                 await client.admin.create_topic(
                     TOPIC, partitions=1, config=CONFIG, exist_ok=True, timeout=ASK_SECONDS
@@ -57,11 +63,13 @@ class RefusedTopics:
             self._keep(name, reason, TRUST_SECONDS)
 
     async def forget(self, name: str) -> None:
-        """Record that a topic was created after all, so that use creates it again once it is deleted."""
+        """Record that a refused topic was created after all. If it is deleted later, it may again be created
+        on first use.
+        """
         self._known.pop(name, None)
-        with suppress(
-            MillpondError
-        ):  # nothing was ever refused, or the topic has to be created by hand again
+        # An error means that nothing was ever refused, or else that the refusal stays. The topic would then
+        # have to be created explicitly again.
+        with suppress(MillpondError):
             async with self._client() as client:
                 await find_topic(client, TOPIC, ASK_SECONDS)
                 async with client.producer() as producer:

@@ -116,7 +116,7 @@ async def _describe_group(call: KafkaCall, name: str) -> Any:
 
 
 def _describe_members(call: KafkaCall, group: Group) -> tuple[Any, ...]:
-    is_stable = group.machine.state is State.STABLE  # Kafka shows nothing of an assignment that changes
+    is_stable = group.machine.state is State.STABLE  # Kafka shows no assignments during a rebalance
     return tuple(
         call.types.DescribedGroupMember(
             member_id=member.id,
@@ -185,8 +185,8 @@ async def _delete_group(call: KafkaCall, name: str) -> ErrorCode:
 
 
 async def offset_delete(call: KafkaCall) -> Any:
-    """OffsetDelete. Brokers can only delete all offsets of a group together, so single ones are hidden from
-    Kafka clients instead.
+    """OffsetDelete: delete some of a group's offsets. Brokers can only delete all offsets of a group
+    together, so single offsets are hidden from Kafka clients instead.
     """
     return DeferredAnswer(_delete_offsets(call))
 
@@ -237,8 +237,8 @@ def _subscribed_topics(call: KafkaCall, name: str) -> set[str]:
 
 
 async def _hide_offsets(call: KafkaCall, name: str, partitions: Iterable[TopicPartition]) -> ErrorCode:
-    """Hide a group's offsets in these partitions from Kafka clients. Deletes the group if it has no
-    others.
+    """Hide a group's offsets in these partitions from Kafka clients. If the group has no other offsets, the
+    whole group is deleted instead.
     """
     if (refusal := groups_of(call).check_coordinator(name)) is not Code.NONE:
         return ErrorCode(refusal)

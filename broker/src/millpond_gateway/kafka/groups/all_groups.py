@@ -1,7 +1,9 @@
-"""The groups that a gateway coordinates.
+"""The groups that a gateway coordinates, both classic and served ones.
 
-Brokers have to know who calls, so that clients with different credentials do not meet here. If they are in a
-group of the same name, the clients of each credential have a part of the partitions.
+Brokers have to know who calls, so each credential has its own `AllGroups`, with its own delegates. If clients
+with different credentials use the same group name, the brokers divide the partitions between their delegates.
+
+The handlers of groups and of transactions get their `AllGroups` from `groups_of`.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
 POLL_SECONDS: Final = 0.5
 """How often to check whether groups have moved to other gateways."""
 TAKE_OVER_SECONDS: Final = 60.0
-"""How long after the set of gateways changes members of other gateways may still come back."""
+"""For how long members may still arrive from other gateways, after the set of gateways has changed."""
 GROUPS_MAX: Final = 5000
 """The limit of classic groups with members for one credential. Each has a stream to a broker."""
 
@@ -80,8 +82,9 @@ class AllGroups:
         return self._groups.get(name)
 
     def is_non_member(self, name: str, member_id: str, generation: int) -> bool:
-        """Whether a commit comes from a client that is not a member. With `group.protocol=consumer`,
-        librdkafka sends an id although it has never joined, which Kafka accepts while a group is empty.
+        """Whether a commit comes from a client that is not a member. Such a client usually sends a negative
+        generation. With `group.protocol=consumer`, librdkafka sends a member id although it has never joined,
+        and Kafka accepts that while the group is empty.
         """
         if generation >= 0 or not member_id:
             return generation < 0
@@ -103,7 +106,8 @@ class AllGroups:
         if group is None and len(self._groups) < GROUPS_MAX:
 
             async def open_delegate(on_change: Callable[[], None]) -> GroupDelegate:
-                await self.wait_for_leaving_delegates(name)  # otherwise the two would share the partitions
+                # Wait for the old delegate to leave, or it would divide the partitions with the new one.
+                await self.wait_for_leaving_delegates(name)
                 return await group_delegate(await self._cluster.client(), name, on_change=on_change)
 
             store = partial(self._generations.store, name)
@@ -120,14 +124,18 @@ class AllGroups:
         return group if group is not None and group.expect_member(member_id, generation) else None
 
     async def is_in_stored_generation(self, name: str, member_id: str, generation: int) -> bool:
-        """Whether this member comes from another gateway, and was in the group's latest generation there."""
+        """Whether this member comes from another gateway, and was in the latest generation that the group had
+        there. That counts only until the group has a generation at this gateway.
+        """
         group = self.find(name)
         if not self.is_taking_over or (group is not None and group.machine.has_begun):
             return False
         return await self._generations.includes(name, generation, member_id)
 
     async def wait_for_leaving_delegates(self, name: str) -> None:
-        """Wait until a group whose last member has left is empty for brokers, too."""
+        """Wait until the delegates that are leaving this group have left it. After its last member has gone,
+        the group is then empty for the brokers too.
+        """
         if (leaving := self._ending.get(name)) is not None:
             await asyncio.wait((leaving,))
         await self.served.wait_for_leaving_delegates(name)
@@ -159,7 +167,9 @@ class AllGroups:
         task.add_done_callback(forget_task)
 
     async def watch(self) -> None:
-        """Give up the groups that have moved to other gateways, and all groups when the connection stops."""
+        """Until the connection to the cluster stops: give up the groups that have moved to other gateways,
+        and expire the members of served groups. Then give up all groups.
+        """
         while not self._cluster.stopping.is_set():
             if self._peers.all != self._known_peers:
                 self._known_peers = self._peers.all

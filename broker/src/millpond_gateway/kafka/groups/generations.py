@@ -1,10 +1,13 @@
 """The latest generation of each classic group, stored in the topic `kafka.groups`.
 
-A member that comes from another gateway may commit a transaction only if no later generation has taken its
-partitions. So each generation is stored before its members hear of it, and the next gateway looks them up.
+A member that comes from another gateway may commit offsets in a transaction only if no later generation has
+taken its partitions. So each generation is stored before its members hear of it, and the next gateway looks
+returning members up in it.
 
-A stored generation only grants: a member that is not found has to join again, which is always safe. Names and
-ids are stored as digests, since they can be long, and the topic has other readers than the group.
+Losing a stored generation is safe: a member that is not found just has to join again. Names and ids are
+stored as digests, since they can be long, and since the topic can be read by others than the group's members.
+
+`all_groups` is the only caller.
 """
 
 from __future__ import annotations
@@ -26,7 +29,9 @@ from millpond_gateway.shared.pool import Pool
 
 GENERATIONS: Final = "kafka.groups"
 CALL_SECONDS: Final = 3.0
-"""The deadline of each call. A member's session, of at least six seconds, runs while it waits."""
+"""The deadline of each call. It is short because a member's session, which may have only six seconds, keeps
+running while the member waits.
+"""
 
 
 def _digest(text: str) -> str:
@@ -45,11 +50,17 @@ class Generations:
         self._warn = warn
         self._opening = asyncio.Lock()
         self._client: millpond.Client | None = None
-        """The client with which `_table` is open, and which closes it. None if it has to be opened."""
+        """The client with which `_table` was opened, and which closes that table when it closes itself. None
+        if the table has to be opened anew.
+        """
         self._table: Any = None
 
     async def store(self, group: str, generation: int, member_ids: Iterable[str]) -> bool:
-        """Store a generation. Returns False if it has to wait, since an earlier one is still stored."""
+        """Store a generation, and return whether its members may hear of it.
+
+        They may even after an error, unless that error is retriable and an earlier generation is still
+        stored. The next gateway would take that earlier generation for the latest.
+        """
         value = json.dumps({"generation": generation, "members": [*map(_digest, member_ids)]}).encode()
         try:
             async with self._opened() as table:
@@ -62,7 +73,7 @@ class Generations:
     async def forget(self, group: str) -> None:
         """Delete the generation of a group whose members have gone."""
         if self._table is not None and _key(group) in self._table:
-            with suppress(MillpondError):  # the next generation replaces it
+            with suppress(MillpondError):  # the group's next generation replaces the value anyway
                 async with self._opened() as table:
                     await table.delete(_key(group))
 
@@ -77,12 +88,12 @@ class Generations:
             if error.retriable:
                 raise
             return False
-        except (KeyError, TypeError, ValueError):  # there is none, or it has an unknown format
+        except (KeyError, TypeError, ValueError):  # no generation is stored, or its format is unknown
             return False
 
     @asynccontextmanager
     async def _opened(self) -> AsyncIterator[Any]:
-        """Give the table to a block that has `CALL_SECONDS`."""
+        """Yield the open table. Opening it and running the block may take CALL_SECONDS together."""
         try:
             with self._clusters.use(ANONYMOUS) as cluster:
                 async with asyncio.timeout(CALL_SECONDS):

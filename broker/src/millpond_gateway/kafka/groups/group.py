@@ -1,17 +1,20 @@
 """A classic group of Kafka clients, and the delegate that represents it in the brokers' group of that name.
 
-Kafka's clients work out their assignment themselves, so one gateway coordinates all of them. For brokers it
-is a single member, the delegate, and its hold on the partitions is what everything rests on:
+Kafka's clients work out their assignment themselves, so one gateway coordinates all of them. For brokers the
+whole group is a single member, the delegate. The invariants rest on the partitions that the delegate holds:
 
-- Members are only given partitions that the delegate holds. If another gateway believes that it
-  coordinates the group, too, or programs with our own SDK are in it, each has a part of the partitions.
-  None is read twice, and all are read.
-- Offsets are committed by the delegate. Brokers refuse what it does not hold any more, so that a gateway
-  that was out of touch overwrites nothing of its successor.
-- What brokers want back is given up once no member says that it still reads it.
+- Members are only given partitions that the delegate holds. Another gateway may believe that it coordinates
+  the group too, or programs with our own SDK may be in the group. Each of them then has a part of the
+  partitions, so that every partition is read, and none is read twice.
+- Offsets are committed by the delegate. Brokers refuse offsets of partitions that it no longer holds, so a
+  gateway that was out of touch cannot overwrite the commits of its successor.
+- A partition that brokers have revoked is released once no member says that it still reads it.
 
-A gateway that has just begun, or got the group from another one, lets the members commit what they have read,
-and join again. For a commit in a transaction they have to be in the stored generation: see `generations`.
+A gateway that has just started, or has got the group from another gateway, lets the *returning* members
+commit what they have read, and then join again. For a commit in a transaction, they have to be in the stored
+generation (see `generations`).
+
+`all_groups` creates the groups. `handlers`, `offsets` and `transactions.handlers` pass them the requests.
 """
 
 from __future__ import annotations
@@ -40,17 +43,27 @@ from millpond_gateway.kafka.groups.members import Code, Join, JoinResult, State,
 OPEN_SECONDS: Final = 10.0
 """How long members wait until the delegate is in the group."""
 HOLD_SECONDS: Final = 1.0
-"""How long members wait until the delegate has all partitions. Others may be in the group."""
+"""How long members wait for the delegate to get all partitions. It may never get all, since the brokers'
+group may have other members.
+"""
 REVOKE_SECONDS: Final = 40.0
-"""How long members have to give up revoked partitions. After a minute brokers drop the delegate."""
+"""How long members have to give up revoked partitions. It is less than the minute after which brokers drop
+the delegate.
+"""
 COMMIT_SECONDS: Final = 5.0
 RETURN_SECONDS: Final = 12.0
-"""How long returning members wait for their former gateway to leave the group: ten seconds if it died."""
+"""How long returning members wait for the delegate of their former gateway to leave the brokers' group. That
+takes ten seconds if the gateway has died.
+"""
 GUEST_SECONDS: Final = 2.0
-"""How long the delegate stays in the group after a commit by a client that is not a member."""
+"""How long the delegate stays in the group after a commit by a *guest*, which is a client that need not be a
+member.
+"""
 LOGGED_PARTITIONS_MAX: Final = 20
 ALL_OR_NOTHING: Final = frozenset({"stream", "faust"})
-"""The assignors of Kafka Streams and Faust, which end if they get part of an assignment. They join again."""
+"""The assignors of Kafka Streams and Faust, whose programs end if they get only part of an assignment. If
+partitions are withheld, their members are made to join again instead.
+"""
 
 
 class Delegate(Protocol):
@@ -134,13 +147,17 @@ class Group:
         """Set, and then replaced, whenever the delegate gains or loses partitions."""
         self._timer: asyncio.TimerHandle | None = None
         self._users = 0
-        """How many requests need the delegate. It stays open for them."""
+        """How many requests in progress need the delegate. The group is not reported as empty while there are
+        any.
+        """
         self._generation = 0
         """The latest generation that has begun."""
         self._topics: frozenset[str] = frozenset()
         """The delegate's subscription."""
         self._unlisted: frozenset[str] = frozenset()
-        """The topics that the leader assigned although no subscription that could be read names them."""
+        """The topics that the group's leader has assigned, although they are in no member's subscription that
+        the gateway could decode.
+        """
         self._read: frozenset[TopicPartition] = frozenset()
         """The partitions that members may be reading."""
         self._withheld: frozenset[TopicPartition] = frozenset()
@@ -160,6 +177,7 @@ class Group:
     async def join(self, request: Join) -> JoinResult:
         """Handle JoinGroup. Returns once all members have joined, or the missing ones have timed out."""
         with self._in_use():
+            # The delegate is not needed for a first join that only gets a member id, with MEMBER_ID_REQUIRED.
             if request.member_id or request.instance_id is not None or not request.knows_ids:
                 self.machine.extend_pending(
                     request.member_id, self._loop.time() + OPEN_SECONDS + HOLD_SECONDS
@@ -184,7 +202,9 @@ class Group:
             return joined
 
     async def _ensure_stored(self, joined: JoinResult) -> bool:
-        """Store the generation that a member has joined, once for all. Returns False if that failed."""
+        """Store the generation that a member has joined. One write serves all members of that generation.
+        Returns False if the member must not hear of the generation, because the write has failed.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(COMMIT_SECONDS), self._storing:
                 if self.is_closed or joined.generation != self.machine.generation:
@@ -225,20 +245,20 @@ class Group:
             self._read = self._read.union(*map(protocol.decode_assignment, request.assignments.values()))
             if withheld:
                 self._log_withheld(withheld)
-                # Some may be of a topic that this gateway has yet to hear of.
+                # Check again later: some may be of a topic that this gateway has not heard of yet.
                 self._loop.call_later(HOLD_SECONDS, self._on_delegate_changed)
             self._on_delegate_changed()  # the delegate may have gained partitions since
         return cast(SyncResult, await self._wait_for_answer(waiter))
 
     def _is_assigning(self, request: Sync) -> bool:
-        """Whether this request brings the partitions that the members wait for."""
+        """Whether this is the leader's SyncGroup with the assignment that the members are waiting for."""
         machine = self.machine
         is_awaited = machine.protocol_type == protocol.CONSUMER and machine.state is State.COMPLETING
         return is_awaited and (request.member_id, request.generation) == (machine.leader, machine.generation)
 
     async def _claim_assigned(self, assignments: Iterable[bytes]) -> None:
-        """Subscribe the delegate to all that the leader has assigned, and wait a moment until it holds that.
-        An assignor may assign any topic, whatever the subscriptions say.
+        """Subscribe the delegate to all topics that the leader has assigned, and wait a moment until it holds
+        the assigned partitions. An assignor may assign any topic, whatever the subscriptions say.
         """
         assigned = frozenset[TopicPartition]().union(*map(protocol.decode_assignment, assignments))
         listed = self._topics - self._unlisted
@@ -259,7 +279,7 @@ class Group:
     ) -> JoinResult | SyncResult:
         self._flush_answers()
         try:
-            return await waiter  # the machine answers in the end, whatever the others do
+            return await waiter  # the machine always answers in the end, even if other members never do
         except asyncio.CancelledError:  # the connection is gone
             self.machine.forget_waiter(waiter, self._loop.time())
             self._flush_answers()
@@ -290,8 +310,9 @@ class Group:
     async def commit_returning(
         self, offsets: Mapping[TopicPartition, GroupOffset]
     ) -> Collection[TopicPartition]:
-        """Commit for a member from another gateway, before it rejoins. Offsets only move forward, since this
-        gateway does not know whether the member was the last to read these partitions.
+        """Commit for a member from another gateway, before it rejoins, and return the refused partitions.
+        Offsets are only moved forward, since this gateway does not know whether the member was the last to
+        read these partitions.
         """
         with self._in_use():
             if (delegate := await self._wait_for_partitions(offsets, RETURN_SECONDS)) is None:
@@ -325,9 +346,11 @@ class Group:
     async def commit_in_transaction(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName
     ) -> Collection[TopicPartition]:
-        """Commit offsets in a transaction, and return the refused partitions. Check the member again
-        afterwards: if it was removed meanwhile, the transaction must not commit, since its successor may not
-        have waited for it.
+        """Commit offsets in a transaction, and return the refused partitions.
+
+        The caller must check the member again afterwards. If the member was removed meanwhile, the
+        transaction must not commit, since the next reader of its partitions may have started without waiting
+        for these offsets.
         """
         assert self.delegate is not None, "it was checked"
         is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
@@ -336,9 +359,12 @@ class Group:
     async def commit_as_guest(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName | None = None
     ) -> Collection[TopicPartition]:
-        """Commit for a client that need not be a member, in the transaction `name` if one is given."""
+        """Commit for a client that need not be a member, in the transaction `name` if one is given. Returns
+        the refused partitions.
+        """
         with self._in_use():
-            # A refusal ends some transactional producers, so they wait until a dead gateway has left.
+            # A refusal ends some transactional producers for good. So in a transaction, wait long enough for
+            # the delegate of a dead gateway to leave the group.
             seconds = GUEST_SECONDS if name is None else RETURN_SECONDS
             if (delegate := await self._wait_for_partitions(offsets, seconds)) is None:
                 return offsets.keys()
@@ -425,12 +451,15 @@ class Group:
             self.machine.delay_joins_until(now)
             self.machine.tick(now)
         self._flush_answers()
-        if delegate.failure is not None:  # end this delegate, so that a new one can try
+        # End this group and its delegate, so that the next join opens a new delegate.
+        if delegate.failure is not None:
             self._guests_until = 0.0
             self._report_if_empty()
 
     def _release_revoked(self, delegate: Delegate, revoked: frozenset[TopicPartition], now: float) -> None:
-        """Release the revoked partitions that no member reads, and start a rebalance for the others."""
+        """Release the revoked partitions that no member reads. For the other revoked partitions, start a
+        rebalance, in which the members give them up.
+        """
         delegate.release(revoked - self._read)
         wanted = revoked & self._read
         if not wanted:
@@ -503,5 +532,5 @@ class Group:
             delegate = self.delegate
             self.delegate = None
             if delegate is not None:
-                with suppress(MillpondError):  # its session ends by itself
+                with suppress(MillpondError):  # the delegate's session then expires by itself
                     await delegate.close()

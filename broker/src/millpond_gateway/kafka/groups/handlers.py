@@ -1,4 +1,7 @@
-"""FindCoordinator, and the classic group protocol's JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
+"""FindCoordinator, and the classic group protocol's JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
+
+They convert between Kafka's messages and the values in `members`, and leave the rest to `group.Group`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ GROUP = 0
 TRANSACTION = 1
 """The key types of FindCoordinator."""
 MANY: Final = 4
-"""The version of FindCoordinator that asks for several at once."""
+"""The first version of FindCoordinator that asks for several keys at once."""
 
 
 async def find_coordinator(call: KafkaCall) -> Any:
@@ -30,7 +33,8 @@ async def find_coordinator(call: KafkaCall) -> Any:
     kind = getattr(request, "key_type", 0)
     keys = request.coordinator_keys if call.version >= MANY else (request.key,)
     code = NONE if kind in (GROUP, TRANSACTION) else ErrorCode.invalid_request
-    if code is NONE and call.gateway.peers.is_discovering:  # a moment later it may be another one
+    # The owners may still change, so the client has to ask again.
+    if code is NONE and call.gateway.peers.is_discovering:
         code = ErrorCode.coordinator_not_available
     elif kind == TRANSACTION:
         try:
@@ -52,7 +56,9 @@ async def find_coordinator(call: KafkaCall) -> Any:
 
 
 def _coordinator_of(call: KafkaCall, kind: int, key: str) -> Peer:
-    """Return the coordinator for a key. Any gateway can serve a transaction, so this only spreads them."""
+    """Return the coordinator for a group or a transactional id. Any gateway can serve a transaction, so for
+    those the choice only spreads the load.
+    """
     if kind == TRANSACTION:
         return required_gateway(call) or call.gateway.peers.owner_of("transaction", key)
     return call.gateway.peers.owner_of("group", key)
@@ -184,5 +190,5 @@ async def leave_group(call: KafkaCall) -> Any:
 
 
 def _leave(groups: AllGroups, name: str, member_id: str, instance_id: str | None) -> Code:
-    group = groups.find(name)  # looked for each time: it ends with its last member
+    group = groups.find(name)  # looked up for each member, since a group ends with its last one
     return Code.UNKNOWN_MEMBER_ID if group is None else group.leave(member_id, instance_id)

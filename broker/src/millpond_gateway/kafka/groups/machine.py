@@ -1,11 +1,14 @@
-"""Kafka's classic group protocol as a state machine: a request and the time in, answers out.
+"""Kafka's classic group protocol as a state machine: a request and the time go in, and answers come out.
 
-Members join, the first of them is told about all members, and it supplies the assignment that each one gets
-when it asks. The machine knows nothing about topics: what members and their leader tell each other is opaque
-bytes. It does no I/O and has no clock; times are seconds of a monotonic clock. After each call,
+Members join, and one of them, the *leader*, is told about all members. The leader supplies the assignment,
+and each member gets its part when it asks with SyncGroup. The machine knows nothing about topics: what
+members and their leader tell each other is opaque bytes.
+
+The machine does no I/O and has no clock. Times are seconds of a monotonic clock. A request that may have to
+wait comes with a *waiter*, which is any object that identifies the request in its answer. After each call,
 `take_answers` returns the answers to send, and `next_tick_at` is the latest time at which to call `tick`.
 
-The owner of this machine forgets a group that has no members; offsets are not kept here.
+`group.Group` owns the machine, and is discarded when the group has no members. Offsets are not kept here.
 """
 
 from __future__ import annotations
@@ -44,12 +47,13 @@ RETURN_SECONDS: Final = 4.0
 """How long a group waits for its members from another gateway. Clients send a heartbeat every three seconds.
 """
 GENERATION_MAX: Final = 1 << 30
-"""The highest generation that a group adopts from returning members."""
+"""The highest generation number that a group takes over from returning members."""
 GATHER_SECONDS: Final = 0.3
-"""How long a new group waits after each new member, so that those that start together are assigned together.
+"""How long a new group waits after each new member, so that members that start together are assigned in one
+rebalance.
 """
 GATHER_SECONDS_MAX: Final = 3.0
-"""The limit of that wait, counted from the first member."""
+"""The limit for that wait in total, counted from the first member."""
 
 SameSubscription = Callable[[bytes, bytes], bool]
 
@@ -76,18 +80,26 @@ class GroupMachine:
         self._static: dict[str, str] = {}
         """Member ids by instance id."""
         self._promised: dict[str, float] = {}
-        """The ids of pending members, which are expected to join with them, each with its deadline."""
+        """The ids of *pending* members, each with the deadline for its join. A pending member has been given
+        an id with MEMBER_ID_REQUIRED, or is expected from another gateway.
+        """
         self._supporting: Counter[str] = Counter()
         """How many members support each protocol."""
         self._size = 0
         """The size of all members' metadata."""
         self._answers: list[Answer] = []
         self._began_at = 0.0
-        """When the members were last asked to join again."""
+        """When the present phase began: the wait for members to join again, or the wait for them to ask for
+        their assignment.
+        """
         self._gathers_until = 0.0
+        """Until when a new group waits for further members before it answers the joins."""
         self._held_until = 0.0
+        """No join is answered before this time. `delay_joins_until` sets it."""
         self._returns_until = 0.0
+        """Until when the group waits for members from another gateway. 0 if none has been expected."""
         self._waits_until = math.inf
+        """The owner's limit for how long a rebalance waits. `set_rebalance_deadline` sets it."""
         self.has_begun = False
         """Whether the group has completed a generation at this gateway."""
 
@@ -110,10 +122,11 @@ class GroupMachine:
     def expect_member(self, member_id: str, generation: int, now: float) -> bool:
         """Expect a member from another gateway. Returns whether it may rejoin.
 
-        It may if nothing has been assigned here yet. Then all members rejoin with the partitions that they
-        own, and none loses any.
+        It may rejoin if the group has had no generation at this gateway yet. All members then rejoin with the
+        partitions that they own, so that no member loses a partition.
         """
-        if member_id in self._promised:  # it may wait until brokers have given up on the other gateway
+        # The member may have to wait until brokers have given up on the other gateway.
+        if member_id in self._promised:
             self.extend_pending(member_id, now + SESSION_SECONDS_MIN)
             return True
         if self.has_begun or len(self.members) + len(self._promised) >= MEMBERS_MAX:
@@ -126,7 +139,9 @@ class GroupMachine:
         return True
 
     def is_returning(self, member_id: str, generation: int) -> bool:
-        """Whether this member is expected or has rejoined, and no later generation than its own is known."""
+        """Whether this member is expected from another gateway or has rejoined, and no later generation than
+        its own is known. That holds only until the group's first generation at this gateway.
+        """
         is_here = member_id in self._promised or member_id in self.members
         return is_here and self.is_taking_over and generation >= self.generation
 
@@ -174,6 +189,7 @@ class GroupMachine:
         own = () if known is None else known.protocols
         if others and request.protocol_type != self.protocol_type:
             return Code.INCONSISTENT_GROUP_PROTOCOL
+        # The member has to offer a protocol that all other members support.
         if others and not any(
             self._supporting[each.name] - any(each.name == mine.name for mine in own) == others
             for each in request.protocols
@@ -222,7 +238,8 @@ class GroupMachine:
         if is_same and (
             self.state is State.COMPLETING or (self.state is State.STABLE and member.id != self.leader)
         ):
-            # The answer was lost, or a follower rejoins unchanged: no rebalance is needed.
+            # The answer was lost, or a member other than the leader rejoins unchanged. No rebalance is
+            # needed.
             member.expires_at = now + member.session_s
             self._answers.append(Answer(waiter, self._join_answer(member)))
             return
@@ -250,7 +267,9 @@ class GroupMachine:
             joined = self._join_answer(member)
             if was_leader and request.can_skip:
                 joined = joined._replace(skips_assignment=True)
-            elif was_leader:  # name another leader, so that the member does not assign
+            elif was_leader:
+                # An older client cannot be told to skip the assignment. It is told of another leader instead,
+                # so that it does not assign.
                 joined = joined._replace(leader=before, members=())
             self._answers.append(Answer(waiter, joined))
             return
@@ -274,7 +293,7 @@ class GroupMachine:
 
     def _record_join(self, member: Member, waiter: object, request: Join, now: float) -> None:
         """Record a member's join, and start a rebalance unless one is in progress."""
-        self._answer_waiters(member, Code.REBALANCE_IN_PROGRESS)  # it has asked again
+        self._answer_waiters(member, Code.REBALANCE_IN_PROGRESS)  # this join replaces any earlier request
         self._update_member(member, request)
         member.joining = waiter
         member.expires_at = now + member.session_s
@@ -326,7 +345,9 @@ class GroupMachine:
             self._become_empty()
             return
         if all(member.joining is None for member in self.members.values()):
-            self._began_at = now  # only static members are left, and none is there: they keep what they have
+            # Only static members are left, and all are away. They keep their assignments, and the wait begins
+            # again.
+            self._began_at = now
             return
         if self.members[self.leader].joining is None:
             self.leader = next(member.id for member in self.members.values() if member.joining is not None)
@@ -381,7 +402,7 @@ class GroupMachine:
             self._answers.append(Answer(waiter, SyncResult(code)))
             return
         member = self.members[request.member_id]
-        if member.syncing is not None:  # it has asked again
+        if member.syncing is not None:  # this request replaces an earlier one
             self._answers.append(Answer(member.syncing, SyncResult(Code.REBALANCE_IN_PROGRESS)))
         member.syncing, member.has_synced, member.expires_at = waiter, True, now + member.session_s
         if self.state is State.COMPLETING and member.id == self.leader:
@@ -401,7 +422,7 @@ class GroupMachine:
     # --- heartbeats and leaving ---------------------------------------------------------------------------
 
     def heartbeat(self, member_id: str, instance_id: str | None, generation: int, now: float) -> Code:
-        """Renew a member's session, and return whether it has to join again."""
+        """Renew a member's session. Returns REBALANCE_IN_PROGRESS if the member has to join again."""
         if member_id in self._promised:
             return Code.REBALANCE_IN_PROGRESS
         code = self._check_member(member_id, instance_id)

@@ -1,4 +1,8 @@
-"""The requests and answers of Kafka's classic group protocol, and the state of a member."""
+"""The requests and answers of Kafka's classic group protocol, and the state of a member.
+
+`machine` works with these values, and `handlers` converts Kafka's messages to and from them. `Code` and
+`State` also serve the groups of KIP-848.
+"""
 
 from __future__ import annotations
 

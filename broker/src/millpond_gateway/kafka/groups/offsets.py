@@ -1,4 +1,9 @@
-"""OffsetCommit and OffsetFetch. The offsets are the same ones that `millpond group` shows."""
+"""OffsetCommit and OffsetFetch. The offsets are the same ones that `millpond group` shows.
+
+A commit takes one of several ways, depending on who sends it: a client that is not a member, a member of a
+served group, a member that returns from another gateway, or a member of a classic group. `admin` and
+`transactions.handlers` share the helpers here.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +40,14 @@ FETCH_SECONDS: Final = 5.0
 STABLE_SECONDS: Final = 2.0
 """How long to wait for a transaction that commits the offsets which are asked for."""
 MANY: Final = 8
-"""The version of OffsetFetch that asks for several groups at once."""
+"""The first version of OffsetFetch that asks for several groups at once."""
 BEGINNING: Final = -2
-"""In place of an offset: where the log begins. KafkaJS commits this to have a group read all again."""
+"""A special offset in a commit, which stands for the start of the log. KafkaJS commits it to make a group
+read everything again.
+"""
 NONE_AT_ALL: Final = -1
-"""In place of an offset: none, so that each client begins where it is configured to. KafkaJS commits this to
-have a group read what comes next.
+"""A special offset in a commit, which stands for no offset, so that each client begins where its settings
+say. KafkaJS commits it to make a group read only new records.
 """
 NO_OFFSET: Final = GroupOffset(NONE_AT_ALL)
 """The answer for partitions in which a group has committed nothing."""
@@ -53,8 +60,8 @@ Codes = Mapping[TopicPartition, ErrorCode]
 
 
 class Commits(NamedTuple):
-    """The offsets of a commit request, sorted into valid ones and special ones, with an error code for
-    each.
+    """The offsets of a commit request, sorted into valid ones and special ones, with an error code for each
+    partition.
     """
 
     offsets: dict[TopicPartition, GroupOffset]
@@ -62,7 +69,8 @@ class Commits(NamedTuple):
     codes: dict[TopicPartition, ErrorCode]
     """The error code of each partition; NONE for the valid ones."""
     from_beginning: list[TopicPartition]
-    """The partitions whose offset is `BEGINNING`. A caller that can resolve that may add them to `offsets`.
+    """The partitions whose offset is `BEGINNING`. A caller that looks up the start of their logs may add them
+    to `offsets`.
     """
     forgotten: list[TopicPartition]
     """The partitions whose offset is `NONE_AT_ALL`."""
@@ -180,9 +188,11 @@ async def _commit_offsets(call: KafkaCall, client: millpond.Client, commits: Com
             fenced = await member.commit(commits.offsets)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.unknown_member_id)
         if generation >= 0 and groups.is_taking_over and is_kip848_member_id(request.member_id):
-            return commits.codes_with(ErrorCode.coordinator_load_in_progress)  # until its next heartbeat
+            # The member comes from another gateway, and can commit after its next heartbeat.
+            return commits.codes_with(ErrorCode.coordinator_load_in_progress)
         who = request.group_id, request.member_id, generation
-        # Older gateways store no generations, so a member's word is enough unless others would lose by it.
+        # Older gateways store no generations. So a member that claims to return is believed, unless the group
+        # has served members here, which a false claim could harm.
         may_return = request.group_id not in groups.served.active or await groups.is_in_stored_generation(
             *who
         )
@@ -216,7 +226,9 @@ async def _commit_as_non_member(
         await set_offsets(client, name, commits.offsets, timeout=COMMIT_SECONDS)
     except GroupNotEmpty:
         return commits.codes_with(ErrorCode.unknown_member_id)
-    except Forbidden:  # that needs the right to administer the group; a reader commits as a member
+    except Forbidden:
+        # Setting offsets needs the right to administer the group. A client that may only read commits through
+        # a delegate instead.
         if (group := groups_of(call).get_or_create(name)) is None:
             raise
         fenced = await group.commit_as_guest(commits.offsets)
@@ -307,7 +319,8 @@ async def _fetch_group_offsets(call: KafkaCall, name: str, topics: Iterable[Any]
     except MillpondError as error:
         if is_stable and keys and isinstance(error, OperationTimeout):
             return _FetchedOffsets(NONE, dict.fromkeys(keys))
-        code = code_of(error)  # clients know few of them here
+        # Clients know only a few codes in this answer, so all retriable errors become one that they retry.
+        code = code_of(error)
         return _FetchedOffsets(ErrorCode.coordinator_load_in_progress if error.retriable else code, nothing)
     if topics is None:
         return _FetchedOffsets(
@@ -319,8 +332,10 @@ async def _fetch_group_offsets(call: KafkaCall, name: str, topics: Iterable[Any]
 async def _fetch_stable_offsets(
     client: millpond.Client, name: str, keys: Iterable[TopicPartition]
 ) -> dict[TopicPartition, GroupOffset]:
-    """Fetch offsets as a member of the group, which waits while a transaction is committing them. A viewer
-    cannot be one, and gets none. It commits nothing either, so the stored ones will do.
+    """Fetch offsets through a temporary delegate, whose answer waits while a transaction is committing them.
+
+    A client that may only view cannot have a delegate, so the result is empty. Such a client commits nothing
+    either, so the stored offsets are good enough for it.
     """
     try:
         async with group_delegate(client, name, on_change=lambda: None) as delegate:

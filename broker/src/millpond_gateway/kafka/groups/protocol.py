@@ -1,11 +1,12 @@
 """The parts of Kafka's consumer protocol that a gateway needs: subscriptions and assignments.
 
-Kafka's clients pass these through the coordinator as bytes, in which all of them agree on the beginning:
-`ConsumerProtocolSubscription` and `ConsumerProtocolAssignment`. Groups of other programs, such as the
-workers of Kafka Connect, say other things.
+Kafka's clients pass these through the coordinator as opaque bytes. All consumers begin those bytes with the
+structures `ConsumerProtocolSubscription` and `ConsumerProtocolAssignment`. Groups of other programs, such as
+the workers of Kafka Connect, use other formats.
 
-Kafka's brokers pass these bytes on unchecked, so clients are careless with the version in them: kafka-go,
-KafkaJS 1 and Faust name a later one than their fields have. Only the fields that are there count here.
+Kafka's brokers pass these bytes on unchecked, so clients are careless with the version number in them:
+kafka-go, KafkaJS 1 and Faust name a later version than their fields have. So the decoders here go by the
+fields that are present. `group` and `admin` call them.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class _Reader:
         return None if size < 0 else self._take(size)
 
     def array(self, read: Callable[[], T]) -> list[T]:
-        return [read() for _ in range(self.int32())]  # a false count fails at the end of the data
+        return [read() for _ in range(self.int32())]  # a count that is too high fails at the end of the data
 
     def partitions(self) -> list[TopicPartition]:
         topics = self.array(lambda: (self.topic(), self.array(self.int32)))
@@ -93,7 +94,9 @@ def decode_subscription(metadata: bytes) -> Subscription:
 
 
 def is_same_subscription(one: bytes, other: bytes) -> bool:
-    """Whether two encoded subscriptions ask for the same topics. Unreadable ones must be equal."""
+    """Whether two encoded subscriptions ask for the same topics. Subscriptions that cannot be decoded count
+    as the same only if their bytes are equal.
+    """
     topics = decode_subscription(one).topics
     return one == other or (bool(topics) and topics == decode_subscription(other).topics)
 

@@ -1,10 +1,13 @@
-"""Groups of clients that let the cluster assign: `group.protocol=consumer`, Kafka's KIP-848.
+"""*Served* groups, whose clients let the cluster assign: `group.protocol=consumer`, Kafka's KIP-848.
 
-Each member has a delegate of its own, which is an ordinary member of the group that brokers know. They assign
-partitions to it, and take them back; heartbeats carry that to the client, and back what the client reads. So
-a partition belongs to the next member only when the one before has said that it does not read it any more.
+Each member has a delegate of its own, which is an ordinary member of the brokers' group. The brokers assign
+partitions to the delegate, and revoke them. The answers to heartbeats pass that on to the client, and its
+heartbeats report which partitions it reads. The delegate releases a partition only when its client has
+reported that it no longer reads it, so two members never read a partition at the same time.
 
-The epoch of a member is that of its delegate. What a client says with an older one is out of date.
+A member's epoch is that of its delegate. What a client sends with an older epoch is out of date.
+
+`served_groups` owns the groups, and `served_handlers` passes them the heartbeats.
 """
 
 from __future__ import annotations
@@ -25,19 +28,21 @@ from millpond_gateway.kafka.groups.patterns import is_valid_pattern
 SESSION_SECONDS: Final = 45.0
 """A member that is silent for this long is considered gone, as in Kafka."""
 LOST_SECONDS: Final = 6.0
-"""The same limit once a member's connection is lost. Live clients reconnect sooner."""
+"""Replaces SESSION_SECONDS once a member's connection is lost. A live client reconnects sooner than this."""
 BEAT_SECONDS: Final = 3.0
 """The interval of members' heartbeats."""
 MOVING_BEAT_SECONDS: Final = 0.5
 """The interval of heartbeats while partitions are moving."""
 MOVING_SECONDS: Final = 5.0
-"""How long after a change more changes may follow."""
+"""How long after a change the group counts as moving, since further changes may follow."""
 FIRST_SECONDS: Final = 0.3
-"""How long a new member waits for its first partitions. It may get none."""
+"""How long the answer to a new member's join waits for its first partitions. The member may get none."""
 START_SECONDS: Final = 5.0
 """How long a member from another gateway waits for its delegate to learn its partitions."""
 PAUSE_SECONDS: Final = 2.0
-"""A longer gap between two checks means that this gateway was paused, and could hear nobody."""
+"""A longer gap between two checks means that this gateway was paused. It could hear no heartbeats, so the gap
+does not count against the members' deadlines.
+"""
 MEMBERS_MAX: Final = 1000
 """The limit of members in one group, as on brokers."""
 LEAVES_FOR_A_WHILE: Final = -2
@@ -47,11 +52,15 @@ ASSIGNORS: Final[Mapping[str | None, str]] = {None: "balanced", "uniform": "bala
 
 
 _ID: Final = re.compile(r"[\w+/-]{22}(==)?|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
-"""Sixteen bytes. librdkafka writes them in plain base64, Java in that for URLs, and franz-go pads that."""
+"""Matches 16 bytes as a UUID or in base64. librdkafka uses plain base64, Java the variant for URLs, and
+franz-go that variant with padding.
+"""
 
 
 def is_kip848_member_id(member_id: str) -> bool:
-    """Whether this is the id of a KIP-848 member. Those choose their own, and gateways assign longer ones."""
+    """Whether this is the id of a KIP-848 member. Those members choose their own ids. The ids that gateways
+    assign to classic members are longer.
+    """
     return _ID.fullmatch(member_id) is not None
 
 
@@ -112,7 +121,7 @@ class DelegateOptions(NamedTuple):
     assignor: str
     on_change: Callable[[], None]
     is_returning: bool
-    """Whether the delegate resumes the membership of an earlier one with this id."""
+    """Whether the delegate resumes the membership of an earlier delegate with this id."""
 
 
 class Delegates(Protocol):
@@ -275,7 +284,7 @@ class ServedGroup:
         static = None if said.instance_id is None else self._static.get(said.instance_id)
         member = known or static or ServedMember(said)
         self.members.pop(member.id, None)
-        member.id, member.is_away = said.member_id, False  # a static one has another id after a restart
+        member.id, member.is_away = said.member_id, False  # a static member has a new id after a restart
         self._add_member(member)
         self._apply_heartbeat(member, said)
         code = await self._ensure_delegate(member, is_returning=False)
@@ -289,7 +298,8 @@ class ServedGroup:
 
     async def _resume_member(self, said: Heartbeat) -> HeartbeatReply:
         """Resume a member from another gateway, if brokers still know it."""
-        if not said.is_full:  # the client then looks up its coordinator, and sends a full heartbeat
+        # The answer makes the client look up its coordinator again, and then send a full heartbeat.
+        if not said.is_full:
             code = Code.UNKNOWN_MEMBER_ID
             return HeartbeatReply(
                 Code.COORDINATOR_NOT_AVAILABLE if self._delegates.is_taking_over else code, said.member_id
@@ -303,7 +313,8 @@ class ServedGroup:
         if code is Code.NONE and not await member.wait_until(
             lambda delegate: not delegate.is_starting, START_SECONDS
         ):
-            code = Code.COORDINATOR_LOAD_IN_PROGRESS  # it must not give up what it has
+            # An empty assignment would make the member give up its partitions, so it has to ask again.
+            code = Code.COORDINATOR_LOAD_IN_PROGRESS
         return (
             HeartbeatReply(code, said.member_id)
             if code is not Code.NONE
@@ -378,11 +389,12 @@ class ServedGroup:
                 member.delegate.subscribe(topics)
 
     def _heartbeat_reply(self, member: ServedMember, *, is_full: bool) -> HeartbeatReply:
-        if member.delegate is None:  # brokers have just dropped it
+        if member.delegate is None:  # brokers have just dropped the member's delegate
             return HeartbeatReply(Code.UNKNOWN_MEMBER_ID, member.id)
         member.is_returning = False
         held = member.delegate.held
-        # With a new epoch, the same names may refer to recreated topics. Clients go by topic ids.
+        # A new epoch needs the assignment again: the same names may refer to recreated topics, and clients
+        # identify topics by id.
         is_news = held != member.told or member.delegate.epoch > member.epoch
         partitions = held if is_full or is_news else None
         member.told = held
@@ -463,7 +475,8 @@ class ServedGroup:
         member.moved.set()
         self._moving_until = self._loop.time() + MOVING_SECONDS
         if delegate is not None:
-            # A static member that has started again, for one, is known to brokers by its first id.
+            # A member can resume its membership only if brokers know it by its present id. They know a
+            # restarted static member, for instance, by its first id.
             self._delegates.end(member.id, delegate, returns=returns and delegate.member_id == member.id)
 
     def hand_over(self) -> None:

@@ -1,4 +1,7 @@
-"""The KIP-848 groups of one gateway, and the delegates of their members. `served` has the protocol."""
+"""The KIP-848 groups of one gateway, and the delegates of their members. `served` has the protocol.
+
+Each `all_groups.AllGroups` has one `ServedGroups`.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +38,7 @@ class ServedGroups:
         """The tasks in which delegates are leaving, by group and member."""
         self._client: millpond.Client | None = None
         self._matched_in: Mapping[str, TopicView] = {}
+        """The cluster's topics for which `_matches` was computed."""
         self._matches: dict[str, frozenset[str]] = {}
         """The topics in `_matched_in` that each pattern matches."""
 
@@ -67,7 +71,9 @@ class ServedGroups:
             await asyncio.wait(leaving)
 
     def expire_and_hand_over(self, refusal: Callable[[str], Code]) -> None:
-        """Drop members that have timed out, and hand over the groups that have moved to other gateways."""
+        """Drop members that have timed out, and hand over the groups that have moved to other gateways.
+        `refusal` returns NONE for the name of a group that this gateway still coordinates.
+        """
         for name, group in list(self._groups.items()):
             if refusal(name) is Code.NONE:
                 group.expire_members()
@@ -118,7 +124,9 @@ class ServedGroups:
             raise BrokerNotReady(reason=f"group {name!r} cannot be joined now") from error
 
     def end_delegate(self, name: str, member_id: str, delegate: MemberDelegate, *, returns: bool) -> None:
-        """Close a member's delegate in the background. With `returns`, its partitions are kept for it."""
+        """Close a member's delegate in the background. With `returns`, the brokers keep its partitions until
+        the member returns through another gateway.
+        """
         key = name, member_id
         before = self._leaving.get(key)
 

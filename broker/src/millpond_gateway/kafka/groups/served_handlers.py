@@ -1,4 +1,7 @@
-"""ConsumerGroupHeartbeat and ConsumerGroupDescribe: the requests of KIP-848, in which the cluster assigns."""
+"""ConsumerGroupHeartbeat and ConsumerGroupDescribe: the requests of KIP-848, in which the cluster assigns.
+
+They convert between Kafka's messages and the values of `served`, which has the protocol.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,8 @@ CONSUMER_MEMBER: Final = 1
 
 
 class _ConnectionMembers:
-    """The members whose heartbeats arrive on one connection, usually one. Their sessions are shortened when
-    it ends.
+    """The members whose heartbeats arrive on one connection, which is usually one member. When the connection
+    ends, their sessions are shortened.
     """
 
     def __init__(self, caller: Caller) -> None:
@@ -100,7 +103,7 @@ def _parse_heartbeat(call: KafkaCall, names: Mapping[UUID, str]) -> Heartbeat:
     rebalance_s = request.rebalance_timeout.total_seconds()
     member_id = request.member_id
     if not member_id and not request.member_epoch and call.version == 0:
-        member_id = str(uuid4())  # clients of the first version do not draw their own
+        member_id = str(uuid4())  # clients of version 0 do not choose their own id
     return Heartbeat(
         member_id,
         request.member_epoch,

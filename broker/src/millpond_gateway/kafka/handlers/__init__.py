@@ -1,1 +1,4 @@
-"""Handlers of the requests about topics, records and logins. Groups and transactions have their own."""
+"""Handlers of the requests about topics, records and logins, which `kafka.apis` lists.
+
+The handlers for groups and transactions are in `kafka.groups` and `kafka.transactions`.
+"""

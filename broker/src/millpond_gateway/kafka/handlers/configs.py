@@ -1,4 +1,7 @@
-"""DescribeConfigs, AlterConfigs and IncrementalAlterConfigs: the settings of topics."""
+"""DescribeConfigs, AlterConfigs and IncrementalAlterConfigs: the settings of topics.
+
+`topic_settings` translates the names and values of those settings.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +37,7 @@ BROKER: Final = 4
 """Kafka's resource types."""
 BROKER_SET: Final = 4
 """The config source for the settings of a broker."""
+# The operations of IncrementalAlterConfigs.
 SET, DELETE, APPEND, SUBTRACT = range(4)
 TIMEOUT_SECONDS: Final = 30.0
 

@@ -1,11 +1,12 @@
 """Fetch: returns the records of the partitions that a client asks for.
 
-What a client asks for next is mostly what follows, so the gateway reads ahead for it.
+A client's next request mostly asks for the records that follow, so the gateway reads ahead for each client.
 
 A client that names an outdated leader epoch gets no records, as with Kafka. It then asks where its own epoch
-ends, and so learns whether the new leader has lost what it had read (rule 3).
+ends, and so learns whether the new leader has lost records that it has already read (rule 3).
 
-A client that names its rack is sent on to the gateway in that rack, which reads from the replica beside it.
+A client that names its rack is redirected to a gateway in that rack, which reads from the replica in the same
+rack.
 """
 
 from __future__ import annotations
@@ -54,16 +55,21 @@ WAIT_SECONDS_MAX: Final = 30.0
 ANSWER_BYTES_MAX: Final = 16 << 20
 """The largest answer, whatever a client asks for. A single batch may exceed it."""
 UNPACKED_BYTES_MAX: Final = 32 << 20
-"""An answer gets no further batch once this much was unpacked for it, which bounds its time."""
+"""An answer gets no further batch once this many bytes were unpacked for it. That bounds the time that it
+takes.
+"""
 GROWTH_BYTES_MAX: Final = 4 << 20
-"""The same for the bytes that its batches have gained in Kafka's format, which bounds its memory."""
+"""An answer gets no further batch once its batches have grown by this many bytes in Kafka's format. That
+bounds its memory.
+"""
 ASK_SECONDS: Final = 1.0
 """How long a leader may take to tell where a log ends."""
 UNCOMMITTED: Final = 0
+"""Kafka's isolation level `read_uncommitted`."""
 IDS_VERSION: Final = 13
 """From this version on topics have ids in place of names."""
 ZSTD_VERSION: Final = 10
-"""Clients that send older versions may not know zstd."""
+"""The first version of Fetch whose clients know zstd. Older clients get LZ4 instead."""
 NO_EPOCH: Final = -1
 NO_REPLICA: Final = -1
 
@@ -77,7 +83,9 @@ class ClientReaders:
         caller.on_leaving(self._close_readers)
 
     def reader(self, client: millpond.Client, *, is_uncommitted: bool, rack: str) -> BatchReader:
-        """Return the reader for an isolation level, and create it on first use. A client keeps its rack."""
+        """Return the reader for an isolation level, and create it on first use. The reader keeps the `rack`
+        of that first use, since a client does not change its rack.
+        """
         if is_uncommitted not in self._readers:
             self._readers[is_uncommitted] = batch_reader(
                 client, buffer_bytes=BUFFER_BYTES, is_uncommitted=is_uncommitted, is_as_stored=True, rack=rack
@@ -90,7 +98,9 @@ class ClientReaders:
 
 
 class _Conversion:
-    """Converts the batches of one answer. What does not fit is read again for the client's next request."""
+    """Converts the batches of one answer to Kafka's format. Batches that do not fit are read again for the
+    client's next request.
+    """
 
     def __init__(self, large: LargeWork) -> None:
         self._large = large
@@ -104,7 +114,9 @@ class _Conversion:
         return self._unpacked_bytes >= UNPACKED_BYTES_MAX or self._growth_bytes >= GROWTH_BYTES_MAX
 
     async def add(self, read: Read, converted: FetchedRecords) -> MillpondError | None:
-        """Convert a partition's batches up to the first unreadable one, and return its error."""
+        """Convert a partition's batches, as long as the answer has room. At a batch that cannot be read, stop
+        and return its error.
+        """
         for batch in read.batches:
             if self.is_full:
                 break
@@ -145,7 +157,8 @@ async def fetch(call: KafkaCall) -> Any:
     nearer = _nearer_gateways(call, view_of(client), keys)
     found = {keys[place]: Read([], -1, -1) for place in nearer}
     await _add_unknown_ends(client, found)
-    # An offset outside the log is refused here. From another gateway, librdkafka would only come back.
+    # An offset outside the log is not redirected, but refused here. If the other gateway refused it,
+    # librdkafka would only come back to this one.
     nearer = {
         place: gateway_id
         for place, gateway_id in nearer.items()
@@ -172,7 +185,8 @@ async def fetch(call: KafkaCall) -> Any:
     conversion = _Conversion(call.gateway.large)
     for place in list(partitions):
         read = found[keys[place]] if place in keys else None
-        if read is not None and conversion.is_full:  # so the session serves this partition first next time
+        # Without batches the partition keeps its place in the session, and so is served first next time.
+        if read is not None and conversion.is_full:
             read = read._replace(batches=[])
         if session is None or place in nearer or _has_changed(session, place, read):
             offset = partitions[place].fetch_offset
@@ -198,9 +212,10 @@ def _rack_of_client(call: KafkaCall) -> str:
 
 
 def _rack_to_read_from(call: KafkaCall) -> str:
-    """Return the rack whose replicas serve this client, or an empty text for the leaders.
+    """Return the rack whose replicas serve this client, or an empty text to read from the leaders.
 
-    Records pass through this gateway, so its own rack counts if it is known, wherever the client is.
+    Records pass through this gateway. So for a client that names any rack, the gateway's own rack is used if
+    it is known.
     """
     if not _rack_of_client(call):
         return ""
@@ -235,7 +250,8 @@ def _fence(
     client: millpond.Client, key: TopicPartition, epoch: int, batches: list[Batch]
 ) -> FencedEpoch | None:
     """Return the refusal for a client that names an outdated leader epoch, or None."""
-    current = batches[-1].header.leader_epoch if batches else NO_EPOCH  # they may be ahead of the metadata
+    # The batches may have a newer leader epoch than the metadata.
+    current = batches[-1].header.leader_epoch if batches else NO_EPOCH
     topic = view_of(client).topics.get(key.topic)
     if topic is not None and 0 <= key.partition < len(topic.partitions):
         current = max(current, topic.partitions[key.partition].leader_epoch)
@@ -243,7 +259,9 @@ def _fence(
 
 
 async def _add_unknown_ends(client: millpond.Client, found: dict[TopicPartition, Read]) -> None:
-    """Ask for the ends of logs that the reader has not heard of, as when others have filled its buffer."""
+    """Ask the leaders for the ends of those logs for which the reader has reported none. That happens, for
+    instance, when other partitions have filled the reader's buffer.
+    """
     topics = view_of(client).topics
     questions = [
         Question(topics[key.topic], key.partition, None, is_uncommitted=True)
@@ -259,6 +277,7 @@ async def _add_unknown_ends(client: millpond.Client, found: dict[TopicPartition,
 
 
 def _has_changed(session: KafkaFetchSession, place: PartitionKey, read: Read | None) -> bool:
+    """Whether the response in a fetch session has to include this partition."""
     if read is None:
         return True
     has_more = bool(read.batches) or read.error is not None
@@ -266,7 +285,9 @@ def _has_changed(session: KafkaFetchSession, place: PartitionKey, read: Read | N
 
 
 def _ends_of(read: Read) -> tuple[int, int]:
-    """Return the last stable offset and the high watermark. Older brokers tell only the reader's own end."""
+    """Return the last stable offset and the high watermark. Older brokers report only one end, that of the
+    reader's isolation level, which then stands for both.
+    """
     return read.ends or (read.high_watermark, read.high_watermark)
 
 
@@ -284,7 +305,9 @@ async def _partition_response(
         records = converted.finish()
         if failed is not None and not records:
             code = code_of(failed)
-        elif code is NONE and end < 0:  # its leader has not answered, and clients would take -1 for the end
+        elif code is NONE and end < 0:
+            # The partition's leader has not answered. Without an error, clients would take -1 for the end of
+            # the log.
             code = ErrorCode.not_leader_or_follower
     if code is not NONE:
         stable_end = end = start = -1

@@ -1,7 +1,8 @@
-"""Fetch sessions (KIP-227): a client names its partitions once, and from then on only what changes. It is
-told only of partitions that have something new. This does no I/O.
+"""Fetch sessions (KIP-227): a client names its partitions once, and from then on only those that change. Its
+answers include only the partitions that have something new. This module does no I/O.
 
-A session lives as long as its connection. Who comes back with another one is told so, and begins a new one.
+A session lives as long as its connection. A client that comes back on another connection is told that its
+session is not found, and begins a new one. `fetch` is the only caller.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class KafkaFetchSession:
         are records, or an error.
         """
         if has_more:
-            # At the end, so that each partition has its turn when they do not fit into one answer.
+            # Move the partition to the end, so that each partition has its turn when not all fit into one
+            # answer.
             self.partitions[place] = self.partitions.pop(place)
         was = self._told.get(place)
         self._told[place] = start, end

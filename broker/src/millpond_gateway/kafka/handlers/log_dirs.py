@@ -1,7 +1,7 @@
 """DescribeLogDirs: the sizes of partitions, which consoles and monitors show.
 
-A gateway has one directory with the partitions that it serves, so the sum over all gateways counts each
-partition once. The size is that of the leader's log.
+Each gateway reports one directory, with the partitions that it serves, so the sum over all gateways counts
+each partition once. The size is that of the leader's log.
 """
 
 from __future__ import annotations

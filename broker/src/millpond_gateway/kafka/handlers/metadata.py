@@ -1,4 +1,8 @@
-"""Metadata and DescribeCluster: gateways are the brokers, and each partition belongs to one of them."""
+"""Metadata and DescribeCluster: gateways appear as the brokers, and each partition belongs to one gateway.
+
+Metadata also creates missing topics, if the client and the gateway's options allow that. Other handlers share
+the helpers here for the ids of topics and the addresses of gateways.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +164,7 @@ async def _describe_requested(
 
 
 async def find_named_topic(client: millpond.Client, name: str, timeout_s: float) -> TopicView:
-    """Return a topic. Raises UnknownTopic, or InvalidTopicName for a name that none could have."""
+    """Return a topic. Raises UnknownTopic, or InvalidTopicName if no topic could have this name."""
     try:
         return await find_topic(client, name, timeout_s)
     except UnknownTopic:
@@ -192,8 +196,9 @@ async def _find_or_create_topic(
 def replica_gateways(call: KafkaCall, view: ClusterView, topic: str, partition: PartitionView) -> list[Peer]:
     """Return the gateways that a client sees as a partition's replicas. The first is its leader.
 
-    Clients know only gateways. The number counts: Quix Streams gives a changelog as many replicas as it sees
-    in the input topic. So do the racks: Java's client reads only from gateways in this list.
+    Clients know only gateways, so these stand in for the brokers. Their number matters, because Quix Streams
+    gives a changelog as many replicas as it sees in the input topic. Their racks matter too, because Java's
+    client reads only from gateways in this list.
     """
     if (required := required_gateway(call)) is not None:
         return [required] * len(partition.target)

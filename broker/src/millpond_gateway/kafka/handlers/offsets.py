@@ -38,7 +38,7 @@ NEWEST = -3
 FIND_SECONDS: Final = 2.0
 """How long to ask for a topic that is not known yet."""
 ASK_SECONDS: Final = 3.0
-"""How long a leader may take. Clients ask again."""
+"""How long a leader may take to answer. After that, clients ask again."""
 READ_SECONDS: Final = 2.0
 """How long reading one record may take, to know its exact time."""
 READ_BYTES: Final = 1 << 20
@@ -91,11 +91,11 @@ class _Newest(NamedTuple):
 async def _find_max_timestamps(
     call: KafkaCall, client: millpond.Client, questions: Sequence[Question]
 ) -> dict[TopicPartition, _Newest | MillpondError | None]:
-    """Return each partition's first record with the greatest timestamp, or None
-    if the partition is empty.
+    """Return each partition's first record with the greatest timestamp, or None if the partition is empty.
 
-    Leaders say which record is the first from a time on, so the greatest time is the last one for which there
-    is any. Mostly that is the time of the last record.
+    A leader can only name the first record at or after a given time. So this searches for the latest time for
+    which there is such a record. It begins with the time of the log's last record, which is usually the
+    answer. From there it goes up in growing steps until it finds no record, and then bisects.
     """
     by_key = {TopicPartition(each.topic.name, each.partition): each for each in questions}
     found: dict[TopicPartition, _Newest | MillpondError | None] = {}
@@ -181,11 +181,12 @@ async def _handle_list_offsets(call: KafkaCall) -> Any:
 
     def answer(topic: str, part: Any) -> Any:
         key = TopicPartition(topic, part.partition_index)
-        if asked[key] > 1:  # as with Kafka: nobody could tell the answers apart
+        if asked[key] > 1:  # as in Kafka: the two answers could not be told apart
             return _partition_response(call, part, ErrorCode.invalid_request, None)
-        if part.timestamp < NEWEST:  # later versions have more such names
+        if part.timestamp < NEWEST:  # later versions of the request have more special timestamps
             return _partition_response(call, part, ErrorCode.unsupported_version, None)
-        if call.version == 0 and part.timestamp not in (EARLIEST, LATEST):  # it asks for Kafka's segments
+        # In version 0, a time asks for the offsets of Kafka's segments.
+        if call.version == 0 and part.timestamp not in (EARLIEST, LATEST):
             return _partition_response(call, part, ErrorCode.unsupported_version, None)
         if part.timestamp == NEWEST and key in latest:
             return _max_timestamp_response(call, part, latest[key])
@@ -259,7 +260,7 @@ async def offset_for_leader_epoch(call: KafkaCall) -> Any:
     def answer(topic: str, part: Any) -> Any:
         end = ends.get(TopicPartition(topic, part.partition))
         if isinstance(end, int) and part.leader_epoch < 0:
-            end = -1  # no epoch has no end
+            end = -1  # the client has named no epoch, so there is no end
         code = ErrorCode.unknown_topic_or_partition
         if end is not None:
             code = code_of(end) if isinstance(end, MillpondError) else NONE

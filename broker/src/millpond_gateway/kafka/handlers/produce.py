@@ -1,4 +1,8 @@
-"""Produce: passes batches to the leaders of their partitions, with their producers' ids and sequences."""
+"""Produce: passes batches to the leaders of their partitions, with their producers' ids and sequences.
+
+The handler starts all writes of a request before it returns, and defers only the answer. So a client's
+batches are written in the order in which they came, while several of its requests are in flight.
+"""
 
 from __future__ import annotations
 
@@ -48,12 +52,13 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 FIND_SECONDS: Final = 2.0
 """How long to ask for a topic that is not known yet."""
 RECORD_ERRORS_VERSION: Final = 8
+"""The first version of Produce whose answer can name single invalid records."""
 NAMED_RECORDS_MAX: Final = 16_384
-"""How many invalid records one answer names. Further batches are refused as a whole."""
+"""How many invalid records one answer names. Further invalid batches are refused without naming records."""
 REASON_CHARACTERS_MAX: Final = 400
-"""How much of the reason is repeated for each of them."""
+"""How much of the reason is repeated for each invalid record."""
 NAME_CHARACTERS_MAX: Final = 250
-"""No topic has a name of this length, so no more of one is remembered."""
+"""Topic names are cut to this length before they are remembered. No valid name is this long."""
 
 
 class Writers:
@@ -164,7 +169,7 @@ async def _start_write(
         header = header_of(data)
         name = BatchProducer(header.producer_id, header.producer_epoch, header.base_sequence)
         if header.producer_id < 0:
-            name = NO_PRODUCER  # aiokafka counts its batches all the same
+            name = NO_PRODUCER  # aiokafka sets sequence numbers even without a producer id
         first_epoch = None
         if header.is_transactional:
             found = await transactions.of(TransactionName(name.producer_id, name.epoch))
@@ -172,6 +177,7 @@ async def _start_write(
                 return _Outcome(found.code, text=found.text)
             name, first_epoch = BatchProducer(*found.name, name.base_sequence), found.first_epoch
         convert = partial(from_kafka, data, header, name, view_of(client).batch_bytes_max)
+        # A small batch is converted at once. Any other is converted in the thread for large work.
         try:
             batch = convert(SMALL)
         except BatchTooLarge:
@@ -245,10 +251,11 @@ def _datetime_of(milliseconds: int | None) -> datetime | None:
 
 
 def _indexes_to_name(outcome: _Outcome) -> Sequence[int]:
-    """Return the indexes for `record_errors`, where a single invalid record is named twice.
+    """Return the indexes for `record_errors`. A single invalid record is named twice.
 
-    If that list has one entry, librdkafka gives the partition's error to all records of the batch. With more
-    entries, every client reports INVALID_RECORD for the named records, which would hide any other code.
+    The reason is that librdkafka gives the partition's error to all records of the batch if that list has one
+    entry. With more entries, every client reports INVALID_RECORD for the named records. That would hide any
+    other code, so the record is named twice only if INVALID_RECORD is its code anyway.
     """
     if len(outcome.invalid) == 1 and outcome.code is ErrorCode.invalid_record:
         return [*outcome.invalid, *outcome.invalid]

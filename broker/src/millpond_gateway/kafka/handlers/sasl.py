@@ -1,6 +1,7 @@
 """SaslHandshake and SaslAuthenticate: authenticate a client against the cluster's tokens and users.
 
-Without them, a client has the gateway's own rights.
+A client that does not authenticate has the gateway's own rights. `connection` also calls
+`handle_sasl_message` directly, for clients that send their SASL messages without headers.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ SET_AGAIN: Final = (
     "; if the password is right, set it again: SCRAM-SHA-512 needs one that was set with a current client"
     " after all brokers were upgraded"
 )
-"""Said to every client that fails with SHA-512, so that it does not reveal which users exist."""
+"""A hint for every client that fails with SHA-512, whatever the cause, so that the hint does not reveal which
+users exist.
+"""
 
 
 class SaslStep(NamedTuple):
@@ -37,11 +40,13 @@ class SaslStep(NamedTuple):
 
 
 class SignIn:
-    """The state of a SASL exchange: its mechanism, and for SCRAM the first of two messages."""
+    """The state of a SASL exchange: its mechanism, and for SCRAM what is kept between the client's two
+    messages.
+    """
 
     def __init__(self, mechanism: str, *, is_bare: bool) -> None:
-        """`is_bare`: the next messages have no headers, as with clients that are older than Kafka 1.0, or
-        want to be understood by such brokers.
+        """`is_bare`: the client sends its SASL messages without request headers. Clients do that if they are
+        older than Kafka 1.0, or want to be understood by brokers that old.
         """
         self.is_bare: Final = is_bare
         self.mechanism: Final = mechanism
@@ -55,7 +60,8 @@ async def sasl_handshake(call: KafkaCall) -> Any:
     ends.
     """
     mechanism = call.request.mechanism
-    if call.caller.sign_in is not None:  # each beginning would keep an exchange with a broker open
+    # Refuse a second handshake: each one could keep an exchange with a broker open.
+    if call.caller.sign_in is not None:
         call.caller.is_refused = True
         code = ErrorCode.illegal_sasl_state
     elif mechanism in _MECHANISMS:
@@ -76,14 +82,14 @@ async def sasl_authenticate(call: KafkaCall) -> Any:
         answer = await handle_sasl_message(call.caller, call.caller.sign_in, call.request.auth_bytes)
     except MillpondError as error:
         is_final = isinstance(error, Unauthenticated | InvalidRequest)
-        # Clients give up after the first of these, and try again after the other.
+        # Clients give up after SASL_AUTHENTICATION_FAILED, and try again after the other code.
         code = ErrorCode.sasl_authentication_failed if is_final else ErrorCode.coordinator_not_available
         return make(error_code=code, error_message=str(error), auth_bytes=b"")
     return make(error_code=NONE, error_message=None, auth_bytes=answer, session_lifetime=NO_TIME)
 
 
 async def handle_sasl_message(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
-    """Handle one SASL message, and return its answer. Raises MillpondError if the client is refused, whose
+    """Handle one SASL message, and return its answer. Raises MillpondError if the client is refused. Its
     connection must then be closed.
     """
     try:
@@ -93,9 +99,9 @@ async def handle_sasl_message(caller: Caller, sign_in: SignIn, data: bytes) -> b
         if step.credential is not None:
             caller.use_credential(step.credential)
             client = await caller.cluster.client()
-            await client.admin.identify(
-                timeout=ANSWER_SECONDS
-            )  # the pooled connection may predate a revocation
+            # Ask a broker, since the pooled connection may have been opened before the credential was
+            # revoked.
+            await client.admin.identify(timeout=ANSWER_SECONDS)
             caller.sign_in = None
     except MillpondError:
         caller.is_refused = True
@@ -142,7 +148,8 @@ async def _scram_step(caller: Caller, sign_in: SignIn, data: bytes) -> SaslStep:
     name = sign_in.name.replace("=2C", ",").replace("=3D", "=")
     try:
         answer, user = await sign_in.exchange.finish(name, text)
-    except (Unauthenticated, InvalidRequest) as error:  # an older broker finds a proof of SHA-512 invalid
+    except (Unauthenticated, InvalidRequest) as error:
+        # An older broker answers a proof of SHA-512 with InvalidRequest.
         hint = SET_AGAIN if sign_in.mechanism == SHA_512 else ""
         raise Unauthenticated(reason=f"user {name!r}: {error.reason}{hint}") from None
     return SaslStep(answer.encode(), Credential(user=user))

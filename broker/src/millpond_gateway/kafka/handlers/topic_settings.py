@@ -1,8 +1,11 @@
-"""Translates between Kafka's settings of topics and the cluster's.
+"""Translates between Kafka's settings of topics and the cluster's. "Ours" means the cluster's.
 
-What has no counterpart is refused, unless its value says what holds here anyway. So nothing is accepted and
-then ignored, but for how Kafka lays out its files: there are none here. What a client has written is kept in
-the topic's notes, so that it reads back unchanged for as long as it still describes the topic.
+A Kafka setting without a counterpart is refused, unless its value describes what the cluster does anyway. So
+no setting is accepted and then ignored. The exception are the settings for the layout of Kafka's files, which
+do not exist here.
+
+Each value is also kept in the topic's notes, exactly as the client has written it. So it reads back unchanged
+for as long as it still describes the topic. `configs`, `topics` and `metadata` call this module.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import Final, NamedTuple
 from millpond.errors import InvalidConfig
 
 UNLIMITED: Final = (1 << 63) - 1
-"""What Kafka has for "never", where we have -1."""
+"""Kafka's value for "no limit", where the cluster has -1."""
 OURS_MAX: Final = 1 << 62
 FLUSH_MS_MIN: Final = 10
 FLUSH_MS_MAX: Final = 3_600_000
@@ -98,7 +101,9 @@ def _parse_int(value: str) -> int:
 
 
 def _whole_number(least: int, ours_min: int, ours_max: int = OURS_MAX) -> Callable[[str], str]:
-    """Return the translation of a number that Kafka takes from `least` on: the nearest in our range."""
+    """Return a function that translates a whole number. It refuses numbers below `least`, as Kafka does, and
+    moves other numbers into the cluster's range.
+    """
 
     def to_ours(value: str) -> str:
         if _parse_int(value) < least:
@@ -109,7 +114,9 @@ def _whole_number(least: int, ours_min: int, ours_max: int = OURS_MAX) -> Callab
 
 
 def _limit(least: int, ours_min: int) -> Callable[[str], str]:
-    """Likewise for a limit. Kafka says "no limit" with a negative or a huge number."""
+    """Like `_whole_number`, for a limit. Kafka says "no limit" with a negative or a huge number, and both
+    become -1.
+    """
     within = _whole_number(least, ours_min)
 
     def to_ours(value: str) -> str:
@@ -177,7 +184,9 @@ _DAY_MS: Final = 24 * 3600 * 1000
 _WEEK: Final = str(7 * _DAY_MS)
 _STORED_AS: Final = {
     "uncompressed": "none",
-    "snappy": "lz4",  # as with records that come so. What is shown is the last word for a value
+    # Batches with snappy are stored as LZ4 too. In the other direction, the last entry for a value wins, so
+    # LZ4 is shown as "lz4".
+    "snappy": "lz4",
     "producer": "producer",
     "gzip": "gzip",
     "lz4": "lz4",
@@ -263,7 +272,9 @@ FILE_LAYOUT_SETTINGS: Final[Mapping[str, str]] = MappingProxyType(
         "segment.jitter.ms": "0",
     }
 )
-"""Settings for the layout of Kafka's files, with Kafka's defaults. Any value is taken, to no effect."""
+"""Settings for the layout of Kafka's files, with Kafka's defaults. Any value is accepted, and
+has no effect.
+"""
 
 
 def new_topic(given: Mapping[str, str], replicas: int, level: int) -> TopicChange:
@@ -294,14 +305,15 @@ def change_topic(
             put[WRITTEN + name] = value
     if MIN_INSYNC in put:
         min_insync = int(put.pop(MIN_INSYNC))
-    # The cluster takes the longest lag only for a compacted topic. Until it is one, the lag is only a note.
+    # The cluster accepts `compaction_lag_ms_max` only for a compacted topic. For any other topic, the value
+    # is only kept as a note, and takes effect when the topic becomes compacted.
     lag = _BY_NAME[LAG_MAX]
     after = {key: value for key, value in {**config, **put}.items() if key not in unset}
     is_compacted = after.get("cleanup_policy", "delete") != "delete"
     if WRITTEN + LAG_MAX in after and config.get("cleanup_policy", "delete") == "delete":
         put[lag.ours] = lag.to_ours(after[WRITTEN + LAG_MAX]) if is_compacted else lag.default
     if put.get(lag.ours) == config.get(lag.ours, lag.default) == lag.default:
-        del put[lag.ours]  # older brokers do not know it
+        del put[lag.ours]  # older brokers do not know this setting
     return TopicChange(put, unset, min_insync)
 
 
@@ -325,7 +337,7 @@ def _ours_of(name: str) -> str | None:
 
 
 def _translate(name: str, value: str, replicas: int) -> dict[str, str]:
-    """Return what one setting asks of the cluster. Raises InvalidConfig."""
+    """Return the cluster's settings for one Kafka setting, which may be none. Raises InvalidConfig."""
     ours = _ours_of(name)
     try:
         if name == MIN_INSYNC:  # as in Kafka, more than all replicas means all
@@ -341,7 +353,7 @@ def _translate(name: str, value: str, replicas: int) -> dict[str, str]:
 
 def with_kafka_setting_name(error: InvalidConfig) -> InvalidConfig:
     """Return the cluster's error about a setting, with the name that the client used for it."""
-    if "." in error.key:  # it has that name: the refusal is this gateway's own
+    if "." in error.key:  # the error is the gateway's own, and already has Kafka's name
         return error
     found = _BY_OURS.get(error.key)
     name = {"min_insync": MIN_INSYNC, "partitions": "partitions", "replicas": "replication factor"}
@@ -351,8 +363,8 @@ def with_kafka_setting_name(error: InvalidConfig) -> InvalidConfig:
 
 
 def to_kafka(config: Mapping[str, str], min_insync: int, replicas: int) -> Iterator[ConfigEntry]:
-    """Yield a topic's settings under Kafka's names, and with the prefix `millpond.` those that Kafka
-    lacks. Those that a client has written are the topic's own, even if they equal the default.
+    """Yield a topic's settings under Kafka's names. Settings that Kafka lacks get the prefix `millpond.`. A
+    setting that a client has written is not reported as a default, even if it has the default value.
     """
     now = {**config, MIN_INSYNC: str(min_insync)}
     is_compacted = config.get("cleanup_policy", "delete") != "delete"
@@ -366,7 +378,9 @@ def to_kafka(config: Mapping[str, str], min_insync: int, replicas: int) -> Itera
 
 
 def _is_in_effect(name: str, written: str, now: Mapping[str, str], replicas: int) -> bool:
-    """Whether a setting is still as a client wrote it. Other tools change settings, and leave the note."""
+    """Whether a setting still has the value that a client wrote. Other tools may have changed the setting
+    without changing its note.
+    """
     try:
         return _translate(name, written, replicas).items() <= now.items()
     except InvalidConfig:  # somebody has edited the note
@@ -395,11 +409,15 @@ def _entries_of(config: Mapping[str, str], min_insync: int, replicas: int) -> It
 
 
 def _is_own_default(name: str, config: Mapping[str, str]) -> bool:
-    """Whether a copy of a topic may lack this setting. Tools copy only those that are no defaults."""
+    """Whether to report a `millpond.` setting as a default. Tools copy only the settings that are not
+    defaults, so this holds for each setting that a copy of the topic may lack.
+    """
     if name in _TEMPORARY:
         return True
     if name == "has_grown" and config.get("cleanup_policy", "delete") == "delete":
-        return True  # it has no effect here, and Kafka's tools expect no new setting after adding partitions
+        # Without compaction the setting has no effect, and Kafka's tools expect no new setting after they
+        # have added partitions.
+        return True
     return config[name] == _OWN_DEFAULTS.get(name)
 
 
@@ -446,7 +464,9 @@ _OWN_DEFAULTS: Final = MappingProxyType(
         "schema": "none",
     }
 )
-"""The values of a topic that a Kafka client creates without settings. The SDK has another `key_hash`."""
+"""The values of the `millpond.` settings in a topic that a Kafka client creates without settings. A topic
+that the SDK creates has another `key_hash`.
+"""
 _TEMPORARY: Final = frozenset({"catch_up_rate", "restoring"})
 """Settings that a topic has during a rebalance or a restore. They are not copied with it."""
 

@@ -1,4 +1,8 @@
-"""CreateTopics, DeleteTopics, CreatePartitions and DeleteRecords."""
+"""CreateTopics, DeleteTopics, CreatePartitions and DeleteRecords.
+
+`topic_settings` translates the settings of new topics. `configs` shares the helpers here for errors and
+concurrency.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ NOT_ABOUT_SETTINGS: Final = (
     ErrorCode.invalid_topic_exception,
     ErrorCode.topic_authorization_failed,
 )
+"""After these errors, a topic's failed creation is not recorded in `RefusedTopics`."""
 REASON_LENGTH_MAX: Final = 500
 
 T = TypeVar("T")
@@ -100,12 +105,15 @@ async def create_topics(call: KafkaCall) -> Any:
 
 
 async def _remember_refusal(call: KafkaCall, name: str, reason: str) -> None:
-    """Keep a refused topic from being created by use, if the caller has the right to create it."""
+    """Keep a refused topic from being created on first use, but only if the caller has the right to create
+    it.
+    """
     client = await call.caller.cluster.client()
     if name in view_of(client).topics:
         return
     try:
-        # Brokers check rights and names before settings, and refuse this one.
+        # This call only tests the right. It never creates the topic, because its setting is invalid, but
+        # brokers check rights and names before settings.
         await client.admin.create_topic(name, config={"": ""}, timeout=WAIT_SECONDS_MIN)
     except (Forbidden, Unauthenticated, InvalidTopicName):
         return

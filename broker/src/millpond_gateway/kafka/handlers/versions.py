@@ -19,8 +19,8 @@ def api_versions(types: Types, apis: Mapping[int, Api], code: ErrorCode = ErrorC
     """Build the ApiVersions response. If the request's own version is unsupported, `code` reports that, and
     `types` must be those of version 0.
     """
-    # librdkafka before 2.8 takes compression and headers for granted only if version 0 of Produce is said to
-    # be there, which it never uses. Kafka's own brokers say so, too.
+    # librdkafka before 2.8 uses compression and headers only if the broker lists version 0 of Produce,
+    # although it never sends that version. Kafka's own brokers list it too.
     versions = {key: (0 if key == PRODUCE else api.lowest, api.highest) for key, api in apis.items()}
     versions[KEY] = 0, HIGHEST
     return types.ApiVersionsResponse(

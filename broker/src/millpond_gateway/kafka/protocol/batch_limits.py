@@ -1,7 +1,8 @@
 """How much a produced batch may hold once it is unpacked. It does no I/O.
 
 A few hundred compressed bytes can describe millions of records or headers, and each of those becomes an
-object of some hundred bytes. So they are counted before a library builds them.
+object of some hundred bytes. So `records` and `compression` have them counted here, before a library builds
+the objects.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from millpond.errors import InvalidRecord
 HEADER_BYTES_MIN: Final = 2
 """The size of a record's header with an empty name and value."""
 UNCOUNTED_BYTES_MAX: Final = 1 << 20
-"""The library builds the headers in this many bytes faster than they can be counted, in at most 40 MiB."""
+"""Headers are not counted in records of up to this many bytes in total. The library builds those headers
+faster than they could be counted, in at most 40 MiB.
+"""
 
 
 class BatchTooLarge(Exception):
@@ -26,13 +29,17 @@ class BatchLimits(NamedTuple):
     unpacked_bytes: int
     records: int
     headers: int
-    """Of all records together."""
+    """The number of headers in all records together."""
 
 
 SMALL: Final = BatchLimits(unpacked_bytes=1 << 20, records=1 << 15, headers=1 << 15)
-"""Such a batch is converted in some milliseconds. Clients' default sizes are within these limits."""
+"""The limits of a batch that is converted on the event loop, which takes some milliseconds. Clients' default
+batch sizes are within these limits.
+"""
 LARGEST: Final = BatchLimits(unpacked_bytes=32 << 20, records=1 << 18, headers=1 << 17)
-"""Converting such a batch takes about 200 MiB, and its columns fit into what our decoders accept."""
+"""The limits of any batch. Converting a batch of this size takes about 200 MiB, and its columns fit into what
+our decoders accept.
+"""
 
 
 def check_count(count: int, limit: int, what: str) -> None:
@@ -42,7 +49,8 @@ def check_count(count: int, limit: int, what: str) -> None:
 
 
 def check_headers(data: bytes | memoryview, at: int, records: int) -> None:
-    """Count the headers of the uncompressed records that begin at `at`, unless those are short.
+    """Count the headers of the uncompressed records that begin at `at`, unless the records have at most
+    UNCOUNTED_BYTES_MAX.
 
     Raises BatchTooLarge and InvalidRecord.
     """

@@ -1,4 +1,7 @@
-"""Compresses and decompresses records with Kafka's codecs. Decompression is limited in size."""
+"""Compresses and decompresses records with Kafka's codecs. Decompression is limited in size.
+
+`records` is the only caller.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +24,23 @@ ZSTD = 4
 """Kafka's numbers for the codecs."""
 _GZIP_WBITS: Final = 31
 _XERIAL: Final = b"\x82SNAPPY\x00"
-"""What Java's library puts before snappy, in blocks with their sizes. Others write plain snappy."""
+"""The first bytes of snappy as Java's library writes it, in blocks that each have their size before them.
+Other clients write plain snappy.
+"""
 _XERIAL_HEAD_BYTES: Final = 16
 PIECES_MAX: Final = 4096
 """The limit for the gzip members, LZ4 frames or blocks, or snappy blocks of one batch. Each costs time, even
 if it is empty. Clients write one member or frame, or blocks of 32 KiB."""
 _STEP_BYTES: Final = 64 << 10
-"""How much is given to a decompressor at once. It copies all that it gets beyond the end of its piece."""
+"""How much input a decompressor gets at once. It copies all input beyond the end of its gzip member, so
+larger steps would make many small members slow.
+"""
 _LZ4_HEAD: Final = bytes.fromhex("04224d18 60 40 82")
-"""Begins a frame as Kafka does: independent blocks of up to 64 KiB, without checksums."""
+"""The header of an LZ4 frame as Kafka writes it: independent blocks of up to 64 KiB, without checksums."""
 _LZ4_BLOCK_BYTES: Final = 64 << 10
 _LZ4_IS_UNCOMPRESSED: Final = 1 << 31
 _BUFFER_FULL: Final = "failed to write whole buffer"
-"""How cramjam says that the data do not fit. It has one class for all errors."""
+"""The text with which cramjam says that the output does not fit. It has only one class for all errors."""
 
 
 class DecompressionFailed(Exception):
@@ -111,13 +118,17 @@ def _from_snappy(block: bytes, bytes_max: int) -> bytes:
 
 
 def _from_plain_snappy(block: bytes, bytes_max: int, left: int) -> bytes:
+    """Decompress one block of snappy. `left`: how much of `bytes_max` the batch's earlier
+    blocks have left.
+    """
     size = shift = 0
     for byte in block[:5]:
         size |= (byte & 0x7F) << shift
         shift += 7
         if byte < 0x80:
             break
-    check_count(bytes_max - left + size, bytes_max, "unpacked bytes")  # it would be allocated at once
+    # Check the size that the block announces, since the library would allocate it at once.
+    check_count(bytes_max - left + size, bytes_max, "unpacked bytes")
     return bytes(cramjam.snappy.decompress_raw(block))
 
 
@@ -127,8 +138,8 @@ def _to_gzip(data: bytes | memoryview) -> bytes:
 
 
 def _to_lz4(data: bytes | memoryview) -> bytes:
-    """Write a frame like Kafka's. Java's clients refuse blocks that depend on each other, and kafka-go the
-    checksums of blocks, which cramjam's own frames always have.
+    """Write an LZ4 frame as Kafka does. cramjam's own frames will not do: Java's clients refuse blocks that
+    depend on each other, and kafka-go refuses the checksums of blocks, which cramjam always writes.
     """
     parts = [_LZ4_HEAD]
     for at in range(0, len(data), _LZ4_BLOCK_BYTES):

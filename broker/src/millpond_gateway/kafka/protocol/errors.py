@@ -1,4 +1,8 @@
-"""Translates the cluster's errors into Kafka's error codes."""
+"""Translates the cluster's errors into Kafka's error codes.
+
+Handlers call `code_of`. It also notes each error's text in REASONS, which `connection` passes to the log of
+refusals.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,9 @@ from millpond.errors import Forbidden, MillpondError
 
 NONE: Final = ErrorCode.none
 REASONS: Final[ContextVar[dict[ErrorCode, str]]] = ContextVar("reasons")
-"""Why the current request gets its error codes. Most answers have no place for that, but the log has."""
+"""For the current request, the reason for each error code that it gets. Most of Kafka's answers have no field
+for a reason, so it is kept for the log.
+"""
 
 _CODES: Final[Mapping[type[MillpondError], ErrorCode]] = MappingProxyType(
     {
@@ -62,7 +68,9 @@ _FORBIDDEN: Final = MappingProxyType(
 
 
 def explained(code: ErrorCode, reason: object) -> ErrorCode:
-    """Return `code`, and note the reason that the log gives if the current request is answered with it."""
+    """Return `code`, and note its reason, which is logged if the current request is answered
+    with this code.
+    """
     REASONS.get({}).setdefault(code, str(reason))
     return code
 

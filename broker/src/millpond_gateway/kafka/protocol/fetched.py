@@ -1,10 +1,12 @@
 """Builds the records of one partition in a Fetch response, with its list of aborted transactions.
 
 A client skips a producer's transactional batches from an offset in that list up to the producer's next abort
-marker. `FetchedRecords` follows that state, so that the client skips exactly what was aborted.
+marker. `FetchedRecords` tracks what the client is skipping, so that the client skips exactly what was
+aborted.
 
-Kafka's logs seldom have batches without records, and some clients crash on them or start again from the
-beginning. So the holes that compaction leaves are sent as gaps between offsets.
+Compaction leaves *holes* in our logs: batches without records, which only cover offsets. Kafka's logs seldom
+have such batches, and some clients crash on them or start again from the beginning. So holes are sent as gaps
+between offsets. `handlers.fetch` is the only caller.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ class FetchedRecords:
         self._skipped: set[int] = set()
         """The producers whose transactional batches the client skips at this point."""
         self._hole: Batch | None = None
-        """The last batch, if it has no records."""
+        """The last batch that was added, if it is a hole."""
         self._ends_with_marker = False
 
     def add(self, batch: Batch, *, is_aborted: bool) -> int:
@@ -43,8 +45,8 @@ class FetchedRecords:
                 self._skipped.discard(header.producer_id)
             data = control_batch(batch, is_committed=is_committed)
         else:
-            # Unlike in Kafka, a producer's next transaction may overtake the marker of an aborted one. Its
-            # batches are sent as ordinary ones then.
+            # Unlike in Kafka, a producer's next transaction may overtake the marker of its aborted one. The
+            # client would skip those batches too, so they are sent as non-transactional ones.
             is_skipped = header.producer_id in self._skipped
             data = to_kafka(batch, has_zstd=self._has_zstd, is_ordinary=is_skipped and not is_aborted)
             if is_aborted and not is_skipped:
@@ -56,9 +58,12 @@ class FetchedRecords:
         return len(data)
 
     def finish(self) -> bytes:
-        """Return the batches. They cover a hole at their end, unless the last one is a marker."""
+        """Return the converted batches. If a hole follows them, the last batch is extended to cover it,
+        unless that batch is a marker.
+        """
         if self._hole is not None and not self._batches:
-            # Only a batch moves a client's position, and a marker is the only one that is not delivered.
+            # There is only a hole. It takes a batch to move the client's position past it, and a marker is
+            # the only kind of batch that clients do not deliver.
             return control_batch(self._hole, is_committed=False)
         if self._hole is not None and not self._ends_with_marker:
             self._batches[-1] = extended_to(self._batches[-1], self._hole.header.next_offset)

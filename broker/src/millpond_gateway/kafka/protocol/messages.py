@@ -1,6 +1,7 @@
 """Requests and answers of Kafka's protocol, in the version that a client speaks. It does no I/O.
 
-`kio` has one class for each message in each version, generated from Kafka's own definitions.
+The library `kio` has one class for each message in each version, generated from Kafka's own definitions.
+`connection` gets the `Types` for each request, and the handler builds its response with them.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ NO_TIME: Final = timedelta(0)
 LIST_OFFSETS: Final = 2
 OFFSET_COMMIT: Final = 8
 PARTS_MAX: Final = 1 << 18
-"""The limit for the parts of one answer. A short request can ask for the same long list many times."""
+"""The limit for the parts of one answer. It is needed because a short request can ask for the same long list
+many times.
+"""
 _EMPTY: Final = {"string": "", "bytes": b"", "bool": False, "records": b"", "uuid": None, "float64": 0.0}
 
 
@@ -71,8 +74,8 @@ class Types:
     """Reads one request and builds its response, in one version of one API. Its attributes construct parts of
     the response by class name, such as `types.MetadataResponse(…)`.
 
-    They take the fields of all versions, and leave out those that this one does not have. They raise
-    TooManyItems after PARTS_MAX parts.
+    These constructors take the fields of all versions, and leave out those that this version does not have.
+    They raise TooManyItems after PARTS_MAX parts.
     """
 
     def __init__(self, schema: _Schema) -> None:
@@ -95,7 +98,7 @@ class Types:
         """
         cursor = Cursor(frame, at, items_max)
         if self._request.__flexible__:
-            cursor.tagged_fields({}, {})  # Kafka defines none for headers
+            cursor.tagged_fields({}, {})  # Kafka defines no tagged fields for headers
         return reader_of(self._request)(cursor), cursor.items
 
     def write(self, correlation_id: int, answer: Any) -> bytes:
@@ -131,7 +134,7 @@ def _schema_modules(key: int, version: int) -> tuple[ModuleType, ModuleType]:
     """Return the modules that define the request's classes and the response's classes."""
     if (key, version) == (LIST_OFFSETS, 0):
         return list_offsets_v0, list_offsets_v0
-    if (key, version) == (OFFSET_COMMIT, 1):  # it is answered like the next one
+    if (key, version) == (OFFSET_COMMIT, 1):  # its response is the same as that of version 2
         return offset_commit_v1, load_payload_module(key, 2, EntityType.response)
     request = load_payload_module(key, version, EntityType.request)
     return request, load_payload_module(key, version, EntityType.response)
@@ -154,6 +157,7 @@ def _lenient_constructor(kind: type) -> Callable[[dict[str, Any]], Any]:
     def make(values: dict[str, Any]) -> Any:
         if values.keys() <= names:
             return kind(**values)
+        # If this version has no field for the message, the log still gets it.
         if reason := values.get("error_message"):
             explained(values["error_code"], reason)
         return kind(**{name: value for name, value in values.items() if name in names})

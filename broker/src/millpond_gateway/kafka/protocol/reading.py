@@ -1,7 +1,8 @@
 """Decodes requests into `kio`'s classes, within limits. It does no I/O.
 
-`kio` has a reader, but that one reserves memory for whatever count a list claims, which can abort the
-process, and it refuses the unknown tagged fields that KIP-482 tells servers to skip.
+`kio`'s own reader is not used, for two reasons. It reserves memory for whatever count a list claims, which
+can abort the process. And it refuses unknown tagged fields, which KIP-482 tells servers to skip. `messages`
+calls the readers here.
 """
 
 from __future__ import annotations
@@ -16,11 +17,13 @@ from typing import Any, Final, TypeAlias, get_args, get_origin
 from uuid import UUID
 
 STRING_BYTES_MAX: Final = 0x7FFF
-"""The longest string, also in the versions whose lengths could say more. Kafka has the same limit."""
+"""The longest string, even in the versions whose length fields could express more. Kafka has
+the same limit.
+"""
 _NUMBERS: Final = {"bool": "?", "int8": "b", "int16": "h", "uint16": "H", "int32": "i", "int64": "q"}
 _LAYOUTS: Final = {name: struct.Struct(f">{letter}") for name, letter in _NUMBERS.items()}
 _NULLABLE_LISTS: Final = frozenset({"configuration_keys", "subscribed_topic_names"})
-"""The lists of strings that may be null. `kio` says that only of lists of structures."""
+"""The lists of strings that may be null. `kio` marks only lists of structures as nullable."""
 
 
 class Malformed(Exception):
@@ -74,7 +77,9 @@ class Cursor:
         raise Malformed("a number has more than five bytes")
 
     def count(self, items: int) -> range:
-        """Check an announced number of items, each of which takes a byte at least."""
+        """Check the number of items that a list announces, and return a range to read them with. Each item
+        takes at least one byte, so there cannot be more items than bytes left.
+        """
         if items > len(self._data) - self._at:
             raise Malformed(f"a list of {items} items does not fit into the request")
         self.items += items

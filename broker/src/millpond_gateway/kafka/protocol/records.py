@@ -1,7 +1,8 @@
-"""Converts record batches between Kafka's format and the cluster's. Both have the same header, but the
-cluster's has columns behind it, which brokers and clients of every version read.
+"""Converts record batches between Kafka's format and the cluster's.
 
-A batch becomes one batch: its offsets, and the sequence numbers of its producer, are the same in both.
+Both formats have the same header. Behind it, the cluster's format has columns, which brokers and clients of
+every version read. One batch always becomes one batch, with the same offsets and the same sequence numbers.
+`handlers.produce` converts batches that come in, and `fetched` those that go out.
 """
 
 from __future__ import annotations
@@ -59,7 +60,9 @@ CONTROL = 1 << 5
 RECORD_BYTES_MIN: Final = 7
 """The size of a record without key and value."""
 NULL_HEADERS: Final = "kafka-null-headers"
-"""Our headers have no null values. This one tells which of the others were null, as `0,2`."""
+"""The cluster's headers cannot have null values. So a record with null headers gets this further header,
+which lists their positions, as in `0,2`.
+"""
 _CODECS: Final = {0: Codec.NONE, GZIP: Codec.GZIP, SNAPPY: Codec.LZ4, LZ4: Codec.LZ4, ZSTD: Codec.ZSTD}
 _NO_HEADERS: Final = Headers()
 
@@ -135,7 +138,7 @@ def from_kafka(
     values = [record.value for record in records]
     times = [record.timestamp for record in records]
     del records  # their memory is needed for the columns
-    if None in times or min(times) < 0:  # old clients leave it to the broker
+    if None in times or min(times) < 0:  # old clients leave the timestamp to the broker
         now_ms = round(1000 * time())
         times = [now_ms if each is None or each < 0 else each for each in times]
 
@@ -153,15 +156,15 @@ def from_kafka(
 
     found = encode_with(_CODECS[codec])
     if len(found) > bytes_max and not codec:
-        # Columns of very small records are larger than Kafka's, and compress well.
+        # For very small records, the columns are larger than Kafka's format. They compress well.
         found = encode_with(Codec.LZ4)
     check_count(len(found), bytes_max, "bytes as the brokers store it (limits.batch_bytes_max)")
     return found
 
 
 def refused_records(data: bytes, error: InvalidRecord) -> list[int]:
-    """Return the indexes of the records for which a leader has refused a batch. Return none unless the error
-    tells all of them, since clients assume the others are valid.
+    """Return the indexes of the records for which a leader has refused a batch. The list is empty unless the
+    error identifies all invalid records, since clients assume that the others are valid.
     """
     if error.positions is not None:
         return [] if error.positions.endswith(CUT) else sorted(positions_in(error.positions))
@@ -258,14 +261,18 @@ def control_batch(batch: Batch, *, is_committed: bool) -> bytes:
 
 @cache
 def _control_record(is_committed: bool) -> bytes:
-    """The key has a version and the outcome. The value has a version and the coordinator's epoch."""
+    """Return the encoded record of a marker. Its key has a version and the outcome, and its value has a
+    version and the coordinator's epoch.
+    """
     builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, 1 << 10)
     builder.append(0, 0, struct.pack(">hh", 0, is_committed), struct.pack(">hi", 0, 0), [])
     return bytes(memoryview(builder.build())[HEADER.size :])
 
 
 def extended_to(data: bytes, next_offset: int) -> bytes:
-    """Return a batch of Kafka's that also covers the offsets up to this one, as after compaction."""
+    """Return a batch in Kafka's format, extended to cover all offsets before `next_offset`. It then looks as
+    if compaction had removed its last records.
+    """
     header = Header._make(HEADER.unpack_from(data))
     delta = min(next_offset - 1 - header.base_offset, (1 << 31) - 1)
     return _seal(header._replace(last_offset_delta=delta), data[HEADER.size :])

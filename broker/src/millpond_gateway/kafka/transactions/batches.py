@@ -1,8 +1,9 @@
-"""Finds the transaction that the batches of a Produce request belong to.
+"""Finds the transaction that the batches of a Produce request belong to, by asking the coordinator.
 
-The coordinator is asked after a request has arrived. An older answer could name a transaction that another
-gateway has ended since, and a batch would then be acknowledged and never committed. So only requests that
-were already waiting on a connection when the question was sent share its answer.
+The question has to be sent after the request has arrived. An older answer could name a transaction that has
+since been ended through another gateway, and a batch would then be acknowledged but never committed. So
+several requests share one answer only if they were already waiting on their connection when the question was
+sent. `handlers.produce` is the only caller.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from millpond_gateway.kafka.transactions.errors import produce_code
 from millpond_gateway.kafka.transactions.older_gateways import is_misrouted
 
 RECENT_PARTITIONS_MAX: Final = 256
-"""How many partitions are remembered for a connection. A longer question costs more than it saves."""
+"""How many partitions are remembered for a connection. Asking about more of them would cost more than it
+saves.
+"""
 
 Partitions: TypeAlias = dict[tuple[bytes, int], TopicView]
 """The topic of each partition, by the topic's id and the partition's number."""
@@ -53,7 +56,9 @@ class TransactionChecks:
         self._last_request = 0
         """The number of the latest request that was checked."""
         self._recent: Partitions = {}
-        """The partitions that the client has written to, since a transaction last lacked one of them."""
+        """The partitions that the client has recently written to, as a guess at those of its next requests.
+        The guess starts anew when the coordinator refuses it.
+        """
 
     async def check(
         self, client: millpond.Client, producer: tuple[str, TransactionName], partitions: Partitions
@@ -79,7 +84,10 @@ class TransactionChecks:
     async def _ask_for_waiting_requests(
         self, client: millpond.Client, producer: tuple[str, TransactionName], partitions: Partitions
     ) -> _Answer:
-        """Ask also about the partitions that the waiting requests probably have: they are not decoded yet."""
+        """Ask the coordinator about these partitions. If further requests are waiting, also ask about the
+        partitions that those probably have, so that they can share the answer. That is a guess, since the
+        waiting requests are not decoded yet.
+        """
         self._recent = partitions | (self._recent if len(self._recent) < RECENT_PARTITIONS_MAX else {})
         has_waiting = self._caller.received_requests > self._caller.started_requests
         if has_waiting and len(self._recent) > len(partitions):
@@ -101,10 +109,12 @@ class TransactionChecks:
 
 
 class RequestTransactions:
-    """The transactions of one Produce request. All clients send the batches of only one."""
+    """The transaction of one Produce request. No client sends batches of several transactions in one request,
+    so a second producer is refused.
+    """
 
     def __init__(self, call: KafkaCall, client: millpond.Client, topics: Sequence[TopicView | None]) -> None:
-        """`topics`: those of the request, with None for an unknown one."""
+        """`topics`: the request's topics, with None for each unknown topic."""
         self._call = call
         self._client = client
         self._topics = topics

@@ -1,4 +1,7 @@
-"""Translates the errors of transactions into the codes that Kafka's coordinators and leaders answer with."""
+"""Translates the errors of transactions into the codes that Kafka's coordinators and leaders answer with.
+
+`handlers` and `batches` call it.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +21,8 @@ from millpond_gateway.kafka.protocol.errors import code_of, explained
 
 
 def coordinator_code(error: MillpondError, identity: TransactionName, *, knows_fenced: bool) -> ErrorCode:
-    """Return the code for a failed request of the client with this identity. `knows_fenced`: the request's
-    version has PRODUCER_FENCED. Earlier ones blame the epoch.
+    """Return the code for a failed request of the client with this identity. `knows_fenced`: whether the
+    request's version has PRODUCER_FENCED. Earlier versions get INVALID_PRODUCER_EPOCH instead.
     """
     return explained(_code_of(error, identity, knows_fenced=knows_fenced), error)
 
@@ -30,7 +33,9 @@ def _code_of(error: MillpondError, identity: TransactionName, *, knows_fenced: b
             return ErrorCode.invalid_producer_id_mapping
         case ProducerFenced():
             return ErrorCode.producer_fenced if knows_fenced else ErrorCode.invalid_producer_epoch
-        case TransactionAborted():  # it began at an older gateway: clients abort, and ask for a new epoch
+        # The transaction began at an older gateway. After this code, clients abort it and ask for a new
+        # epoch.
+        case TransactionAborted():
             return ErrorCode.unknown_producer_id
         case Forbidden() if not error.resource.startswith(("topic:", "group:")):
             return ErrorCode.transactional_id_authorization_failed

@@ -39,7 +39,7 @@ TIMEOUT_MS_MAX: Final = 15 * 60_000
 FENCED_VERSION: Final = 2
 """The first version of AddPartitionsToTxn, AddOffsetsToTxn and EndTxn that can get PRODUCER_FENCED."""
 INIT_FENCED_VERSION: Final = 4
-"""The same for InitProducerId."""
+"""The first version of InitProducerId that can get PRODUCER_FENCED."""
 NO_IDENTITY: Final = TransactionName(-1, -1)
 
 
@@ -82,7 +82,8 @@ async def _take_transactional_id(
         return NONE, await delegated_transactions(await call.caller.cluster.client()).take(
             request.transactional_id, max(timeout_ms, TIMEOUT_MS_MIN), None if before.epoch < 0 else before
         )
-    except InvalidRequest:  # the id is too long: after other codes, clients ask again and again
+    except InvalidRequest:
+        # The id is too long. After any other code, clients would ask again and again.
         return ErrorCode.transactional_id_authorization_failed, NO_IDENTITY
     except ProducerFenced:
         is_known = call.version >= INIT_FENCED_VERSION
@@ -113,7 +114,7 @@ async def add_partitions(call: KafkaCall) -> Any:
         for key in wanted
         if key.topic not in known or not 0 <= key.partition < len(known[key.topic].partitions)
     }
-    if unknown:  # all or none, as Kafka has it
+    if unknown:  # all partitions are added or none, as in Kafka
         code = ErrorCode.operation_not_attempted
     elif is_misrouted(call):
         code = ErrorCode.not_coordinator
@@ -156,7 +157,9 @@ async def add_offsets(call: KafkaCall) -> Any:
         transactions = delegated_transactions(await call.caller.cluster.client())
         if is_misrouted(call):
             code = ErrorCode.not_coordinator
-        elif call.gateway.peers.is_discovering:  # an older one would use the name of the transaction before
+        elif call.gateway.peers.is_discovering:
+            # An older gateway may be alive that this one has not heard yet. It would not be told this
+            # transaction's name, and would use that of the previous transaction.
             code = ErrorCode.coordinator_load_in_progress
         else:
             found = await transactions.add(request.transactional_id, identity, groups=[request.group_id])
@@ -202,7 +205,9 @@ async def _commit_offsets(call: KafkaCall) -> Any:
 
 
 def code_for_offsets(error: MillpondError) -> ErrorCode:
-    """Return the code for offsets that were not staged, such that every client retries or aborts."""
+    """Return the code for offsets that could not be added to their transaction. It is chosen so that every
+    client either retries or aborts.
+    """
     if isinstance(error, TransactionAborted):
         return ErrorCode.illegal_generation
     return ErrorCode.coordinator_not_available if error.retriable else code_of(error)
@@ -234,9 +239,8 @@ async def _commit_in_transaction(call: KafkaCall, commits: Commits) -> Codes:
             fenced = await served.commit_in_transaction(commits.offsets, name) if commits.offsets else ()
             return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
         return commits.codes_with(ErrorCode.illegal_generation)
-    if (
-        generation >= 0 and groups.is_taking_over and is_kip848_member_id(member[0])
-    ):  # until its next heartbeat
+    # A member that comes from another gateway can commit after its next heartbeat.
+    if generation >= 0 and groups.is_taking_over and is_kip848_member_id(member[0]):
         return commits.codes_with(ErrorCode.coordinator_load_in_progress)
     if not groups.is_non_member(request.group_id, member[0], generation):
         who = member[0], generation
@@ -249,15 +253,18 @@ async def _commit_in_transaction(call: KafkaCall, commits: Commits) -> Codes:
         fenced = ()
         if group is not None and code is GroupCode.NONE and commits.offsets:
             fenced = await group.commit_in_transaction(commits.offsets, name)
+            # The member may have been removed during the commit. Then the transaction must not commit.
             code = group.check_commit(*member, generation)
-        if code is GroupCode.REBALANCE_IN_PROGRESS:  # producers do not know it, and would give up for good
+        # Producers do not know REBALANCE_IN_PROGRESS, and would give up for good.
+        if code is GroupCode.REBALANCE_IN_PROGRESS:
             code = GroupCode.ILLEGAL_GENERATION
         if code is not GroupCode.NONE:
             return commits.codes_with(ErrorCode(code))
         return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
     if not commits.offsets:
         return commits.codes
-    if group is None:  # older clients do not say who has read, and some read without a group
+    # Older clients do not say which member has read, and some clients read without joining the group.
+    if group is None:
         await groups.wait_for_leaving_delegates(request.group_id)
         group = groups.get_or_create(request.group_id)
     if group is None:

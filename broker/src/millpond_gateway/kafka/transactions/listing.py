@@ -20,7 +20,9 @@ _ENDED: Final = {"": "Empty", "committed": "CompleteCommit", "aborted": "Complet
 STATES: Final = frozenset(
     {*_ENDED.values(), "Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence", "Dead"}
 )
-"""All states that Kafka has. The last four do not occur here, since one event ends a transaction."""
+"""All states that Kafka has. The last four never occur here, since the coordinator ends a transaction in a
+single step.
+"""
 
 
 def _state_of(status: TransactionStatus) -> str:

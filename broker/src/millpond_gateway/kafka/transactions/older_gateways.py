@@ -1,8 +1,11 @@
 """Keeps transactions working while gateways of an older version are alive.
 
-Those keep a transaction in memory. They send all requests of a client to the gateway that its client id
-selects, and read the names of others' transactions from a topic. So until the last one has gone, this gateway
-routes as they do, and writes what they look for.
+An older gateway keeps each transaction in its memory. So older gateways direct all requests of a client to
+one gateway, which they select by the client id. They read the names of other gateways' transactions from a
+topic. Until the last older gateway has gone, this gateway routes clients in the same way, and writes to that
+topic what they look for.
+
+The handlers of Metadata, FindCoordinator, Produce and the transaction requests call it.
 """
 
 from __future__ import annotations
@@ -22,7 +25,9 @@ WRITE_SECONDS: Final = 5.0
 
 
 def required_gateway(call: KafkaCall) -> Peer | None:
-    """Return the gateway that has to get a client's batches and transactions, or None if any may."""
+    """Return the gateway that has to get a client's batches and transactions, or None if any gateway may get
+    them.
+    """
     peers = call.gateway.peers
     if all(peer.shares_transactions for peer in peers.all):
         return None

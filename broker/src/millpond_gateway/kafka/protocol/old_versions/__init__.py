@@ -1,7 +1,7 @@
-"""Versions of requests that Kafka 4 has dropped, and `kio` with it, but that old clients cannot do without.
+"""Versions of requests that old clients need, but that Kafka 4 has dropped, and `kio` with it.
 
-They are classes that `kio` reads and writes. It looks at the types of their fields, so annotations are not
-postponed in these modules.
+They are written by hand, as classes in `kio`'s form. The types of their fields are inspected at run time, so
+these modules must not postpone annotations. `protocol.messages` selects them.
 """
 
 from typing import ClassVar

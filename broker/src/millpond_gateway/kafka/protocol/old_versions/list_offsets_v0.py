@@ -1,4 +1,6 @@
-"""Version 0 of ListOffsets. Old releases of librdkafka use no other to ask where a log begins or ends."""
+"""Version 0 of ListOffsets, the only one with which old releases of librdkafka ask where a log begins or
+ends.
+"""
 
 from dataclasses import dataclass, field
 from typing import ClassVar
