@@ -1,8 +1,14 @@
-"""The dead letters of an embedded queue: produces them (rule Q9), and deletes those that nobody needs.
+"""Writes the dead letters of an embedded queue (rule Q9), and deletes those that nobody needs.
 
-All groups share one log. A group's progress at the place LETTERS says which of its letters are redriven, and
-which are finished: purged, cancelled or handled after all. The log is cut from its beginning. Behind a
-letter that stays past its time, segments are written anew without the letters whose time is over.
+All groups share one log of dead letters. A group's progress at the place LETTERS (see `_places`) says which
+of its letters are redriven, and which are finished: purged, cancelled, or handled after a redrive. Letters
+are deleted in two ways:
+
+- A *trim* moves the log start past the letters that are finished or have expired. It stops at the first
+  letter that must stay, such as a redriven one.
+- A *sweep* rewrites the segments behind that letter, without the old letters that may go.
+
+The groups' threads (`work`) produce letters and trim the log. `work_queues` and `single_messages` read it.
 """
 
 from __future__ import annotations
@@ -43,16 +49,20 @@ from millpond_broker.storage.log import LogOptions
 TRIM_SECONDS: Final = 5.0
 """How often the groups' threads look for letters to delete."""
 TRIM_WORK_SECONDS: Final = 0.1
-"""How long one scan may keep such a thread from its workers."""
+"""How long one trim may keep a group's thread from serving its workers."""
 SWEEP_SECONDS: Final = 3600.0
-"""How often they look behind a letter that stays, which may cost the copy of a segment."""
+"""The interval between sweeps. It is long because a sweep may have to copy a segment."""
 _SEGMENT_BYTES: Final = 8 << 20
 """Deleted letters give their space back in steps of this size."""
 _TOGETHER_BYTES: Final = 4 << 20
-"""The most in one batch of several letters. It is more than in a broker, where a batch holds up the loop."""
+"""The most bytes in one batch of several letters. A broker's limit is lower, because a large batch would hold
+up its event loop.
+"""
 _READ_BYTES: Final = 1 << 20
 _SCAN_BYTES: Final = 64 << 10
-"""Decoding so much leaves most of TRIM_WORK_SECONDS."""
+"""The size of one read of a trim or sweep. It is small, so that decoding takes little of
+TRIM_WORK_SECONDS.
+"""
 _TOPIC: Final = TOPIC + DEAD_LETTERS
 
 _logger = logging.getLogger("millpond.embedded")
@@ -72,7 +82,7 @@ class DeadLetters:
         exists: Callable[[str], bool],
         counts_open_days: bool,
     ) -> None:
-        """`counts_open_days`: days on which the queue was closed do not bring a letter nearer to its end."""
+        """With `counts_open_days`, only the days on which the queue was open count towards a letter's age."""
         self._files = files
         self._settings = settings
         self._commits = commits
@@ -83,24 +93,31 @@ class DeadLetters:
         self._creating = threading.Lock()
         self.log: Partition | None = self._open() if exists(_TOPIC) else None
         self.producing: Final = threading.Lock()
-        """No letter is appended while somebody holds this."""
+        """Held while letters are appended. A backup holds it to pause those appends."""
         self._staying: Final = threading.Lock()
-        """No letter is deleted while somebody holds this. It also guards the attributes below."""
+        """Held while letters are deleted, and by callers that must prevent that. It guards the attributes
+        below.
+        """
         self._trim_due = self._sweep_due = 0.0
         self._copies = 0
+        """The number of backups in progress. No sweep runs during a backup."""
         self._swept_to = 0
-        """Where a sweep goes on that has run out of time."""
+        """The offset at which the next sweep continues, if the last one ran out of time. Otherwise 0."""
         self._unwanted = OffsetSet()
+        """The letters that sweeps have found to be deletable, and have not deleted yet."""
         self._unwanted_bytes = 0
-        """What it has found so far. That is deleted once it is worth the copy of a segment."""
+        """Their estimated size. An unfinished sweep deletes them only once this is worth copying a
+        segment.
+        """
         self._warned = ""
         self._offsets: defaultdict[str, OffsetSet] = defaultdict(OffsetSet)
-        """The letters of each group, before `_indexed_end`."""
+        """The offsets of each group's letters, as far as `_indexed_end`."""
         self._indexed_end = 0
 
     def _open(self) -> Partition:
         log = self._open_log()
-        log.waits_for_sync = True  # as `produce` does with any `flush`, so the log can go on after a failure
+        # `produce` waits for the sync with any `flush`, so the log may be reopened after a failed sync.
+        log.waits_for_sync = True
         return log
 
     def created(self) -> Partition:
@@ -114,15 +131,20 @@ class DeadLetters:
 
     @property
     def is_damaged(self) -> bool:
-        """Whether the log takes no more letters. The next scan for old ones reports it."""
+        """Whether the log is corrupt, and so takes no more letters. The next trim logs a warning
+        about that.
+        """
         return self.log is not None and self.log.log.corruption is not None
 
     def produce(self, group: str, letters: Letters, source: Partition, place: int, ahead: ReadAhead) -> None:
-        """Produce the next batch of `letters` durably, unless the log has it already. Their messages are in
-        `source`, at `place`. Raises the errors of a read and of an append.
+        """Durably append the next batch of a group's pending `letters`, unless the log has it already.
 
-        Unlike a broker, this stores no batch size, at which earlier versions would fail. After a crash, the
-        log itself tells which letters it has.
+        `source` is the log with the original messages, and `place` is its number. Raises the errors of a read
+        and of an append.
+
+        A broker stores how many letters share a batch before it writes the batch. This method does not,
+        because earlier versions would fail to load that number. After a crash, it reads from the log of dead
+        letters which letters were written.
         """
         assert letters.producer is not None, "the caller has stored a producer id"
         waiting = letters.after([], TOGETHER_MAX)
@@ -131,7 +153,9 @@ class DeadLetters:
             topic, number = source.log.partition
             if found := [each for each in waiting if f"{topic}-{number}-{each[0]}" in ids]:
                 letters.produced(found)
-            else:  # retention has removed them or their messages, and their sequences are used up
+            else:
+                # Retention has removed those letters or their messages. Their sequence numbers are used up,
+                # so the next batch needs a new producer id.
                 letters.set_producer_id(new_producer_id())
             return
         if whole := list(_fitting(waiting, partial(_message_at, ahead, place))):
@@ -143,7 +167,9 @@ class DeadLetters:
         letters.produced(waiting[: len(whole) or 1])  # a message that was removed gets no letter
 
     def _produced_since(self, producer: LetterProducer) -> set[str] | None:
-        """The message ids of the letters that are durable from this sequence on; None if it is unused."""
+        """Return the message ids of the letters that this producer has written from its stored sequence on,
+        once they are durable. Returns None if it has written nothing with that sequence.
+        """
         log = self.created()
         with log.lock:
             state = log.log.producers.get(producer.producer_id)
@@ -188,6 +214,7 @@ class DeadLetters:
             return self._offsets.get(group, OffsetSet()).copy()
 
     def _deleted_among(self, offsets: OffsetSet) -> OffsetSet:
+        """Return those of these offsets that have no record in the log."""
         deleted = offsets.copy()
         read_to = 0
         for start, end in offsets:
@@ -199,7 +226,9 @@ class DeadLetters:
 
     @contextmanager
     def keeping(self, offsets: OffsetSet) -> Iterator[OffsetSet]:
-        """Yield those of these letters that still exist. They can be redriven within the block."""
+        """Yield those of these letters that still exist. None is deleted within the block, so the caller can
+        redrive them.
+        """
         with self._staying:
             for part in offsets:
                 self._unwanted.discard(*part)
@@ -209,7 +238,9 @@ class DeadLetters:
             yield left
 
     def states(self, progress: WorkLog) -> Callable[[RawRecord], State]:
-        """Return a function that tells a letter's stored state: DEAD, SETTLED, or another if redriven."""
+        """Return a function that tells a letter's stored state: DEAD, SETTLED if the letter is finished, or
+        any other state while it is redriven.
+        """
 
         @cache
         def table_of(group: str) -> LeaseTable:
@@ -222,7 +253,9 @@ class DeadLetters:
 
     @contextmanager
     def being_copied(self) -> Iterator[None]:
-        """Keep the batches behind the log's start. A copy that ended in a gap would use its offsets again."""
+        """Prevent sweeps while a backup copies the log. If a sweep removed the last letters during the copy,
+        the copy would end early, and would give their offsets to new letters.
+        """
         with self._staying:
             self._copies += 1
         try:
@@ -237,7 +270,9 @@ class DeadLetters:
             self._trim(progress, math.inf)
 
     def trim_if_due(self, progress: WorkLog) -> None:
-        """Do some of `trim` now and then. It waits for nobody, since a holder may wait for the caller."""
+        """Trim for about TRIM_WORK_SECONDS, if a trim is due. If the lock is taken, this returns at once: its
+        holder may be waiting for the caller, which is a group's thread.
+        """
         if (now := time.monotonic()) >= self._trim_due and self._staying.acquire(blocking=False):
             try:
                 self._trim_due = now + TRIM_SECONDS
@@ -246,6 +281,7 @@ class DeadLetters:
                 self._staying.release()
 
     def _trim(self, progress: WorkLog, until: float) -> None:
+        """Trim, and sweep if that is due, until the monotonic time `until`. The caller holds `_staying`."""
         if (log := self.log) is None:
             return
         try:
@@ -262,7 +298,8 @@ class DeadLetters:
                     start = record.offset
                     self._trim_due = 0.0
                     break
-            if start > log.bounds()[0]:  # after a power loss, deleted letters would otherwise come back
+            # The progress is synced before the trim, or a power loss could bring deleted letters back.
+            if start > log.bounds()[0]:
                 progress.sync_with(log)
             with log.lock:
                 log.log.trim(min(start, log.log.durable_end))
@@ -273,7 +310,7 @@ class DeadLetters:
             self._warn(str(error))
 
     def _sweep(self, log: Partition, progress: WorkLog, until: float) -> None:
-        """Delete the old letters behind one that stays."""
+        """Delete the old letters that a trim cannot reach, because an earlier letter must stay."""
         if (first := self._settings.letters_expire_from) is None or self._copies:
             return
         state_of = self.states(progress)
@@ -297,21 +334,28 @@ class DeadLetters:
             job = log.log.plan_removal(unwanted, secrets.token_hex(16))
         try:
             log.clean(self._files, job, lambda _size_bytes: None)
-        finally:  # on a full disk, only some are gone
+        finally:
+            # If the disk was full, only some of the letters were deleted.
             for part, offsets in product(self._deleted_among(unwanted), self._offsets.values()):
                 offsets.discard(*part)
 
     def _is_out_of_time(self, record: RawRecord) -> bool:
-        """Whether old letters may follow this one: it is old itself, or a wrong clock has dated it."""
+        """Whether a sweep may find old letters behind this one: it is past its retention itself, or a wrong
+        clock has dated it in the future.
+        """
         return self._is_old(record) or record.timestamp > _now_ms()
 
     def _is_old(self, record: RawRecord) -> bool:
+        """Whether a letter is past its retention: by the clock, and in open days too if those are counted."""
         if record.timestamp >= _now_ms() - self._retention_ms:
             return False
         days = self._open_days
         return days is None or record.timestamp < days.uptime.time_before(int(self._retention_ms))
 
     def _may_go(self, record: RawRecord, state: State) -> bool:
+        """Whether a letter may be deleted: it is finished, or it is old and not redriven. Letters from a
+        version that kept them for ever do not expire.
+        """
         if state is not State.DEAD or not self._is_old(record):
             return state is State.SETTLED
         first = self._settings.letters_expire_from
@@ -342,7 +386,7 @@ def _message_at(ahead: ReadAhead, place: int, offset: int) -> RawRecord | None:
 def _fitting(
     letters: Sequence[Letter], read: Callable[[int], RawRecord | None]
 ) -> Iterator[tuple[RawRecord, Redelivery]]:
-    """Yield the messages of the first letters, as far as they exist and fit in one batch."""
+    """Yield the original messages of the first letters, up to the first that is gone or exceeds the batch."""
     size_bytes = 0
     for count, (offset, redelivery) in enumerate(letters):
         if (message := read(offset)) is None:

@@ -1,7 +1,8 @@
-"""The days on which an embedded queue was in use. Only they age dead letters and failed jobs (rule 45).
+"""Counts the days on which an embedded queue was in use. Only those days bring dead letters and failed jobs
+nearer to their expiry (rule 45).
 
 A whole day counts, however briefly the queue was open. Otherwise a program that a timer starts for a few
-seconds would keep its letters for ever.
+seconds would keep its letters for ever. `_letters` and `keys` use the count.
 """
 
 from __future__ import annotations

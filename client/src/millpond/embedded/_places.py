@@ -1,8 +1,9 @@
-"""The logs that producers write to, each identified by a number, its *place*.
+"""Numbers the logs that producers write to, and opens them. A log's number is called its *place*.
 
 The partitions, which have the messages of normal priority, are the places from 0 on. Each other priority has
-one log, as do scheduled messages. These are created for their first message. Places are stored: in the spool,
-and in the progress of workers.
+one log, as do scheduled messages. These are created for their first message.
+
+The numbers must never change, because they are stored: in the spool, and in the progress of workers.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ PARTITIONS_MAX: Final = 1024
 SCHEDULED: Final = 9_999
 """The place of scheduled messages."""
 LETTERS: Final = 9_998
-"""The place of dead letters in the progress of workers, who get those that were redriven."""
+"""The place under which a group's progress in the log of dead letters is stored. Workers lease redriven
+letters from that log.
+"""
 _PRIORITY_AT: Final = {10_000 + index: name for index, name in enumerate(PRIORITIES) if name != "normal"}
 _TOPICS: Final = {place: companion(TOPIC, name) for place, name in _PRIORITY_AT.items()} | {
     SCHEDULED: "__scheduled"

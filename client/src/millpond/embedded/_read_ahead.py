@@ -1,4 +1,7 @@
-"""The records that a group of workers has read lately, so that scattered leases do not decode them again."""
+"""Caches the records that a group of workers has read lately, so that leases do not decode a batch again.
+
+Each group's thread (`work`) has a cache of its own, which it also passes to `_letters`.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,15 @@ from typing import Final, NamedTuple
 from millpond.embedded.partition import Partition, RawRecord
 
 READ_BYTES: Final = 1 << 20
-"""Reads that follow each other in a log double, up to this size."""
+"""The largest read. A read that continues an earlier chunk asks for twice that chunk's size, up to this."""
 BYTES_MAX: Final = 16 << 20
 CHUNKS_MAX: Final = 256
 SCATTERED_BYTES: Final = BYTES_MAX // CHUNKS_MAX
-"""The least that is kept of a read for leases out of order, when many keys take turns in distant batches."""
+"""The least that is kept of a *scattered* read: one for a lease out of log order, as when many keys take
+turns whose records lie in distant batches.
+"""
 RECORD_BYTES: Final = 200
-"""About what the objects of a record take besides their contents."""
+"""The approximate memory that the objects of a record take besides their contents."""
 _OFFSET: Final = attrgetter("offset")
 
 
@@ -52,10 +57,14 @@ class ReadAhead:
     def __init__(self, log_at: Callable[[int], Partition]) -> None:
         self._log_at = log_at
         self._chunks: list[Chunk] = []
-        """The one that was used last comes first."""
+        """The most recently used chunk comes first."""
 
     def chunk_at(self, place: int, offset: int, *, is_scattered: bool = False) -> Chunk | None:
-        """Return the chunk with this offset; None at the end of the log. Raises as `Partition.read`."""
+        """Return the chunk with this offset, or None at the end of the log. Raises as `Partition.read`.
+
+        With `is_scattered`, only the first records of a new read are kept, so that the cache has room for
+        chunks from many parts of the log.
+        """
         chunks = self._chunks
         read_bytes = 1
         share = max(SCATTERED_BYTES, BYTES_MAX // (4 * len(chunks) + 4))
@@ -70,9 +79,8 @@ class ReadAhead:
         if is_scattered:
             sizes = accumulate(size_of([record]) for record in records)
             del records[1 + sum(1 for _ in takewhile(lambda size: size < share, sizes)) :]
-        chunks[:] = [
-            chunk for chunk in chunks if (chunk.place, chunk.end) != (place, offset)
-        ]  # it is used up
+        # A chunk that ends where the new one begins has been used up.
+        chunks[:] = [chunk for chunk in chunks if (chunk.place, chunk.end) != (place, offset)]
         chunks.insert(0, Chunk(place, offset, records[-1].offset + 1, records, size_of(records)))
         del chunks[CHUNKS_MAX:]
         while len(chunks) > 1 and sum([chunk.size_bytes for chunk in chunks]) > BYTES_MAX:

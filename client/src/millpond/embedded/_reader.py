@@ -1,4 +1,4 @@
-"""Reads an embedded queue as a log, for groups of consumers that commit their offsets."""
+"""Reads an embedded queue as a log, for groups of consumers that commit their offsets. `queue` calls it."""
 
 from __future__ import annotations
 
@@ -80,6 +80,7 @@ class Reader:
     def _iterate_records(
         self, group: str, positions: dict[int, int], timeout: float | None, stops: Stops | None
     ) -> Iterator[RawRecord]:
+        # A damaged partition is dropped, and its error is raised only once the others have no more records.
         damage: CorruptBatch | None = None
         idle_since = time.monotonic()
         while positions or damage is not None:

@@ -1,4 +1,4 @@
-"""Opens the queues of an app's directory, which keep a reserve of free space (rule 73)."""
+"""Opens queues that keep a reserve of free disk space (rule 73), for `tasks/backends/directory.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from millpond_broker.storage.reserve import Reserve, default_reserve_bytes, segm
 
 
 def open_with_reserve(path: Path, config: Mapping[str, str | int]) -> Queue:
-    """Open a queue of one partition. On a short disk, it deletes finished messages before their retention."""
+    """Open a queue of one partition. When its disk is nearly full, the queue deletes finished messages even
+    before their retention time is over.
+    """
     size_bytes = default_reserve_bytes(disk_bytes_of(path))
     config = dict(config)
     if (segment_bytes := segment_bytes_max(size_bytes)) is not None:
@@ -25,5 +27,5 @@ def open_with_reserve(path: Path, config: Mapping[str, str | int]) -> Queue:
 
 
 def reserve_of(queue: Queue) -> Reserve:
-    """Return what tells whether the disk of a queue has room."""
+    """Return the queue's reserve, which tells whether its disk has room."""
     return queue._store.reserve  # noqa: SLF001 - it is not for programs

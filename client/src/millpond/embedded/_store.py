@@ -1,4 +1,7 @@
-"""Holds the directory of an embedded queue: opens its logs and services, and closes them after all calls."""
+"""Holds the directory of an embedded queue: opens its logs and services, and closes them after all calls.
+
+`queue` creates one `Store`, and shares it with `_reader` and `_writer`.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,11 @@ _logger = logging.getLogger("millpond.embedded")
 
 
 class Store:
-    """The parts of an open queue. Use them in `shield`, and inside `tracked_call`."""
+    """The parts of an open queue.
+
+    Callers use them inside `shield.run`, which keeps signal handlers out, and inside `tracked_call`, which
+    makes `close` wait for the call.
+    """
 
     def __init__(
         self,
@@ -67,16 +74,18 @@ class Store:
         *,
         is_of_app: bool,
     ) -> None:
-        """`is_of_app`: it belongs to an app, so its keys are the records of jobs."""
+        """`is_of_app`: the queue belongs to an app of `millpond.tasks`, so its keys are the records
+        of jobs.
+        """
         self.path = path
         self._is_of_app = is_of_app
         self.config = config
         self.reserve = Reserve(files, path, 0, f"in {path.parent}", lambda: time.time_ns() // 1_000_000)
-        """Only the queues of an app's directory give it a size (rule 73)."""
+        """The free disk space to keep (rule 73). Its size is 0 unless `_reserved` has opened the queue."""
         self._pid = os.getpid()
         self.shield = Shield("queue")
         self.arrivals = Arrivals()
-        # Guards the next two attributes. It is never used in the main thread; see `shield`.
+        # Guards the next two attributes. The main thread never takes it, because its calls run in `shield`.
         self._changed = threading.Condition()
         self.closing = False
         self._calls = 0
@@ -110,7 +119,8 @@ class Store:
     def _open_logs(self, files: Files, partitions: int | None, letters_ms: float | None) -> None:
         settings = load_settings(files, self._directory, partitions, self.config.flush)
         config = self.config
-        options = log_options_of(config, prepares_space=False)  # nothing runs when it is idle
+        # Disk space is not prepared in advance, because no thread runs while the queue is idle.
+        options = log_options_of(config, prepares_space=False)
 
         def place(topic: str, number: int) -> Path:
             return self._directory.partitions / f"{topic}-{number}-{settings.topic_id}"
@@ -247,7 +257,11 @@ class Store:
 
     @contextmanager
     def _producing_nothing(self) -> Iterator[None]:
-        """A copy whose logs were ahead of its stored sequences would take new batches for repetitions."""
+        """Pause the producing of scheduled messages and dead letters, while a backup reads its positions.
+
+        If the copy had batches that its stored sequence numbers do not count yet, it would later take new
+        batches for repetitions of those, and drop them.
+        """
         with self.intake.scheduler.turn, self.work.letters.producing:
             yield
 
@@ -277,6 +291,9 @@ class Store:
                     self._note_owned_jobs(has_some=False)
 
     def _have_owned_jobs_ended(self) -> bool:
+        """Whether the directory is marked as having owned jobs (rule J1), but has none any more. Removing the
+        mark lets older versions open the directory again.
+        """
         if self.keys is None or not self._directory.may_have_owned_jobs:
             return False
         return not self.keys.may_have_owned_jobs()

@@ -1,4 +1,7 @@
-"""Appends the records of the process that holds an embedded queue."""
+"""Appends the records of the process that has an embedded queue open.
+
+`queue` calls it. Other processes produce through `producing` and `spool`.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""Copies a queue while it is in use. The copy is a queue itself, in a directory of its own.
+"""Copies a queue while it is in use, for `Queue.backup`. The copy is a queue itself, in its own directory.
 
-A later copy to the same directory adds what is new. The positions of groups and workers are read before the
-records, and written after them, so that no position is ever past the records of the copy, even if copying
-stops half way. The first copy is made beside the directory, and is renamed when it is complete.
+A later backup to the same directory adds what is new.
+
+No position of a group or worker is ever past the records of the copy, even if copying stops half way:
+positions are read before the records, and written after them. The first copy is made in a directory beside
+the target, which is renamed when the copy is complete.
 """
 
 from __future__ import annotations
@@ -117,7 +119,9 @@ class _BackupWriter:
     def run(self, source: Source) -> None:
         """Append the queue's new records and positions to the copy, and trim what the queue has trimmed."""
         positions = [(each, self._open(each, source)) for each in source.positions]
-        with source.pause:  # each scheduled message is then either still waiting in the copy, or produced
+        # Nothing is produced during the pause, so the copy has each scheduled message either as waiting or as
+        # produced.
+        with source.pause:
             starts = {each: each.bounds()[0] for each in source.positions}
             read = [list(_batches_from(each, copy.log.log_end)) for each, copy in positions]
             ends = {each: each.bounds()[1] for each in source.records()}
@@ -125,7 +129,8 @@ class _BackupWriter:
         for each, copy in records:
             with each.lock:
                 first = each.log.first_offset
-            if first > copy.log.log_end:  # a copy must not use the offsets of deleted records again
+            # Skip the offsets of deleted records, so that the copy never gives them to new ones.
+            if first > copy.log.log_end:
                 copy.log.restart_at(first)
             for piece in _batches_from(each, copy.log.log_end, ends[each]):
                 copy.log.adopt_compacted(_swept_to(each.log))
@@ -144,7 +149,7 @@ class _BackupWriter:
         self._inventory.close()
 
     def _sweep_like(self, partition: Partition, copy: Partition) -> None:
-        """Delete the dead letters that the queue has deleted behind one that stays."""
+        """Delete from the copy the dead letters that a sweep (see `_letters`) has deleted from the queue."""
         end = _swept_to(partition.log)
         unwanted = OffsetSet(_stored_ranges(copy, end))
         for part in _stored_ranges(partition, end):
@@ -155,10 +160,15 @@ class _BackupWriter:
             )
 
     def _open(self, partition: Partition, source: Source) -> Partition:
+        """Open or create the copy of a log. Raises NotADataDirectory if the copy has diverged from
+        the log.
+        """
         path = self._directory.partitions / partition.log.directory.name
         log = open_log_whole(self._files, self._inventory, path, partition.log.partition, LogOptions())
         self._taken.callback(log.abandon)
-        if source.is_compacted and log.log_end:  # otherwise keys deleted since could come back
+        # The copy of a compacted log starts from scratch. Otherwise keys that were deleted since an
+        # unfinished attempt could come back.
+        if source.is_compacted and log.log_end:
             log.restart_at(0)
         if not _is_continuation_of(partition, log):
             reason = "it has records that the queue does not have; use a new directory"
@@ -186,7 +196,7 @@ def _stored_ranges(partition: Partition, end: int) -> Iterator[tuple[int, int]]:
 
 
 def _is_continuation_of(partition: Partition, copy: Log) -> bool:
-    """Whether the last batch of a copy matches the log, or may have been deleted there."""
+    """Whether the log continues its copy: it has the copy's last batch, or may have deleted that batch."""
     with partition.lock:
         log, end = partition.log, copy.log_end
         if end > log.log_end:

@@ -1,4 +1,7 @@
-"""Groups the records of one produce call by partition, and assembles the call's result."""
+"""Groups the records of one produce call by partition, and assembles the call's result.
+
+`_writer` and `producing` call it.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +41,7 @@ class Column:
         self._keys: list[bytes | None] = []
         self._values: list[bytes | None] = []
         self._cuts = [0]
+        """The position at which each batch begins, among this column's records."""
         self._batch_bytes = 0
 
     def add(self, index: int, key: bytes | None, value: bytes | None) -> None:
@@ -79,6 +83,7 @@ def columns_of(
     columns: dict[int, Column] = {}
     place = way.place
     header_bytes = 0 if way.headers is None else _size_of(way.headers)
+    # The size of the headers, which all records of the call share, is checked only once.
     if header_bytes > bytes_max:
         raise RecordTooLarge(size_bytes=header_bytes, limit_bytes=bytes_max)
     for index, (given_key, given_value) in enumerate(pairs):

@@ -3,6 +3,8 @@
 There is no dedicated thread. The first thread that waits runs a sync for all waiting appends. Later threads
 wait for it, and one of those whose appends it did not include runs the next. There is one sync at a time, so
 a burst of producers needs two syncs instead of hundreds.
+
+Every module that appends to a log of the queue waits here for its append to be durable.
 """
 
 from __future__ import annotations
@@ -30,8 +32,8 @@ class Commits:
     def __init__(self, group_commit: GroupCommit) -> None:
         self._group_commit = group_commit
         self._turn = threading.Condition()
-        # The thread that runs the current sync. It can still be set from an earlier call of the same thread,
-        # if that was interrupted.
+        # The id of the thread that runs the current sync, or None. A thread may find its own id here, left by
+        # an earlier call that was interrupted.
         self._syncer: int | None = None
         # Partitions with appends that threads wait for. Bounded by the number of partitions.
         self._wanted: dict[Partition, None] = {}
@@ -55,8 +57,8 @@ class Commits:
                             timeout = DeliveryTimeout(timeout=SYNC_SECONDS_MAX)
                             return failed | dict.fromkeys(waiting, timeout)
                         continue
-                    # Add its own partitions again: an interrupted sync may have removed them without syncing
-                    # them.
+                    # This thread runs the next sync. It adds its own partitions again, because an interrupted
+                    # sync may have taken them out of `_wanted` without syncing them.
                     self._wanted.update(dict.fromkeys(ticket.partition for ticket in waiting))
                     partitions = list(self._wanted)
                     self._wanted = {}
@@ -113,6 +115,9 @@ def _is_settled(ticket: PendingAppend, failed: dict[PendingAppend, MillpondError
     """Whether an append is durable or has failed. A failure is added to `failed`."""
     log = ticket.partition.log
     with ticket.partition.lock:
+        # A failed sync truncates the log, and begins a new generation. An append from just before that has
+        # survived if it lies below the generation's start. After a second truncation nobody can tell, so the
+        # append counts as failed.
         cuts = log.generation - ticket.generation
         kept_end = log.durable_end if not cuts else log.generation_start
         if cuts <= 1 and ticket.next_offset <= kept_end:
@@ -120,6 +125,6 @@ def _is_settled(ticket: PendingAppend, failed: dict[PendingAppend, MillpondError
         if cuts:
             failed[ticket] = StorageFailed(path=str(log.directory), reason="truncated after a failed sync")
         elif log.failure is not None:
-            # Many threads may raise it, and each raise adds to the traceback.
+            # A copy, because many threads may raise the error, and each raise adds to its traceback.
             failed[ticket] = copy(log.failure)
     return ticket in failed

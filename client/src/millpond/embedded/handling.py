@@ -1,4 +1,7 @@
-"""Feeds the messages of an embedded worker to the handler runner, which runs on an event loop."""
+"""Feeds the messages of an embedded worker to the handler runner, which runs on an event loop.
+
+`worker` creates one `Handling` for each call of `run` or `run_async`. The runner is in `millpond._runner`.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,9 @@ class Handling:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._handlers: Handlers | None = None
         self._is_told = False
+        """Whether a call of `_on_worker_change` is already scheduled on the loop."""
         self._cancellations = 0
+        """The worker's count of cancellations when the handlers last checked for cancelled messages."""
 
     @property
     def ahead_max(self) -> int:

@@ -1,7 +1,9 @@
 """The key indexes of an embedded queue: reads, conditional writes and expiry (rules K1 to K5).
 
-An index catches up with its log whenever it is used, under the partition's lock. Results are returned once
-the records that they rest on are durable.
+An index catches up with its log whenever it is used, under the partition's lock. A result is returned only
+once the records that it was decided from are durable, unless the queue flushes at intervals.
+
+`lazy_table` reads and writes keys, and a thread of `upkeep` expires them.
 """
 
 from __future__ import annotations
@@ -39,13 +41,18 @@ from millpond_broker.storage.reserve import Reserve
 from millpond_broker.storage.scan import StoredBatch
 
 _ROUND_BYTES_MAX: Final = 256 << 10
-"""Reading one value takes as long as its whole batch."""
+"""The size at which a round of writes is cut off. It bounds batches, because reading one value takes as long
+as reading its whole batch.
+"""
 _CLOSING_SECONDS: Final = 1.0
-"""How long a queue that closes lets its index catch up, to learn whether older versions may open it."""
+"""How long a closing queue lets its index catch up, to learn whether it still has owned jobs. If it has none,
+older versions may open it again.
+"""
 
 
 class _Thread(threading.local):
     has_turn = False
+    """Whether this thread is inside `Keys.turn`."""
 
 
 _thread: Final = _Thread()
@@ -65,8 +72,11 @@ class Keys:
         reserve: Reserve,
         open_days: OpenDays | None,
     ) -> None:
-        """`note_owned_jobs` durably shuts out the versions that know no owner of jobs. `open_days` is given
-        for the state of an app, whose only partition guards it.
+        """`note_owned_jobs` durably marks the directory, so that versions without an owner of jobs refuse to
+        open it.
+
+        `open_days` is given only for the state of an app. That queue has one partition, whose lock also
+        guards `open_days`.
         """
         self._open_days = open_days
         self._note_owned_jobs = note_owned_jobs
@@ -75,7 +85,8 @@ class Keys:
         self._commits = commits
         self._arrivals = arrivals
         self._keys_max = keys_max
-        # Each with the generation of the log that it is of. A failed sync cuts the log, and voids its index.
+        # Each partition's index, with the generation of the log from which it was built. A failed sync
+        # truncates the log and begins a new generation, which makes the index invalid.
         self._indexes = {each: (each.log.generation, KeyIndex(each.log.log_start)) for each in partitions}
         self._turns: WeakValueDictionary[bytes, threading.Lock] = WeakValueDictionary()
         self._turns_lock = threading.Lock()
@@ -85,7 +96,8 @@ class Keys:
     def turn(self, key: bytes, deadline: Deadline) -> Iterator[None]:
         """Let one update of a key run at a time, so that threads do not conflict. Raises OperationTimeout.
 
-        An update within another's `change` takes no turn: two threads could wait for each other.
+        An update that is made inside the `change` function of another update does not wait for its turn. If
+        it did, two threads could each hold the key that the other waits for.
         """
         if _thread.has_turn:
             yield
@@ -108,7 +120,9 @@ class Keys:
         return index.end if generation == partition.log.generation else 0
 
     def may_have_owned_jobs(self) -> bool:
-        """False if the indexes reach the ends of their logs soon, and have no mark of an owner."""
+        """Whether the queue may have jobs with an owner (rule J1). The answer is False only if all indexes
+        catch up within _CLOSING_SECONDS, and no current record has an owner's mark.
+        """
         deadline = Deadline.after(time.monotonic(), _CLOSING_SECONDS)
         try:
             for partition in self._partitions:
@@ -128,7 +142,9 @@ class Keys:
         return TooManyKeys(topic=topic, partition=number, limit=self._keys_max)
 
     def _step(self, partition: Partition) -> KeyIndex | None:
-        """Let the index do one step, and return it if it is current. The caller holds the lock."""
+        """Let the index read one more piece of its log. Return the index if it has reached the log's end, and
+        otherwise None. The caller holds the partition's lock.
+        """
         partition.ensure_writable()
         log, (generation, index) = partition.log, self._indexes[partition]
         if generation != log.generation:
@@ -155,6 +171,7 @@ class Keys:
             time.sleep(0)  # other threads get the lock
 
     def _by_partition(self, keys: Iterable[bytes]) -> dict[Partition, list[int]]:
+        """Group keys by partition, as their positions in `keys`."""
         positions: dict[Partition, list[int]] = {}
         for position, key in enumerate(keys):
             partition = self._partitions[self.partition_of(key)]
@@ -175,6 +192,9 @@ class Keys:
         return True
 
     def _wait_for_disk(self, tickets: list[PendingAppend]) -> dict[Partition, MillpondError]:
+        """Wait for the appends as far as `flush` requires, and wake consumers. Return each partition's
+        failure.
+        """
         failed = self._commits.wait([ticket for ticket in tickets if ticket.partition.waits_for_sync])
         if tickets:
             self._arrivals.notify()
@@ -191,6 +211,8 @@ class Keys:
                     current(at, KeyOutcome.READ, index.entries.get(digest_of(keys[at]))) for at in positions
                 ]
                 results += _with_values(partition, found)
+                # Wait for the disk if an answer depends on a record that is not durable yet. For an absent
+                # key, that is the latest tombstone.
                 if (
                     has_deleted
                     or max(each.version or index.deleted_end for each in found) > partition.readable_end
@@ -233,7 +255,11 @@ class Keys:
         round_: dict[int, KeyWrite],
         results: dict[int, KeyResult],
     ) -> None:
-        """Add the results of those writes that are decided now. The caller holds the lock."""
+        """Decide and append a round of writes, which `round_` has by their positions in the call.
+
+        Their results are added to `results`. A write that must be decided again (`KeyOutcome.AGAIN`) gets no
+        result, and the caller puts it into the next round. The caller holds the partition's lock.
+        """
         positions = list(round_)
         writes = list(round_.values())
         too_many = partial(self._too_many, partition)
@@ -247,8 +273,9 @@ class Keys:
                 results[at] = KeyResult(at, KeyOutcome.WRITTEN, version)
 
     def apply(self, change: Callable[[JobRecords], Sequence[Write]], deadline: Deadline) -> None:
-        """Call a function of the owner of jobs, and append its writes in one step (rule J1). Returns when all
-        that it has read and written is durable. Raises the errors of `Queue.produce`.
+        """Call `change`, a decision of the owner of jobs, and append the writes that it returns, all under
+        the partition's lock (rule J1). Returns when all that it has read and written is durable. Raises the
+        errors of `Queue.produce`.
         """
         (partition,) = self._partitions
         with self._locked(partition, deadline) as index:
@@ -275,7 +302,9 @@ class Keys:
             raise error
 
     def work(self, partition: Partition) -> Iterator[None]:
-        """Bring a partition's index up to date, and delete the keys that have expired, step by step."""
+        """Bring a partition's index up to date, and delete the keys that have expired. This generator yields
+        between its steps, without the lock, so that other threads can use the partition.
+        """
         expiring: Iterator[list[bytes]] | None = None
         tickets: list[PendingAppend] = []
         while True:
@@ -305,6 +334,7 @@ def _all_of(partition: Partition) -> PendingAppend:
 
 
 def _with_values(partition: Partition, results: list[KeyResult]) -> list[KeyResult]:
+    """Return the results with their values, which are read from the log, in the order of their versions."""
     reader = RecordReader(partial(_read, partition))
     found = []
     for result in sorted(results, key=lambda each: each.version):
@@ -315,6 +345,7 @@ def _with_values(partition: Partition, results: list[KeyResult]) -> list[KeyResu
 
 
 def _round_size(writes: Iterable[KeyWrite]) -> int:
+    """Return how many of these writes go into the next round."""
     count = size_bytes = 0
     for count, write in enumerate(writes, 1):
         size_bytes += len(write.key) + len(write.value or b"")

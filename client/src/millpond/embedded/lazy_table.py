@@ -41,7 +41,9 @@ class LazyTable(Generic[Key, Value]):
         arrivals: Arrivals,
         record_bytes_max: int,
     ) -> None:
-        """`call` runs a function once other processes' records are in the logs; `look` polls for those."""
+        """`call` runs a function after the records of other processes have been appended to the logs. `look`
+        polls for such records, and returns whether there were any.
+        """
         self._keys = keys
         self._coding = coding
         self._call = call
@@ -58,7 +60,9 @@ class LazyTable(Generic[Key, Value]):
         return self._read(keys, _deadline(timeout))
 
     def _apply(self, change: Callable[[Partition], Sequence[JobWrite]]) -> None:
-        """Decide a change of the owner of jobs, in the state of an app with a directory."""
+        """Let the owner of jobs make a change (see `Keys.apply`). The directory backend of tasks
+        calls this.
+        """
 
         def apply() -> list[KeyResult]:
             self._keys.apply(change, _deadline(None))
@@ -74,7 +78,9 @@ class LazyTable(Generic[Key, Value]):
         ]
 
     def wait(self, key: Key, version: int, *, timeout: Duration | None = None) -> Entry[Value] | None:
-        """Return a key's entry as soon as its version is another than `version`. Raises OperationTimeout."""
+        """Wait until a key's version differs from `version`, and return its entry. Raises
+        OperationTimeout.
+        """
         checked_version(version, "version")
         deadline = _deadline(timeout)
         while True:

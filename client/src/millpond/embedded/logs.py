@@ -1,4 +1,7 @@
-"""Opens and closes the logs of a queue, and reports lost records: a queue has no replicas to restore them."""
+"""Opens and closes the logs of a queue, and reports lost records: a queue has no replicas to restore them.
+
+`_store` and `backup` call it.
+"""
 
 from __future__ import annotations
 

@@ -4,7 +4,10 @@ The key of a record is `<group>\0<partition>`, and its value is the next offset 
 compacted when it has more than one segment and more than twice its size after the last compaction: the
 current offsets are written again, and all earlier records are trimmed.
 
-A damaged log takes no appends. Offsets that have to be moved back then go to a document in its directory.
+A damaged log takes no appends. If offsets must be moved back then, because records were lost, they are stored
+in the file `taken-back` in the log's directory.
+
+`_store` opens the log, `_reader` commits offsets, and `retention` reads them.
 """
 
 from __future__ import annotations
@@ -120,8 +123,8 @@ class GroupOffsets:
         """Move a committed offset back after its records were lost. Raises OSError, and the errors of
         an append.
 
-        The correction is durable when this returns, whatever the queue's flush setting: new records get the
-        lost offsets, and the error could not be detected later.
+        The correction is durable when this returns, whatever the queue's flush setting: new records will get
+        the lost offsets, and after that nobody could tell that the commit was too high.
         """
         if self.damage is None:
             self._wait_durable(self._append(group, partition, next_offset))

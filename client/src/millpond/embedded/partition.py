@@ -1,4 +1,6 @@
-"""One partition of an embedded queue: a log and its lock."""
+"""One log of an embedded queue, with the lock under which threads share it. All logs of a queue are used
+through this class, also those of committed offsets, progress and dead letters.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,11 @@ RawRecord = Record[bytes | None, bytes | None]
 
 
 class PendingAppend(NamedTuple):
-    """A ticket for an append that may not be durable yet: its offsets, and the log's `generation` then."""
+    """A ticket for an append that may not be durable yet, which its caller passes to `Commits.wait`.
+
+    It has the append's offsets, and the log's `generation` at that time. A failed sync truncates the log and
+    begins a new generation.
+    """
 
     partition: Partition
     generation: int
@@ -38,6 +44,7 @@ class Partition:
         self.log = log
         self.lock = threading.Lock()
         self.waits_for_sync = waits_for_sync
+        """Whether appends are acknowledged only once they are durable, as with flush="commit"."""
 
     @property
     def readable_end(self) -> int:
@@ -49,7 +56,7 @@ class Partition:
         return log.durable_end if self.waits_for_sync or log.failure is not None else log.log_end
 
     def has_outlived_segment(self, now_ms: int) -> bool:
-        """As `Log.has_outlived_segment`. A log that is out of service has none."""
+        """As `Log.has_outlived_segment`, but False if the log has failed or is corrupt."""
         with self.lock:
             is_intact = self.log.failure is None and self.log.corruption is None
             return is_intact and self.log.has_outlived_segment(now_ms)
@@ -146,7 +153,9 @@ class Partition:
         return [PackedBatch(self.log.partition, item.batch) for item in stored]
 
     def clean(self, files: Files, job: CleaningJob, pace: Pace) -> None:
-        """Do a job that the log has planned, while others use the log. Raises OSError, and as an append."""
+        """Run a compaction or removal that the log has planned, while other threads go on using the log.
+        Raises OSError, and the errors of an append.
+        """
         log = self.log
         try:
             for result in clean(files, job, pace):
@@ -160,7 +169,8 @@ class Partition:
         except FileNotFoundError:
             pass  # retention has deleted a segment meanwhile
         except LogDamaged as found:
-            with self.lock:  # the log finds the damage as well, and remembers it
+            # Read the damaged batch through the log, so that the log finds the damage too and remembers it.
+            with self.lock:
                 log.read_framed(max(found.offset, log.first_offset), 1, log.log_end)
         finally:
             remove_outputs(files, log.directory)

@@ -1,4 +1,8 @@
-"""Produces to a queue that another process may have open: `millpond.embedded.producer`."""
+"""Produces to a queue that another process may have open: `millpond.embedded.producer`.
+
+A producer never touches the queue's logs. It writes to files of its own, from which `spool` takes the records
+in.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +86,11 @@ class Producer:
         self.path = path
         is_synced = settings.flush == "commit"
         self._plain = _SpoolWriter(files, path / DIRECTORY, is_synced=is_synced)
+        """For records of normal priority."""
         self._more = _SpoolWriter(files, path / MORE_DIRECTORY, is_synced=is_synced)
+        """For priority and scheduled records. They have a directory of their own, which earlier versions
+        ignore.
+        """
         self._partitions = settings.partitions
         self._bytes_max = bytes_max
         self._turn = threading.Lock()
@@ -220,7 +228,8 @@ class _SpoolWriter:
             try:
                 file.truncate(position)
             except OSError:
-                self._switch_to_next_file()  # the queue removes what is unfinished
+                # The unfinished write stays in the old file, and the queue removes it there.
+                self._switch_to_next_file()
             if error.errno in DISK_FULL:
                 raise
             outcome = Outcome.NOT_WRITTEN
@@ -256,7 +265,8 @@ class _SpoolWriter:
             except FileNotFoundError:
                 if self._file is not None:
                     raise
-                continue  # removed between its creation and its lock
+                # The queue has removed the file between its creation and the taking of its lock.
+                continue
             finally:
                 lock.release()
             return

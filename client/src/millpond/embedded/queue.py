@@ -1,4 +1,8 @@
-"""The embedded queue, which `millpond.embedded.open` returns: the methods that users call."""
+"""The embedded queue, which `millpond.embedded.open` returns: the methods that users call.
+
+`Queue` checks arguments and hands each call on: to `_writer`, `_reader`, `scheduled`, `work_queues` or
+`single_messages`. `_store` owns the directory and its logs.
+"""
 
 from __future__ import annotations
 
@@ -163,7 +167,8 @@ class Queue:
         Raises ValueError for times that make no sense, and the errors of `produce`.
         """
         when = when_of(delay=delay, at=at, cron=cron, every=every, timezone=timezone, ttl=ttl)
-        if when.cron:  # a run that is due is not replaced
+        # Produce a run that is due first, so that declaring the schedule again does not replace that run.
+        if when.cron:
             self._with_scheduler(Scheduler.produce_due)
         self._run(self._writer.produce_many, [(key, value)], later(when, id, priority, headers))
 
@@ -183,12 +188,15 @@ class Queue:
         return found if values else [replace(each, value=None, headers={}) for each in found]
 
     def _with_scheduler(self, function: Callable[[Scheduler], T]) -> T:
+        """Call a function with the scheduler, after taking in what other processes have scheduled."""
+
         def call() -> T:
             with self._store.tracked_call():
                 self._store.intake.take_in(waits=True)
                 try:
                     return function(self._store.intake.scheduler)
-                finally:  # it may have produced records
+                finally:
+                    # The scheduler may have produced records.
                     self._store.arrivals.notify()
 
         return self._run(call)

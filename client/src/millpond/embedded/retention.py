@@ -1,4 +1,7 @@
-"""Tells retention which records workers still need, and warns if it removes them anyway (rule Q12)."""
+"""Tells retention which records workers still need, and warns if it removes them anyway (rule Q12).
+
+`upkeep` asks for each log before it applies retention.
+"""
 
 from __future__ import annotations
 

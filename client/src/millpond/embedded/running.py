@@ -1,8 +1,12 @@
 """Records which messages are being handled, so that the next process knows them if this one is killed.
 
-Each such message takes a row in a file that is never synced. The writes survive the death of the process.
-After a power loss the file may be in any earlier state. A message is then charged only if it had begun, and
-its outcome was not stored.
+The next process treats those messages as it would after the death of a worker (rule Q6).
+
+Each message in work takes a row in its group's file. These writes are never synced, but they survive the
+death of the process. After a power loss the file may be in any earlier state. Even then, a crash is counted
+against a message only if it had begun and its outcome was not stored.
+
+`worker` adds rows. `work` frees them, and reads the file when a group starts.
 """
 
 from __future__ import annotations
@@ -72,8 +76,10 @@ class Running:
 
 
 def forget_begun(files: Files, queue: Path, ends: Mapping[int, int]) -> None:
-    """Durably free the rows of messages past the ends of their logs, which `ends` has by place. Otherwise
-    the next messages at these offsets would be charged with a crash. Raises OSError.
+    """Durably free the rows of messages that lie past the ends of their logs. `ends` has those ends by place.
+
+    Such messages were lost, and new ones will get their offsets. A row that stayed would count a crash
+    against the new message. Raises OSError.
     """
     directory = queue / DIRECTORY
     if not files.exists(directory):

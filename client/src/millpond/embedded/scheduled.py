@@ -1,4 +1,4 @@
-"""Scheduled messages wait in a log of their own, and each enters the queue exactly once when it is due.
+"""Keeps scheduled messages in a log of their own, and adds each to the queue exactly once when it is due.
 
 The log has four kinds of records, and the scheduler's whole state is read from it:
 
@@ -8,9 +8,11 @@ The log has four kinds of records, and the scheduler's whole state is read from 
     posted       that batch is durable. The next runs of its recurring messages follow in the same batch.
     removed      the numbers of messages that were cancelled.
 
-Of the messages with one id, that with the highest number counts. A recurring message keeps its number.
+If several messages have the same id, the one with the highest number replaces the others. A recurring message
+keeps its number.
 
-There is no thread: whoever looks for records produces what is due (`Intake.poll`).
+The scheduler has no thread. Due messages are produced by any thread that polls for new records (`Intake.poll`
+in `spool`). `queue` cancels, finds and lists them.
 """
 
 from __future__ import annotations
@@ -46,7 +48,9 @@ SPARE_RECORDS: Final = 1_000
 """How many obsolete records may stay in the log, in addition to one for each waiting message."""
 PRODUCER_ID_BITS: Final = 62
 _NUMBER: Final = "number"
-"""Header of a message that was moved to the end of the log."""
+"""The header with a message's number, if the message was written again: moved to the end, or for its next
+run.
+"""
 _PRODUCING: Final = "posting"
 _PRODUCED: Final = "posted"
 """The stored names of the records before and after a batch is produced."""
@@ -57,6 +61,10 @@ _logger: Final = logging.getLogger("millpond.embedded")
 
 
 class _WaitingMessage(NamedTuple):
+    """Where a waiting message is in the log of scheduled messages, and its target log (`place`), size, due
+    time and id (`name`).
+    """
+
     offset: int
     place: int
     size_bytes: int
@@ -90,8 +98,9 @@ class Scheduler:
         """The latest timestamp, or start of a delay, in the log."""
         self._correction = LastCorrection()
         self._due_ahead: list[tuple[int, int]] | None = None
-        """While that timestamp is ahead: a heap of the messages that were delayed by such a clock, as
-        (the end of the wait, counted from the correction; number).
+        """A heap of the messages that were delayed while the clock was ahead (rule S5). Each entry has the
+        end of the wait, in ms after the clock's correction, and the message's number. None unless
+        `_latest_ms` is ahead of the clock.
         """
         self._waiting: dict[int, _WaitingMessage] = {}
         """By number, in the order of their offsets."""
@@ -100,10 +109,12 @@ class Scheduler:
         self._named: dict[bytes, int] = {}
         """The numbers of the waiting messages that have ids."""
         self._replaced: list[int] = []
-        """Messages that were copied just as another replaced them. They would come back once the other is
-        trimmed away, so their removal is stored first.
+        """The numbers of messages that were written again just as a newer message with their id replaced
+        them. They would come back once the newer one is trimmed away, so `_trim_log` stores their removal
+        first.
         """
         self._intent: _ProduceIntent | None = None
+        """The batch that is being produced: the log has its `posting` record, but no `posted` record yet."""
         self._producer_id = secrets.randbits(PRODUCER_ID_BITS)
         self._sequences: dict[int, int] = {}
 
@@ -143,7 +154,9 @@ class Scheduler:
             return True
 
     def erase_outlived(self) -> None:
-        """Remove old segments, after moving the messages that wait in them. Raises as an append."""
+        """Remove old segments, after moving their waiting messages to the end. Raises the errors of an
+        append.
+        """
         log = self._places.scheduled
         while log is not None and log.has_outlived_segment(_now_ms()):
             start = log.bounds()[0]
@@ -179,6 +192,9 @@ class Scheduler:
                 raise
 
     def _produce(self, log: Partition) -> bool:
+        """Produce one step's worth of due messages, and return whether there were any. An intent that a crash
+        or an error has left unfinished comes first. The caller holds `turn`.
+        """
         self._catch_up(log)
         if self._intent is not None:
             self._complete_intent(log, self._intent)
@@ -196,7 +212,9 @@ class Scheduler:
         return bool(due)
 
     def _follow_clock_ahead(self, log: Partition) -> None:
-        """Let nothing wait for a time that a clock has stored while it was ahead (rules S3 and S5)."""
+        """Keep messages from waiting too long for due times that were stored while the clock was ahead
+        (rules S3 and S5).
+        """
         now_ms = _now_ms()
         waited_ms = self._correction.waited_ms(self._latest_ms, now_ms, time.monotonic())
         if waited_ms is None:
@@ -208,7 +226,9 @@ class Scheduler:
             heapq.heappush(self._due, (now_ms, heapq.heappop(self._due_ahead)[1]))
 
     def _review(self, log: Partition, now_ms: int, waited_ms: int) -> list[tuple[int, int]]:
-        """Correct the next runs of recurring messages, and return the messages whose delays end too late."""
+        """Correct the next runs of recurring messages, and return the other messages whose stored due times
+        are too late, as entries of `_due_ahead`.
+        """
         from millpond._core.tasks.delays import wait_left_ms  # noqa: PLC0415 - msgspec
 
         delayed = list[tuple[int, int]]()
@@ -235,6 +255,7 @@ class Scheduler:
             self._read_to = records[-1].offset + 1
 
     def _apply(self, record: RawRecord) -> None:
+        """Apply one record of the log to the state. The module's docstring lists the four kinds."""
         headers = record.headers
         self._latest_ms = max(self._latest_ms, record.timestamp, int(headers.get(DELAYED_AT, 0)))
         if (due := headers.get(DUE)) is not None:
@@ -251,12 +272,14 @@ class Scheduler:
                 self._remove(number)
         elif (intent := headers.get(_PRODUCING)) is not None:
             self._intent = _ProduceIntent(*json.loads(intent))
+        # The remaining kind is `posted`, which completes the intent.
         elif self._intent is not None:
             for number in self._intent.numbers:
                 self._remove(number)
             self._intent = None
 
     def _add(self, number: int, message: _WaitingMessage) -> None:
+        """Make a message wait. Of two messages with the same id, the one with the higher number stays."""
         if message.name is not None:
             other = self._named.get(message.name, number)
             if other > number:
@@ -283,7 +306,9 @@ class Scheduler:
         """The numbers of the next messages that are due, by place, in the order of their times."""
         now_ms = _now_ms()
         due = dict[int, list[int]]()
-        taken, size_bytes = set[int](), 0  # `_follow_clock_ahead` adds a number for the second time
+        # The set drops repetitions, because `_follow_clock_ahead` pushes numbers that are in the heap
+        # already.
+        taken, size_bytes = set[int](), 0
         while self._due and self._due[0][0] <= now_ms:
             if len(taken) >= MESSAGES_MAX or size_bytes >= BATCH_BYTES_MAX:
                 break
@@ -298,7 +323,8 @@ class Scheduler:
         """Append an intent's batch, then mark it as produced. Both are synced, whatever the flush setting."""
         found = {each: self._read_message(log, each) for each in intent.numbers if each in self._waiting}
         records = list(found.values())
-        if records:  # unless files of the log were lost
+        # There are none if files of the log were lost.
+        if records:
             batch = encode_batch(
                 [record.value for record in records],
                 _now_ms(),
@@ -340,6 +366,9 @@ class Scheduler:
                 log.log.trim(first_offset)
 
     def _first_offset(self) -> int:
+        """The offset of the oldest record that is still needed: the first waiting message, or else
+        the end.
+        """
         return next((waiting.offset for waiting in self._waiting.values()), self._read_to)
 
     def _read_message(self, log: Partition, number: int) -> RawRecord:

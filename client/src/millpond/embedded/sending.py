@@ -1,4 +1,7 @@
-"""The options of a produce call: priority, time to live and due time. See `_places`."""
+"""Turns the options of a produce call (priority, time to live, due time) into a target log and headers.
+
+`queue` and `producing` call it, and `scheduled` reads the headers. `_places` numbers the logs.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ ID: Final = "id"
 CRON: Final = "cron"
 """The header of a recurring message, as JSON: the expression, the time zone, and each run's time to live."""
 DELAYED_AT: Final = "delayed-at"
-"""Header of a message with a delay: when it has begun to wait (rule S5)."""
+"""The header of a message with a delay: when the delay began, in ms since 1970 (rule S5)."""
 GIVEN: Final = "+"
 """The prefix of the names of the sender's headers in a scheduled message."""
 

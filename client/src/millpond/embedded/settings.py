@@ -87,7 +87,9 @@ class Settings:
         self.has_workers = has_workers
         """Whether the queue has had a worker while not compacted. If so, it is never compacted (rule 34)."""
         self.letters_expire_from = letters_expire_from
-        """Dead letters before this offset are from a version that kept them for ever. None: all are."""
+        """The first dead letter that expires. Earlier ones were written by a version that kept dead letters
+        for ever, and they stay until they are purged. None if all letters so far are of that kind.
+        """
         self.letters_ms = letters_ms
         """How long dead letters are kept. None: until they are purged."""
         self.is_letters_ms_chosen = is_letters_ms_chosen

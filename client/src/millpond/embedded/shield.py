@@ -4,6 +4,9 @@ Python runs signal handlers in the main thread, between any two instructions. Ct
 log in an inconsistent state, or a lock that is never released. So the calls of the main thread run in another
 thread, and the main thread only waits for a lock. If it is interrupted there, the call still completes, and
 the record may be written.
+
+`queue` and `producing` run their calls through a `Shield`. This module also has `Arrivals`, on which threads
+wait for news in a way that is safe to interrupt.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _POLL_SECONDS: Final = 1.0
-"""How often the main thread checks that the other thread still runs. It can end during a call of `stop`."""
+"""How often a waiting main thread checks that the helper thread still runs. `stop` may end the helper before
+it has reached the call.
+"""
 
 
 class _PendingCall:
@@ -52,7 +57,8 @@ class Shield:
         self._is_stopped = False
         # If the program does not close the queue, the thread must still end.
         weakref.finalize(self, self._jobs.put, None)
-        self._thread.start()  # not started by the first call, which a signal handler could interrupt
+        # Started here and not by the first call, because a signal handler could interrupt that call.
+        self._thread.start()
 
     def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `function`, and return its result or raise its error. Raises ForkedClient after a fork."""
@@ -94,7 +100,12 @@ def _run_calls(jobs: SimpleQueue[_PendingCall | None]) -> None:
 
 
 class Arrivals:
-    """A notification counter on which threads wait, as for new records. An interrupted wait holds no lock."""
+    """A counter of notifications, such as of new records, on which threads can wait.
+
+    A thread reads `count`, checks for what it needs, and then passes the count to `wait`. So it misses no
+    notification in between. Unlike with `threading.Condition`, an interrupted wait leaves no shared lock
+    held.
+    """
 
     def __init__(self) -> None:
         self._numbers = itertools.count(1)

@@ -1,4 +1,8 @@
-"""Finds, counts, cancels, purges and redrives the messages of embedded groups (rules Q10, Q14 and Q15)."""
+"""Finds, counts, cancels, purges and redrives the messages of embedded groups (rules Q10, Q14 and Q15).
+
+These are the calls of `Queue` that `Admin` has for a cluster. They reach a group's lease tables through
+`work_queues`.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,7 @@ class WorkCounts:
 
 
 class Filter(NamedTuple):
-    """Which messages a call is about, and the most that it takes."""
+    """The conditions by which a call selects messages, and the most messages that it selects."""
 
     since_ms: int | None = None
     reason: str | None = None
@@ -96,10 +100,12 @@ class SingleMessages:
         self._work = work
         self._searching = threading.Lock()
         self._searches: dict[tuple[str, int], tuple[int, KeySearch]] = {}
-        """By group and place, with the generation of the log, which changes if that is truncated."""
+        """The search of each group and place, with the generation of the log that it has read. A truncation
+        begins a new generation, and then the search starts again.
+        """
 
     def find(self, group: str, key: bytes) -> MessageStatus | None:
-        """Return the message with this key. The dead letters are asked last, as on a cluster."""
+        """Return the message with this key. As on a cluster, the dead letters are searched last."""
         messages = [self._find_at(group, place, key) for place in self._work.sources() if place != LETTERS]
         found = newest([each for each in messages if each is not None])
         is_open = found is not None and found.state not in ("settled", "dead")
@@ -158,7 +164,8 @@ class SingleMessages:
                 return self._reopen(group, OffsetSet([(found.record.offset, found.record.offset + 1)]))
             if time.monotonic() >= deadline:
                 raise OperationTimeout(what=f"posting the dead letter of {found.id}", timeout=ASK_SECONDS)
-            self._work.change(group, place, lambda _table: None)  # a running group produces its letters
+            # This empty change starts the group if necessary, and a running group produces its dead letters.
+            self._work.change(group, place, lambda _table: None)
             time.sleep(POLL_SECONDS)
         return 0
 
@@ -190,14 +197,17 @@ class SingleMessages:
 
     def _select(self, group: str, states: Sequence[MessageState], wanted: Filter) -> dict[int, OffsetSet]:
         """Return the offsets of the messages that match, by place."""
-        if not self._work.knows(group):  # a change would create it, and retention would then wait for it
+        # A change would create the group, and retention would then keep messages for it.
+        if not self._work.knows(group):
             raise UnknownGroup(group=group)
         until = time.monotonic() + DEAD_LETTER_SECONDS
+        # A message that is dead but has no letter yet would be missed, so wait for those letters.
         for place in self._work.sources() if "dead" in states else ():
             dying = self._work.read(group, place, _dying)
             while dying and time.monotonic() < until:
                 time.sleep(POLL_SECONDS)
-                dying &= self._work.change(group, place, _dying)  # a running group produces its letters
+                # `change` starts the group if necessary, and a running group produces its dead letters.
+                dying &= self._work.change(group, place, _dying)
         found: dict[int, OffsetSet] = {}
         for place, message in islice(self._matching(group, states, wanted, {}), wanted.limit):
             found.setdefault(place, OffsetSet()).add(message.record.offset, message.record.offset + 1)
@@ -211,7 +221,8 @@ class SingleMessages:
         describe = partial(administration.describe, now_ms=_now_ms())
         found = {place: self._work.read(group, place, describe) for place in self._work.sources()}
         dead = sum(each.dead for each in found.values())
-        if (letters := found.get(LETTERS)) is not None:  # redriven ones count as what they are now
+        # A redriven letter counts in its present state, and not as dead.
+        if (letters := found.get(LETTERS)) is not None:
             dead -= letters.finished
             if self._work.letters.has_deleted:  # the totals include letters that were deleted
                 dead = min(dead, self._count_remaining_letters(group))
@@ -242,7 +253,7 @@ class SingleMessages:
     def _matching(
         self, group: str, states: Sequence[MessageState], wanted: Filter, after: Mapping[TopicPartition, int]
     ) -> Iterator[tuple[int, MessageStatus]]:
-        """Yield the messages that match with their places. The logs take turns."""
+        """Yield the messages that match, each with its place. It takes one from each log in turn."""
         for state in states:
             if state not in _LISTED:
                 raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(_LISTED)}")
@@ -276,7 +287,8 @@ class SingleMessages:
                     records = {each.offset: each for each in partition.read_remaining(listed.offset, 1)}
                     if not records:
                         return
-                    start = min(records)  # those before it were deleted
+                    # The records before this offset were deleted.
+                    start = min(records)
                 record = records.get(listed.offset)
                 if record is not None and (place != LETTERS or _is_letter_of(record, group)):
                     yield _status_of(record, Located(state, listed), place)
@@ -290,6 +302,9 @@ def _read(partition: Partition, offset: int, bytes_max: int) -> list[Batch]:
 
 
 def _cancel(offset: int, table: LeaseTable) -> tuple[MessageState, bool, bool]:
+    """Cancel a message. Return its state, whether the call had an effect, and whether the message
+    never ran.
+    """
     has_effect = cancelling.cancel(table, offset, _now_ms())
     state = administration.locate(table, offset, _now_ms()).state
     return _NAMES[state], has_effect, offset in table.changes.never_ran
@@ -302,12 +317,14 @@ def _change(records: Sequence[Range], action: _Action, table: LeaseTable) -> int
     administration.change(
         table, None, [] if reopens else records, records if reopens else [], time.monotonic()
     )
-    answer = table.changes.withdraw_answer()  # the group answers the caller in its own way
+    # `Group.ask` answers the caller, so the table's own answer is taken out.
+    answer = table.changes.withdraw_answer()
     assert isinstance(answer, Changed), "it was just added"
     return answer.settled + answer.reopened
 
 
 def _dying(table: LeaseTable) -> set[int]:
+    """Return the offsets of the messages that are dead, but whose dead letters are not written yet."""
     return set(table.letters.offsets())
 
 

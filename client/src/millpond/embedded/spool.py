@@ -1,4 +1,4 @@
-"""The spool: other processes write their records to files, from which the queue takes them in.
+"""Takes in the records that other processes have written to files in the queue's directory: the *spool*.
 
 <queue>/spool/<writer>-<number>    batches, each with a frame, as in the segment of a log
 <queue>/spool-more/…               priority and scheduled messages, which earlier versions do not know
@@ -6,8 +6,12 @@
 Only one process can have a queue open, but any number can produce to it (`producer`). Each writes to its own
 file, and holds that file's lock while writing. The process that has the queue open appends the batches to
 their partitions unchanged, and removes a file that has been idle for a while, under its lock. The batches
-carry a producer id and sequence numbers, so that those already in the log are recognised after a crash. The
-leader epoch field, which every log overwrites, holds the place (`_places`).
+carry a producer id and sequence numbers, so that those already in the log are recognised after a crash. A
+batch's leader epoch field, which the log overwrites anyway, holds the number of its target log (see
+`_places`).
+
+`producing` writes the files. No thread watches them: `Intake` is polled by whoever reads or waits for
+records.
 """
 
 from __future__ import annotations
@@ -69,7 +73,8 @@ class Intake:
     def take_in(self, *, is_last: bool = False, waits: bool = False) -> bool:
         """Append spooled and due scheduled records, and wake consumers. Returns whether there were any.
 
-        Spooled records are left to a thread that is taking some in already, unless this one `waits`.
+        If another thread is already taking spooled records in, this call leaves them to that thread, unless
+        `waits` or `is_last` is set. `is_last` is for closing: it also removes all fully read files at once.
         """
         found = [spool.take_in(is_last=is_last, waits=waits) for spool in self._spools]
         if has_produced := self.scheduler.produce():
@@ -127,7 +132,8 @@ class _Spool:
                 self._append_from_file(name, tickets)
             except OSError as error:
                 last_error = error
-        if self._commits.wait(tickets):  # also after an error: files are removed once they were taken in
+        # Wait for the sync even after an error, because a file is removed once its position is at its end.
+        if self._commits.wait(tickets):
             self._positions = before  # the logs were truncated: read the lost batches again
             return False
         if last_error is not None:
@@ -138,9 +144,8 @@ class _Spool:
                 self._quiet_since[name] = now
             elif is_last or now - self._quiet_since.setdefault(name, now) >= QUIET_SECONDS:
                 self._remove_if_finished(name)
-                if self._positions.get(name, 0) > before.get(
-                    name, 0
-                ):  # `_remove_if_finished` skipped damaged records
+                # If `_remove_if_finished` has skipped a damaged batch, take in the batches behind it.
+                if self._positions.get(name, 0) > before.get(name, 0):
                     return self._take_in(is_last=is_last)
         return bool(tickets)
 
@@ -161,7 +166,8 @@ class _Spool:
                     tickets.append(ticket)
                 self._positions[name] = self._positions.get(name, 0) + size_bytes
         except CorruptBatch:
-            pass  # unfinished, or damaged: `_remove_if_finished` finds out which
+            # An unfinished write, or damage. `_remove_if_finished` finds out which.
+            pass
         finally:
             file.close()
 

@@ -74,11 +74,17 @@ class Table(Mapping[Key, Value]):
         self._values: dict[Key, Value] = {}
         self._positions = [partition.bounds()[0] for partition in partitions]
         self._starts = list(self._positions)
-        """No value is from a record before these offsets."""
+        """For each partition, the log start as of the last check for removed keys. No value is from an
+        earlier record.
+        """
         self._is_doubtful = False
-        """Whether compaction has removed records that were not read, and so perhaps a deletion."""
+        """Whether compaction has removed records that the table had not read. One of them may have been a
+        tombstone, so the table may have a key that is deleted (rule 63).
+        """
         self._compacted_at_first: list[int] | None = [partition.log.compacted_to for partition in partitions]
-        """Only while the table is opened: an earlier compaction has removed nothing that it has."""
+        """How far each partition was compacted when the table began to load; None once it has loaded. The
+        gaps of those earlier compactions hide no deletion of a key that the table has.
+        """
         # Guards `_positions`, `_starts`, `_is_doubtful` and `_error`, for threads that wait on them.
         self._applied = threading.Condition()
         self._error: MillpondError | None = None
@@ -156,7 +162,8 @@ class Table(Mapping[Key, Value]):
         self._poll_spool()
         ends = [partition.readable_end for partition in self._partitions]
         starts = [partition.bounds()[0] for partition in self._partitions]
-        self._arrivals.notify()  # retention wakes nobody
+        # Retention wakes nobody, so wake the table's thread to let it see the new log starts.
+        self._arrivals.notify()
         self._wait_until(lambda: all(map(ge, self._positions, ends)), deadline)
         self._wait_until(lambda: all(map(ge, self._starts, starts)) and not self._is_doubtful, deadline)
 
@@ -202,7 +209,8 @@ class Table(Mapping[Key, Value]):
             has_read |= bool(records)
             position = self._positions[number]
             at_first = self._compacted_at_first
-            reached = records[-1].offset + 1 if records else max(end, position)  # none may be left
+            # Without records, compaction may have removed all of them up to the end.
+            reached = records[-1].offset + 1 if records else max(end, position)
             is_compacted = partition.log.compacted_to > max(position, at_first[number] if at_first else 0)
             with self._applied:
                 self._is_doubtful |= is_compacted and len(records) < reached - position
@@ -212,13 +220,18 @@ class Table(Mapping[Key, Value]):
         return has_read
 
     def _drop_removed_keys(self, *, is_at_end: bool) -> None:
-        """Delete the keys that have no record any more, if there may be some (rule 63)."""
+        """Delete the keys that have no record left in the queue (rule 63).
+
+        The whole queue is read for that, so it is done only if retention has moved a log start, or if the
+        table may have missed a tombstone.
+        """
         starts = [partition.bounds()[0] for partition in self._partitions]
         if starts == self._starts and not self._is_doubtful:
             return
         compacted_to = [partition.log.compacted_to for partition in self._partitions]
         if not (is_at_end or all(map(ge, self._positions, compacted_to))):
-            return  # more gaps may follow
+            # The table has not passed the compacted part yet, and may meet more gaps.
+            return
         gone: dict[Any, None] = dict.fromkeys(self._values)
         only_keys = self._reading._replace(decode_value=None)
         for partition in self._partitions:

@@ -1,4 +1,7 @@
-"""The background work of an embedded queue: retention, syncs at intervals, compaction and expiry."""
+"""The background work of an embedded queue: retention, syncs at intervals, compaction and expiry.
+
+`_store` starts and stops its threads. Calls that write also run retention when it is due.
+"""
 
 from __future__ import annotations
 
@@ -28,15 +31,17 @@ from millpond_broker.storage.reserve import Reserve
 RETENTION_SECONDS: Final = 5.0
 """How often retention runs while records are written. Until then a queue can exceed its limits."""
 UNATTENDED_SECONDS: Final = 5.0
-"""How often a thread sees to retention, since this process may write nothing itself."""
+"""How often a thread checks retention. Writes do that too, but this process may write nothing."""
 COMPACTION_SECONDS: Final = 5.0
 """The interval between checks for partitions that are due for compaction."""
 SOON_SECONDS: Final = 0.5
-"""The same interval, if `compaction_lag_ms_max` is set. It is also that of retention on a short disk."""
+"""The interval between checks for compaction if `compaction_lag_ms_max` is set, and between runs of retention
+while the disk is nearly full.
+"""
 EXPIRY_SECONDS: Final = 0.25
 """How often expired keys that nobody asks for get their tombstones."""
 BUCKETS_MAX: Final = 1 << 21
-"""The size of the table of keys: 24 MB, for a million and a half keys in one pass."""
+"""The buckets of compaction's hash table of keys: 24 MB, for a million and a half keys in one pass."""
 BYTES_PER_SECOND: Final = 16 << 20
 """How fast compaction reads and writes. Its thread leaves most of the time to the program."""
 
@@ -66,7 +71,8 @@ class Upkeep:
         erasers: Sequence[Callable[[], None]],
     ) -> None:
         """`partitions`: all logs, including those created later. `needs` returns the `Needs` of a place.
-        `erasers` remove what is obsolete from the logs that retention leaves alone.
+        `erasers` delete obsolete records from the logs to which retention does not apply, such as that of
+        scheduled messages.
         """
         self._files = files
         self._path = path
@@ -82,7 +88,7 @@ class Upkeep:
         self._erasers = erasers
         self._has_limit = config.retention_ms is not None or config.retention_bytes is not None
         self._uptime = Uptime()
-        """For how long this process has had the logs."""
+        """For how long this process has had the queue open."""
         self._retention_due = 0.0
         self._stopping = threading.Event()
         self._is_paced = True
@@ -105,7 +111,9 @@ class Upkeep:
         thread.start()
 
     def stop(self) -> None:
-        """End the threads. If values are due to be erased, compact now, since nothing runs afterwards."""
+        """End the threads. If old values must be erased by a deadline, compact now, because nothing compacts
+        a closed queue.
+        """
         self._stopping.set()
         for thread in self._threads:
             thread.join()
@@ -242,6 +250,9 @@ class Upkeep:
             partition.clean(self._files, replace(job, slots_max=BUCKETS_MAX), self._throttle)
 
     def _throttle(self, size_bytes: int) -> None:
+        """Sleep for as long as these bytes take at BYTES_PER_SECOND. Raises _CompactionStopped
+        after `stop`.
+        """
         if self._is_paced and self._stopping.wait(size_bytes / BYTES_PER_SECOND):
             raise _CompactionStopped
 

@@ -4,6 +4,8 @@ The broker's own state machines make the decisions: `core.queues.lease_table` le
 `core.queues.machine` decides what is stored. One thread for each group carries the decisions out. Workers, in
 any thread, only pop from a list of ready messages and append to a list of outcomes, so that an interrupt
 cannot leave an operation half done.
+
+`work_queues` starts and closes the groups, and `worker` is the other side of those two lists.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ STUCK_SECONDS: Final = 0.2
 FAILURE_SECONDS: Final = 1.0
 """The pause after a disk error, before the next attempt."""
 ASK_SECONDS: Final = 120.0
-"""How long a question waits for the group's thread, which waits while the disk fails."""
+"""How long `Group.ask` waits for the group's thread. That thread answers nothing while the disk fails."""
 _READ_BYTES: Final = 1 << 20
 _logger: Final = logging.getLogger("millpond.embedded")
 
@@ -76,6 +78,7 @@ class Job(Message[Any, Any]):
     """A leased message of an embedded queue, with its row in the `Running` file and its durable outcome."""
 
     running_row: int = 0
+    """The message's row in the `Running` file, or 0 if it has none."""
     lease: _LeaseHolder
     fate: Settled | None = None
     """Set once the outcome is durable."""
@@ -94,7 +97,9 @@ class WorkerState:
         self.listeners: Final[dict[Callable[[], None], None]] = {}
         """Called, in any thread, for new messages, for durable outcomes, and when the worker ends."""
         self.watch: Callable[[float], None] = _no_time_limit_check
-        """Called now and then with the time, for time limits."""
+        """Enforces the worker's time limit. The group's thread calls it in each step, with the monotonic
+        time.
+        """
         self.begun: Final[dict[int, tuple[Job, float, str]]] = {}
         """The messages being processed, by row, each with its start time and the name of its thread."""
         self.holders: Final[WeakValueDictionary[int, _LeaseHolder]] = WeakValueDictionary()
@@ -104,18 +109,25 @@ class WorkerState:
         self.is_ending = False
         """Whether the worker takes no more messages."""
         self.is_paused = False
-        """Whether it takes none for the time being."""
+        """Whether the worker takes no messages for the time being."""
         self.is_leaving = False
-        """Whether the worker has settled all that it will. Its remaining messages are given back."""
+        """Whether the worker will settle no more messages. The group's thread then gives its remaining ones
+        back.
+        """
         self.has_left = False
+        """Whether the worker's leaving is stored."""
         self.wanted = terms.concurrency
         """How many messages the worker can use at once."""
         self.is_fair = False
+        """Whether the queue lets keys take turns, which lowers the limit for prefetching."""
         self._fills: deque[tuple[int, int]] = deque()
-        """The messages and bytes of each fill of which some are still ready."""
+        """The count and bytes of each fill (one call of `fill`) that still has messages in `ready`, oldest
+        first.
+        """
         self.ahead_max = 0
         """How many messages may be taken before handlers are free for them."""
         self._room = 0
+        """The present limit of `ready`, which `room` adapts to the worker's speed."""
         self._filled_at = 0.0
         self.taken_at = 0.0
         """When the worker last took a ready message."""
@@ -151,7 +163,10 @@ class WorkerState:
         self.tell()
 
     def discount_step(self, now: float) -> None:
-        """Do not take a slow disk for a slow worker, if that has quickly used up the fill of this step."""
+        """Restart the timing of the last fill, if the worker has used it up quickly while the group's step
+        went on. Otherwise a slow sync in that step would make the worker look slow, and shrink its
+        prefetching.
+        """
         if not self.ready and self.taken_at - self._filled_at < READY_SECONDS:
             self._filled_at = now
 
@@ -199,19 +214,26 @@ class Group:
         self._joining: deque[WorkerState] = deque()
         self._outcomes: deque[tuple[WorkerState, int, Job]] = deque()
         self._questions: deque[tuple[int, Callable[[LeaseTable], Any], Future[Any]]] = deque()
-        """Functions to call with the lease table of a place. Their callers wait, which bounds them."""
+        """The calls of `ask`: a place, a function to call with its lease table, and the future for the
+        result. Each caller waits for its answer, which bounds this queue.
+        """
         self._bucket = Bucket(time.monotonic())
         self._workers: list[WorkerState] = []
         self._turn = 0
+        """Counts fills, so that each begins with another partition."""
         self._ahead = ReadAhead(home.log_at)
         self._leased_bytes = 0
         """The memory of the messages that were leased for the current fill."""
         self._damaged: set[int] = set()
+        """The places whose logs are corrupt. Nothing more is leased from them."""
         self._unreadable: MillpondError | OSError | None = None
-        """Why messages that were to be given to a worker could not be read."""
+        """The error of a read that failed during this step. `_step` raises it at its end."""
         self._steps: Counter[int] = Counter()
+        """The number of the last step of each place's progress (rule Q1)."""
         self._loads: dict[int, int] = {}
+        """The number of the load from which each place's lease table was made."""
         self._storing: dict[int, StoreProgress] = {}
+        """The steps that are not stored yet, by place. They stay here after an error, and are tried again."""
         self._is_closing = False
         self._is_failing = False
         self.failure: BaseException | None = None
@@ -225,8 +247,11 @@ class Group:
     def _load_lease_tables(
         self, logs: Mapping[int, Partition], begun: Sequence[Begun], terms: Terms
     ) -> dict[int, LeaseTable]:
-        """Load the lease tables. `begun`: the messages that the last process was handling. `terms`: those of
-        the first worker, which are assumed for that process too.
+        """Load the lease tables of these logs.
+
+        `begun` has the messages that the last process was handling when it died. `terms` are the options of
+        this process's first worker. Those of the last process are not stored, so they are assumed to be the
+        same.
         """
         now = time.monotonic()
         now_ms = _now_ms()
@@ -236,11 +261,12 @@ class Group:
         )
         loaded = dict(zip(ends, replies, strict=True))
         self._loads |= {number: found.load for number, found in loaded.items()}
+        # Only the first `concurrency` of these messages were running. The rest were taken, but not started.
         at_work = [
             each
             for each in begun
             if each.partition in loaded and _is_attempt_unsettled(loaded[each.partition].progress, each)
-        ][: terms.concurrency]  # the rest were taken, but not started
+        ][: terms.concurrency]
         tables = {}
         for number, found in loaded.items():
             table = LeaseTable(
@@ -255,11 +281,14 @@ class Group:
                 has_unsized_batches=True,
             )
             offsets = [each.offset for each in at_work if each.partition == number]
-            if offsets:  # the last process died while handling these
+            # The last process died while handling these. Replay that as a worker that holds them and
+            # disconnects.
+            if offsets:
                 holds = [(table.changes.new_ticket(), Range(offset, offset + 1)) for offset in offsets]
                 table.connect("before", holds, now, terms)
                 table.disconnect("before", now)
-            # No earlier worker can reconnect, so skip the wait for that.
+            # A broker would wait for earlier workers to reconnect. None can here, so move the table's time
+            # past that wait.
             table.tick(now + LEADER_LEASE_SECONDS + AWAY_SECONDS, now_ms)
             table.allow_deferring()
             tables[number] = table
@@ -315,7 +344,8 @@ class Group:
     def _run_thread(self) -> None:
         try:
             self._loop_until_closed()
-        except BaseException as error:  # workers raise it, instead of waiting for ever
+        except BaseException as error:
+            # The workers raise this error, instead of waiting for ever.
             self.failure = error
             for worker in (*self._workers, *self._joining):
                 worker.tell()
@@ -366,7 +396,9 @@ class Group:
         for worker in leaving:  # after their last outcomes were taken
             self._disconnect(worker, now_ms)
         has_news = home.intake.poll()
-        questions = len(self._questions)  # later ones may be about records that the tables do not know yet
+        # Only the questions so far are answered in this step. Later ones may be about records that the tables
+        # do not know yet.
+        questions = len(self._questions)
         self._add_new_places(
             now, has_letters=any(self._questions[at][0] == LETTERS for at in range(questions))
         )
@@ -380,8 +412,10 @@ class Group:
             has_news |= self._pass_keys(number, table, now, now_ms)
         for _ in range(questions):
             self._answer(*self._questions.popleft())
+        # While some worker is idle, only idle workers get messages.
         served = [it for it in self._workers if (it.is_idle or not is_wanted) and self._fill_worker(it, now)]
-        # They go last, or one that releases what it cannot use would get it again and again.
+        # The workers that were served go to the end of the list. Otherwise a worker that releases a message
+        # it cannot use would get that message again and again.
         self._workers = sorted(self._workers, key=served.__contains__)
         is_busy = any((self._store_progress(), self._produce_dead_letters(), has_news, served))
         self._tell_cancelled()
@@ -394,6 +428,7 @@ class Group:
         return is_busy
 
     def _answer(self, place: int, function: Callable[[LeaseTable], T], answer: Future[T]) -> None:
+        """Call the function of one `ask`, and hand over its result once the table's changes are stored."""
         table = self._tables[place]
         give = partial(answer.set_result, function(table))
         if table.changes.has_changes:
@@ -456,7 +491,8 @@ class Group:
         if job.limit is not None:
             settlement = settlement._replace(limit=Limit(*job.limit))
             if worker.terms.rate:
-                self._bucket.take(-1)  # a parked message has not used the rate
+                # A parked message has not run, so it gives its token of the rate back.
+                self._bucket.take(-1)
         self._tables[job.lease.place].settle(worker.name, settlement, now_ms)
 
     # --- messages -------------------------------------------------------------------------------------
@@ -494,7 +530,9 @@ class Group:
         return bool(jobs)
 
     def _pass_keys(self, number: int, table: LeaseTable, now: float, now_ms: int) -> bool:
-        """In a fair queue, pass the keys of some new records to their table. Return False if none wait."""
+        """In a fair queue, read some new records and give their keys to the lease table, which needs them for
+        taking turns. Returns whether this made progress.
+        """
         if (start := table.records.wanted_key) is None or number in self._damaged:
             return False
         try:
@@ -502,13 +540,15 @@ class Group:
         except CorruptBatch as error:
             self._mark_damaged(number, error)
             return False
-        except OffsetOutOfRange:  # the next step passes what retention has removed
+        except OffsetOutOfRange:
+            # Retention has removed the records. The next step advances the table past them.
             return True
         except (MillpondError, OSError) as error:
             self._unreadable = error
             return False
         first = records[0].offset if records else table.high_watermark
-        if first > start:  # their files were lost
+        # The files with the records before `first` were lost.
+        if first > start:
             table.records.skip_to(first)
             return True
         records = [record for at, record in enumerate(records, start) if record.offset == at]
@@ -530,14 +570,15 @@ class Group:
     def _lease_messages(
         self, worker: WorkerState, places: Sequence[int], count: int, now: float, share: float
     ) -> list[Job]:
-        """Lease up to `count` messages to a worker, with about this share of the bytes that it may have,
-        trying the logs in `places` in order.
+        """Lease up to `count` messages to a worker, trying the logs in `places` in order. The messages take
+        about the fraction `share` of READY_BYTES_MAX at most.
         """
         jobs: list[Job] = []
         full = self._leased_bytes + share * READY_BYTES_MAX
         places = [number for number in places if self._count_available([number], now)]
         for at, number in enumerate(places):
-            # With fair turns, the keys of the other partitions must not wait for a whole fill.
+            # With fair turns, each log gets only its part of `count`. Otherwise the keys of the other
+            # partitions would have to wait for a whole fill.
             most = count - (count * (len(places) - at - 1) // len(places) if worker.is_fair else 0)
             while len(jobs) < most and self._leased_bytes < full:
                 leases = self._take_leases(worker, number, most - len(jobs), now)
@@ -555,7 +596,7 @@ class Group:
             return []
         due = table.records.first_due(now)
         end = table.high_watermark
-        with suppress(MillpondError, OSError):  # `_read` meets it again, and knows what to do
+        with suppress(MillpondError, OSError):  # `_read` will meet the same error, and handles it.
             offset = table.next_offset if due is None else due
             if chunk := self._ahead.chunk_at(number, offset, is_scattered=due is not None):
                 end = chunk.end
@@ -565,6 +606,9 @@ class Group:
         return [] if lease is None else [lease]
 
     def _jobs_of_lease(self, worker: WorkerState, number: int, lease: Lease) -> list[Job]:
+        """Read the records of a lease, and return them as messages. Offsets without a record are settled
+        here.
+        """
         holder = worker.holders[lease.ticket] = _LeaseHolder(self, worker, number, lease)
         jobs = []
         missing = range(*lease.records)
@@ -579,8 +623,8 @@ class Group:
             jobs.append(job)
         if len(jobs) < len(missing):
             for offset in set(missing) - {job.offset for job in jobs}:
-                # Offsets whose files were lost count as done. Those that only cannot be read now are
-                # released.
+                # An offset whose record was lost or removed counts as done. One that merely cannot be read
+                # now is released.
                 verdict = Verdict.ACK if offset < unread_from else Verdict.RELEASE
                 settlement = Settlement(None, lease.ticket, Range(offset, offset + 1), verdict)
                 self._tables[number].settle(worker.name, settlement, 0)
@@ -624,8 +668,8 @@ class Group:
                 self._storing[number] = StoreProgress(key, load, step, change, WEIGHTS[priority_at(number)])
         if not self._storing:
             return False
-        # After an error, the same steps are retried. Claims go one by one, so that each sees the slots of
-        # those before it.
+        # After an error, the same steps are retried. Steps that claim slots of a limit are stored one by one,
+        # so that each sees the slots that those before it were granted.
         self._home.log.ask([step for step in self._storing.values() if not step.change.claims])
         granted = {
             number: self._home.log.ask([step])[0]
@@ -642,6 +686,7 @@ class Group:
             table.stored(now, now_ms, *granted.get(number, ()))
             for answer in table.changes.pop_answers():
                 assert isinstance(answer, Settled), "nobody asks for anything else"
+                # The answer is for a message's outcome, for a call of `ask`, or for a worker that leaves.
                 if isinstance(answer.caller, tuple):
                     worker, job = answer.caller
                     job.fate = answer
@@ -659,7 +704,7 @@ class Group:
         """Produce the next batch of dead letters of each partition, and delete old ones."""
         home = self._home
         is_busy = False
-        # While their log is damaged, the letters stay in the progress, and other jobs go on.
+        # While the log of dead letters is damaged, the letters wait in the progress, and other jobs go on.
         for number, table in () if home.letters.is_damaged else self._tables.items():
             if not table.letters.has_next or number in self._damaged:
                 continue
@@ -667,7 +712,8 @@ class Group:
             if table.letters.producer is None:
                 table.letters.set_producer_id(new_producer_id())
                 continue
-            # If a power loss took back the batch's sequence, other letters would pass for its repetition.
+            # The progress has the batch's sequence number, so it is synced first. If a power loss took that
+            # number back, later letters would use it again, and be dropped as a repetition.
             home.log.sync_with(source := home.log_at(number))
             home.letters.created().check_takes_appends()
             try:
@@ -701,7 +747,9 @@ class _LeaseHolder:
         self.is_last: bool = lease.is_last
         self.is_redriven = place == LETTERS
         self.shift = 0
-        """The offset in the log minus the message's. A redriven dead letter has its original offset."""
+        """The leased offset minus the message's offset. It is 0 except for a redriven dead letter, which is
+        leased at its offset among the dead letters, but shown with that of the original message.
+        """
         self.cancelled: tuple[int, ...] = ()
         self._group = group
         self._worker = worker
@@ -714,7 +762,9 @@ class _LeaseHolder:
         return self._slot
 
     def may_have_run(self) -> bool:
-        """Whether a handler may have begun the messages before. A lease lasts as long as the process."""
+        """Whether a handler may have begun these messages under an earlier lease. This lease cannot expire,
+        because it lasts as long as the process.
+        """
         return not self._is_fresh
 
     def is_cancelled(self, message: Message[Any, Any]) -> bool:
@@ -722,7 +772,9 @@ class _LeaseHolder:
         return message.offset + self.shift in self.cancelled
 
     def defer(self, message: Message[Any, Any]) -> None:
-        """Free the message's row in the `Running` file."""
+        """Stop counting the message as running, and free its row in the `Running` file. A message that is
+        still in work without an outcome keeps its row, so that a crash counts against it.
+        """
         assert isinstance(message, Job), "it was made here"
         row = message.running_row
         message.running_row = 0

@@ -1,4 +1,8 @@
-"""The stored state of work queues: the events of the broker's state machine, in a log of their own."""
+"""Stores the progress of work queues: the events of the broker's state machine, in a log of their own.
+
+It takes the place of a cluster's queue coordinator. `work` stores its steps here, and `work_queues` and
+`_letters` read the progress.
+"""
 
 from __future__ import annotations
 
@@ -44,11 +48,13 @@ class WorkLog:
             state.add(DecodedBatch(values, keys, None, times, offsets))
             offset = records[-1].offset + 1
             is_empty = False
-        if not is_empty:  # otherwise it is new or was removed, and all groups start from scratch
+        # An empty log is new, or its files were removed. All groups then start from scratch.
+        if not is_empty:
             load(self._machine, state.records())
         self._snapshot_bytes = state.snapshot_bytes
         self._event_bytes = state.event_bytes
         self._matches_log = True
+        """False after a failed sync: the machine may have applied events that the log has lost."""
 
     def groups(self) -> list[str]:
         """The groups that have stored progress."""
@@ -65,11 +71,12 @@ class WorkLog:
         with flush="interval". Raises the errors of an append.
         """
         progress = self.read(key)
-        progress.leased_to = 0  # it is stored ahead of the messages
+        progress.leased_to = 0  # `leased_to` is stored ahead of the messages, so it is no sign of a loss.
         if not progress.reaches(log_end):
             return False
         with self._lock:
-            # A broker finds the offset by leader epochs. These logs have only one, so it is named here.
+            # A broker derives the offset of the truncation from leader epochs. These logs have only one
+            # epoch, so the offset is put into the event directly.
             now_ms = _now_ms()
             request = LoadProgress(key, ((LEADER_EPOCH, 0),), log_end)
             loaded, *others = self._machine.decide(request, now_ms).events

@@ -1,4 +1,8 @@
-"""The work queues of an embedded queue, and their logs, which are created for the first worker."""
+"""Owns the worker groups of an embedded queue, and the log of their progress, which the first worker creates.
+
+`_store` creates it. `queue` asks it for workers, `single_messages` for lease tables, and `retention` for how
+far the groups have got.
+"""
 
 from __future__ import annotations
 
@@ -98,13 +102,14 @@ class WorkQueues:
         """
         if not self._exists(PROGRESS):
             return
-        # A damaged log may go on behind its damage, and takes no appends.
+        # A damaged log is left out. Its records may continue behind the damage, and it takes no appends, so
+        # no offset is used again.
         whole = {place: each.log for place, each in self.sources().items() if each.log.corruption is None}
         ends = {place: log.log_end for place, log in whole.items()}
         forget_begun(self._files, self._path, ends)
         try:
             progress = self._work_log()
-        except CorruptBatch:  # `worker` raises it
+        except CorruptBatch:  # `worker` raises this error to the user.
             return
         for group, (place, log) in product(progress.groups(), whole.items()):
             if progress.truncate_from((group, self._topic_id, place), log.log_end):
@@ -135,7 +140,7 @@ class WorkQueues:
                 log = self._work_log()
                 groups = log.groups()
                 found = log.ask([ReadProgress((group, self._topic_id, place)) for group in groups])
-            except (MillpondError, OSError):  # `worker` raises it
+            except (MillpondError, OSError):  # `worker` raises this error to the user.
                 return {"(unknown)": 0}
             return {group: each.progress.head for group, each in zip(groups, found, strict=True)}
 
@@ -151,8 +156,10 @@ class WorkQueues:
             return self._exists(PROGRESS) and name in self._work_log().groups()
 
     def _progress_of_letters(self) -> WorkLog | None:
-        """The progress, if there are dead letters and it can be read. Without it, all letters stay."""
-        with self._lock, suppress(MillpondError, OSError):  # `worker` raises it
+        """The progress of the groups, or None if there are no dead letters or the progress cannot be read.
+        Without the progress, no letter is deleted.
+        """
+        with self._lock, suppress(MillpondError, OSError):  # `worker` raises such an error to the user.
             if self.letters.log is not None and self._exists(PROGRESS):
                 return self._work_log()
         return None
@@ -173,7 +180,9 @@ class WorkQueues:
             self.letters.trim(progress)
 
     def erase_outlived(self) -> None:
-        """Remove old dead letters and old reasons of failures, also without a worker. Raises as an append."""
+        """Erase old dead letters and old reasons of failures, even while no worker runs. Raises the errors of
+        an append.
+        """
         if (progress := self._log) is not None:
             self.letters.trim_if_due(progress)
             progress.erase_outlived()
@@ -235,7 +244,9 @@ class WorkQueues:
 
     def change(self, name: str, place: int, function: Callable[[LeaseTable], T]) -> T:
         """Call a function with a group's lease table, and return its result once its changes are stored."""
-        with self._lock:  # without a worker, all that a killed process had in work counts as begun
+        # No worker tells the concurrency here. With the highest, all messages that a killed process had taken
+        # count as begun.
+        with self._lock:
             group = self._group(name, Terms(CONCURRENCY_MAX))
         return group.ask(place, function)
 

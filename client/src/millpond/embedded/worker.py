@@ -1,4 +1,7 @@
-"""The worker of an embedded queue, which `queue.worker(…)` returns."""
+"""The worker of an embedded queue, which `queue.worker(…)` returns.
+
+It takes messages from, and hands outcomes to, the thread of its group in `work`.
+"""
 
 from __future__ import annotations
 
@@ -130,13 +133,17 @@ class Worker(Generic[Key, Value]):
         return found if failure is None else [*found, reason_of(failure)]
 
     def _pause(self, is_paused: bool) -> None:
-        """Release the messages that have not started and take no more, or take them again."""
+        """Pause the worker, which releases the messages that it has not started and takes no more; or resume
+        it.
+        """
         self._state.is_paused = is_paused
         self._group.wake()
 
     def _flush(self) -> None:
         """Wait until the outcomes so far are durable. Raises OperationTimeout, and the group's failure."""
-        for _ in range(3):  # a step may have passed them, the next one stores them, and the third follows it
+        # Three steps of the group: the current one may have missed the outcomes, the next one stores them,
+        # and an answer from the third shows that the second has ended.
+        for _ in range(3):
             self._group.ask(0, lambda _table: None)
 
     def __iter__(self) -> Self:
@@ -175,7 +182,9 @@ class Worker(Generic[Key, Value]):
                 return found
 
     def _take_message(self, *, is_watched: bool = True) -> Job | None:
-        """Take a ready message and record it as started. `is_watched`: `_enforce_time_limit` applies."""
+        """Take a ready message and record it as started, or return None. Expired messages are settled and
+        skipped. With `is_watched`, `_enforce_time_limit` applies to the message.
+        """
         try:
             while (job := self._state.ready.popleft()).headers and has_expired(job.headers):
                 job.expire()
@@ -197,7 +206,9 @@ class Worker(Generic[Key, Value]):
         return job
 
     def _deserialized(self, raw: Job) -> Job:
-        """Return the message with its key and value deserialized, or else raw and with its error."""
+        """Return the message with its key and value deserialized. If that fails, return it raw, with the
+        error.
+        """
         try:
             job = Job(*deserialize_record(raw, self._reading))
         except DeserializationError as error:
