@@ -1,6 +1,7 @@
-"""Shortens the imports with which a broker or a gateway begins. They are most of its start.
+"""Speeds up the imports with which a broker or a gateway begins. They take most of its start-up time.
 
-It stands here because brokers and clients share no other package.
+This is no format. It is in `wire` because both the broker (`__main__`, `app`) and the SDK's commands `broker`
+and `gateway` need it.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ _Function = Callable[..., Any]
 def loading(*, without: str | None = None) -> Iterator[None]:
     """Speed up the imports in the block, and exempt all objects that then exist from garbage collection.
 
-    Only for a process that runs no code of users: their files might not be flushed at its exit. `without`
-    names a package that a library would import if it found it, and that we have no use for.
+    Use it only in a process that runs no code of users: an exempt object may never be finalized, so a user's
+    open file might not be flushed at exit. `without` names a package that a library would import if it found
+    it, and that we have no use for.
     """
     with ExitStack() as undo:
         # Modules live until the end. Garbage collection while they load would take a quarter of the start.
@@ -43,8 +45,11 @@ def loading(*, without: str | None = None) -> Iterator[None]:
 def _compiled_at_first_call(
     create: Callable[..., _Function], name: str, *text: Any, **names: Any
 ) -> _Function:
-    """Return a stand-in for the method that `create` makes. Compiling it later opens no file."""
-    if name == "__init__":  # its signature is read
+    """Return a placeholder for the method that `create` makes, which compiles the method at its first call.
+    That needs no file to be opened.
+    """
+    # The signature of `__init__` is inspected, so it is compiled at once.
+    if name == "__init__":
         return create(name, *text, **names)
     compiled = cache(partial(create, name, *text, **names))
 

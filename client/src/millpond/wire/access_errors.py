@@ -1,3 +1,3 @@
-"""The earlier name of `millpond.wire.errors.access`. Errors that earlier versions pickled refer to it."""
+"""An alias of `millpond.wire.errors.access`. Errors that earlier versions have pickled refer to this name."""
 
 from millpond.wire.errors.access import *  # noqa: F403 - all that it had

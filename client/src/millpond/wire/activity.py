@@ -1,4 +1,8 @@
-"""The steps in which brokers keep their last hour, and clients add it up."""
+"""The format of the statistics that brokers keep of their last hour: named series of STEPS values, one for
+each STEP_MS.
+
+The broker's `core/activity/history.py` records them, and the SDK's `admin/activity.py` adds up the brokers.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +13,13 @@ from typing import Final
 STEP_MS: Final = 15_000
 STEPS: Final = 240
 SHARES: Final = "shares"
-"""The name of the series that says how many brokers' shares make up the whole of a step."""
+"""The name of the series that says, for each step, how many brokers' shares make up the whole figure."""
 
 
 def bucket_names(name: str, bounds: Sequence[int]) -> list[str]:
-    """Name the series of a histogram by the bounds of their buckets. The last has what exceeds all bounds."""
+    """Return the names of a histogram's series, one `name:low:high` for each bucket. The last bucket counts
+    the values above all bounds.
+    """
     return [f"{name}:{low}:{high}" for low, high in pairwise((0, *bounds, bounds[-1]))]
 
 

@@ -3,6 +3,9 @@
 A batch has a header (`header`), the u32 size of its uncompressed body, and the body (`columns`), compressed
 as one block (`compression`). Brokers need only the header to pass a batch on. Producers encode the records,
 and consumers decode them.
+
+A reader first calls `parse_batch`, which checks the header and the checksum, and then one of the `decode_`
+functions. Producers, consumers, the broker's storage and the gateways all use this module.
 """
 
 from __future__ import annotations
@@ -79,8 +82,8 @@ class DecodedBatch(NamedTuple):
     offsets: Sequence[int]
 
     def records(self, topic: str, partition: int) -> list[Record[bytes | None, bytes | None]]:
-        """Return the records. They are created in C, since a Python constructor would halve consumer
-        throughput.
+        """Return the records. They are built with `tuple.__new__`, in C, because a Python constructor would
+        halve a consumer's throughput.
         """
         keys = repeat(None) if self.keys is None else self.keys
         headers = repeat(NO_HEADERS) if self.headers is None else self.headers
@@ -145,6 +148,7 @@ def encode_batch(
     checked = (flags, count - 1, base, latest, *producer, count)
     size = BODY_SIZE.pack(body_bytes)
     crc = crc32c(body, crc32c(CHECKED_LAYOUT.pack(*checked) + size))
+    # The fields before the attributes: base offset, batch length, leader epoch, magic and checksum.
     fields = (0, HEADER_BYTES - LENGTH_END + BODY_SIZE.size + block_bytes, -1, MAGIC_COLUMNS, crc, *checked)
     return Batch(tuple.__new__(BatchHeader, fields), LAYOUT.pack(*fields) + size + body)
 

@@ -11,12 +11,16 @@ AHEAD_MS: Final = 600_000
 
 
 def is_ahead(past_ms: int, now_ms: int) -> bool:
-    """Whether the time of something that has already happened lies far in the future."""
+    """Whether the stored time of a past event lies more than AHEAD_MS in the future, so that a clock is
+    wrong.
+    """
     return past_ms > now_ms + AHEAD_MS
 
 
 def shortest_by_start(timers: Iterable[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
-    """Of the pairs (start, length) whose starts lie close together, keep only the shortest."""
+    """Thin out timers, given as (start, length) in ms: of those that start in the same interval of AHEAD_MS,
+    keep only the shortest.
+    """
     shortest: dict[int, tuple[int, int]] = {}
     for start_ms, length_ms in sorted(timers, key=itemgetter(1)):
         shortest.setdefault(start_ms // AHEAD_MS, (start_ms, length_ms))
@@ -24,20 +28,23 @@ def shortest_by_start(timers: Iterable[tuple[int, int]]) -> tuple[tuple[int, int
 
 
 class LastCorrection:
-    """Measures the time since the clock was last set back, while a stored time is ahead of it (rule S5).
+    """Measures the time since the clock was last set back, while a stored time is ahead of the clock
+    (rule S5).
 
-    A wait whose stored start is ahead began before that correction. So it has lasted at least this time,
-    whichever clock was wrong, and however often. A new process counts from its first read.
+    A wait whose stored start is ahead must have begun before the clock was set back. So it has lasted at
+    least the measured time, whichever clock was wrong, and however often. A new process counts from its first
+    call.
     """
 
     def __init__(self) -> None:
         self._since_s: float | None = None
-        """The monotonic time from which this counts."""
+        """The monotonic time from which `waited_ms` counts. None while no stored time is ahead."""
         self._last_read_ms = 0
 
     def waited_ms(self, latest_ms: int, now_ms: int, monotonic_s: float) -> int | None:
-        """Return that time, or None if the latest stored time is not ahead. It also returns None once after
-        each correction, so that its caller begins anew.
+        """Return the time since the clock was set back, or None if `latest_ms`, the latest stored time, is
+        not ahead. It also returns None once after each correction of the clock, so that its caller begins
+        anew.
         """
         was_set_back = is_ahead(self._last_read_ms, now_ms)
         self._last_read_ms = now_ms

@@ -1,4 +1,8 @@
-"""How a call names the cluster that it is meant for, and how a broker of another refuses it (rule N1)."""
+"""The gRPC metadata by which a call names the cluster that it is meant for, and by which a broker of another
+cluster refuses the call (rule N1).
+
+The SDK's `_transport/channel.py` sends the ids, and the broker's `rpc/interceptor.py` checks them.
+"""
 
 from typing import Final
 
@@ -7,6 +11,6 @@ CLUSTER_ID_KEY: Final = "millpond-cluster-id"
 OTHER_CLUSTER_KEY: Final = "millpond-other-cluster"
 """Key in the trailing metadata of the refusal, whose status is UNAVAILABLE. Nothing was done."""
 BROKER_ID_KEY: Final = "millpond-broker-id"
-"""As CLUSTER_ID_KEY, for the member that a call is meant for, in decimal (rule N3)."""
+"""As CLUSTER_ID_KEY, but for the id of the broker that a call is meant for, in decimal (rule N3)."""
 OTHER_BROKER_KEY: Final = "millpond-other-broker"
-"""As OTHER_CLUSTER_KEY, in the refusal of another member."""
+"""As OTHER_CLUSTER_KEY, but for the refusal by another broker of the same cluster."""

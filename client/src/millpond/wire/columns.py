@@ -1,4 +1,4 @@
-"""The body of a batch of magic 3: columns of little-endian length arrays and joined blobs.
+"""Encodes and decodes the body of a batch (magic 3): columns of little-endian lengths, and joined blobs.
 
 In order: value lengths, [key lengths], [null-key bitmap], [null-value bitmap], [header counts, name
 lengths, value lengths], [i64 timestamp deltas], [u32 offset deltas], then the blobs: keys, values, header
@@ -7,6 +7,8 @@ through `array`, `map`, `b"".join` and `BytesIO`, so that the work for each reco
 
 Every length is checked against the remaining bytes before anything is allocated. Memory is thus bounded by
 the size of the body, whatever the counts in it are.
+
+`batch` adds the header and the compression. `compacted`, `excerpts` and `slices` read parts of a body.
 """
 
 from __future__ import annotations
@@ -47,9 +49,13 @@ _COLUMNS_BESIDES_VALUES: Final = (
 
 PART_ITEMS: Final = 1 << 13
 PART_BYTES: Final = 1 << 20
-"""A part has at most this many records and headers, and bytes of keys and values, or else one record."""
+"""The limits of one part of `decode_column_parts`: PART_ITEMS records, as many headers, and PART_BYTES of
+keys and values. A single record that exceeds them is a part by itself.
+"""
 RECORD_HEADERS_MAX: Final = 1 << 19
-"""The limit for one record that is decoded as a part. Their lengths alone would fill a batch of 4 MiB."""
+"""The most headers of one record that `decode_column_parts` accepts. The lengths of that many would alone
+fill a batch of 4 MiB.
+"""
 
 
 class Columns(NamedTuple):
@@ -113,7 +119,8 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
     """
     values, keys, headers, timestamp_deltas, offset_deltas = columns
     is_single = len(values) == 1 and headers is None and timestamp_deltas is None and offset_deltas is None
-    if is_single and type(value := values[0]) is bytes:  # most batches of a web application
+    # A fast path for a single record, as most batches of a web application have.
+    if is_single and type(value := values[0]) is bytes:
         if keys is None:
             return Attributes.COLUMNS, _LENGTH.pack(len(value)) + value
         if len(keys) == 1 and type(key := keys[0]) is bytes:
@@ -161,7 +168,8 @@ def decode_columns(flags: int, count: int, body: bytes) -> Columns:
     """Decode the columns of `count` records. Raises CorruptBatch unless the body has exactly these."""
     if count == 1 and flags & _COLUMNS_BESIDES_VALUES == Attributes.KEYS and len(body) >= _TWO_LENGTHS.size:
         value_bytes, key_bytes = _TWO_LENGTHS.unpack_from(body)
-        if (value_at := _TWO_LENGTHS.size + key_bytes) + value_bytes == len(body):  # a single job
+        # A fast path for one record with a key, such as a single job.
+        if (value_at := _TWO_LENGTHS.size + key_bytes) + value_bytes == len(body):
             return Columns([body[value_at:]], [body[_TWO_LENGTHS.size : value_at]])
     reader = _Reader(body)
     value_lengths = reader.column(_U32, count)
@@ -274,8 +282,8 @@ def _within(indexes: Sequence[int], part: slice) -> list[int]:
 
 
 def decode_values(flags: int, count: int, body: bytes, positions: Sequence[int]) -> list[bytes | None]:
-    """Decode only the values at some positions of `count` records. If records have nothing else, this takes a
-    tenth of the time of `decode_columns` for a few of many.
+    """Decode only the values at some positions of `count` records. If the batch has only values, getting a
+    few of many takes a tenth of the time of `decode_columns`.
 
     Raises CorruptBatch as `decode_columns`.
     """
@@ -328,7 +336,9 @@ def decode_keys(
 
 
 class Layout(NamedTuple):
-    """The columns of lengths in a body, which are empty if it lacks them, and where its blobs begin."""
+    """The lengths, null indexes and deltas of a body, and the positions at which its four kinds of blobs
+    begin. A column that the body lacks is empty. A header's value is called its *content* here.
+    """
 
     value_lengths: array[int]
     key_lengths: array[int]
@@ -449,7 +459,8 @@ class _Reader:
 
 
 def _stream_at(body: bytes, at: int) -> BytesIO:
-    source = BytesIO(body)  # it shares the bytes, and reads in a third of the time of slices
+    # BytesIO shares the bytes without a copy, and its reads take a third of the time of slices.
+    source = BytesIO(body)
     source.seek(at)
     return source
 

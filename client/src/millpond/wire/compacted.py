@@ -1,8 +1,10 @@
 """Batch operations for compaction: decodes only the keys, and rewrites batches with some records removed.
 
-A batch that compaction has written may have fewer records than offsets, down to none. If tombstones are among
-them, it also has the time from which on they may go: `base_timestamp`, which the attribute DELETE_HORIZON
-says. The timestamps of its records then are a column of their own, so that readers need not know of it.
+A batch that compaction has written may have fewer records than offsets, down to none.
+
+If it has tombstones, it also stores the time from which they may be removed. That time takes the place of
+`base_timestamp`, and the attribute DELETE_HORIZON says so. The records then always have a column of timestamp
+deltas from that base, so readers get the right timestamps without knowing of the attribute.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ def rewritten(
 ) -> Batch:
     """Encode the records that compaction keeps of one or several consecutive batches as a new batch.
 
-    The header says from which offset to which the result reaches, whose it is, and its leader epoch; the
-    records lie within. `delete_at`: see `delete_at_ms`.
+    `header` gives the result its range of offsets, its producer and its leader epoch. The records must lie
+    within that range. `delete_at`: see `delete_at_ms`.
     """
     count = len(records.values)
     span = header.last_offset_delta + 1
@@ -90,10 +92,9 @@ def rewritten(
 
 
 def marked_as_lost(empty: Batch) -> Batch:
-    """Make an empty batch say that an administrator has given up the damaged records at its offsets (rule
-    52).
+    """Mark an empty batch as standing for damaged records that an administrator has given up (rule 52).
 
-    The mark is an attribute that means nothing without records, so older versions just skip the batch.
+    The mark is LOG_APPEND_TIME, which means nothing without records, so older versions just skip the batch.
     """
     assert not empty.header.record_count, "nothing is left of them"
     header = empty.header._replace(attributes=empty.header.attributes | Attributes.LOG_APPEND_TIME)

@@ -66,12 +66,14 @@ def companion(topic: str, priority: str) -> str:
 
 
 def companion_id(random_id: bytes, owner: bytes) -> bytes:
-    """Return the id for a companion of the topic with the id `owner`. If `random_id` already is the id of
-    such a companion, it is returned unchanged, which is how companions are recognised.
+    """Return the id for a companion of the topic with the id `owner`.
 
-    Its second half is a digest of the first half and of the owner's id. So the metadata need no field for it,
-    and every version of the broker keeps the mark. A topic that a user has made under the name of a companion
-    has a random id, and belongs to nobody.
+    The id's first half is that of `random_id`. Its second half is a digest of the first half and of the
+    owner's id. So a topic is a companion exactly if this function returns its id unchanged.
+
+    The metadata thus need no field for the relation, and every version of the broker preserves it. A topic
+    that a user has created under the name of a companion has a wholly random id, and belongs to no other
+    topic.
     """
     half = random_id[: len(owner) // 2]
     return half + hashlib.blake2b(half + owner, digest_size=len(owner) - len(half)).digest()

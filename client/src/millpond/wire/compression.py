@@ -1,4 +1,7 @@
-"""Compresses the body of a batch as one block. Decompression allocates no more than the size it is given."""
+"""Compresses the body of a batch as one block. Decompression allocates no more than the size it is given.
+
+`batch`, `compacted` and `excerpts` call it.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +28,8 @@ class Codec(enum.IntEnum):
 _GZIP_WBITS: Final = 31  # the gzip format with the largest window
 _LZ4_BLOCKS_MIN: Final = 16
 _LZ4_BLOCK_BYTES_MIN: Final = 1024
-"""A body may have that many LZ4 blocks, and one more for this many bytes. Encoders fill blocks of 64 KiB, and
-each block costs time, even if it is empty.
+"""A body may have _LZ4_BLOCKS_MIN blocks, plus one for every _LZ4_BLOCK_BYTES_MIN of its size. The limit
+exists because each block costs time, even if it is empty. Encoders fill blocks of 64 KiB, far below it.
 """
 
 
@@ -105,7 +108,8 @@ def _lz4_decompress(block: bytes | memoryview, size_bytes: int) -> bytes:
     blocks_max = _LZ4_BLOCKS_MIN + size_bytes // _LZ4_BLOCK_BYTES_MIN
     try:
         extent = measure_lz4(block, blocks_max)
-        if extent.frames != 1:  # released clients read only one
+        # Released clients read only one frame.
+        if extent.frames != 1:
             raise CorruptBatch(reason="lz4: the block does not end where the body does")
         if extent.blocks > blocks_max:
             raise CorruptBatch(reason=f"lz4: more than {blocks_max} blocks for {size_bytes} bytes")

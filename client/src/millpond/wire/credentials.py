@@ -1,8 +1,10 @@
 """Makes tokens, and the hashes of tokens and passwords that brokers store.
 
 A token is `mpt_ID_SECRET`. Its id is not secret: lists and logs show it. The secret has 192 random bits, so
-that one round of SHA-256 protects it. Of a password brokers keep the verifier of SCRAM-SHA-256 (RFC 5802 and
-7677) and some other keys, with which other protocols can check it without getting it.
+one round of SHA-256 is enough to protect it.
+
+For a password, brokers store the verifier of SCRAM-SHA-256 (RFC 5802 and 7677), and the keys of
+`other_keys_of`. With those, SCRAM logins of other protocols can be checked without the password being sent.
 """
 
 from __future__ import annotations
@@ -80,7 +82,7 @@ class Verifier(NamedTuple):
 
 
 class ScramKeys(NamedTuple):
-    """What checks one form of a password with one hash function."""
+    """SCRAM's two keys for one form of a password (with or without SASLprep) and one hash function."""
 
     stored_key: bytes
     server_key: bytes
@@ -98,7 +100,8 @@ def other_keys_of(password: str, verifier: Verifier) -> tuple[ScramKeys, ...]:
     clients, most of which hash a password as it is, without SASLprep.
     """
     forms = dict.fromkeys((_saslprep(password), password))
-    _, *others = product(forms, HASHES.values())  # the verifier has the first
+    # The first combination, SASLprep with SHA-256, is the verifier's own.
+    _, *others = product(forms, HASHES.values())
     return tuple(_keys_of(form, name, verifier.salt, verifier.iterations) for form, name in others)
 
 
@@ -113,7 +116,8 @@ def _keys_of(password: str, hash_name: str, salt: bytes, iterations: int) -> Scr
 def _saslprep(password: str) -> str:
     """Normalise a password with SASLprep (RFC 4013), so that it is the same from every keyboard."""
     wrong_length = InvalidRequest(reason=f"a password must have 1 to {PASSWORD_CHARACTERS_MAX} characters")
-    if len(password) > 4 * PASSWORD_CHARACTERS_MAX:  # normalising is slow, and joins at most four into one
+    # Checked first, because normalising is slow. It joins at most four characters into one.
+    if len(password) > 4 * PASSWORD_CHARACTERS_MAX:
         raise wrong_length
     mapped = "".join(
         " " if stringprep.in_table_c12(character) else character

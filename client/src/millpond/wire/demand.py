@@ -1,4 +1,5 @@
-"""A queue's demand: the messages that are in work, plus those that could start now (rule Q23).
+"""Adds up a queue's *demand*, for autoscalers: the messages in work, plus those that could start now
+(rule Q23).
 
 Each leader counts its partitions, and the client adds up the brokers' shares. A limit by key holds for the
 whole queue, so a share lists its limited keys instead of deciding how many of their messages could start.
@@ -17,12 +18,14 @@ from millpond.wire.errors import BrokerNotReady
 KEY_SPACE: Final = 1 << 62
 """The hashes of limited keys are below this number."""
 KEYS_MAX: Final = 256
-"""How many limited keys a share lists. If it has more, those with the lowest hashes stand for all."""
+"""The most limited keys that a share lists. With more, those with the lowest hashes serve as a sample."""
 
 
 def _starts_at_a_rate(in_a_second: int, running: int) -> int:
-    """Return how many of the messages that wait for a rate count: the starts of one second, or a quarter of
-    those that run. Long jobs need the latter, because autoscalers ignore a rise of less than a tenth.
+    """Return how many messages that wait for a rate are counted as demand.
+
+    That is the starts of one second, or a quarter of the running messages if that is more. Long jobs need the
+    quarter: many of them run at a low rate, and autoscalers ignore a rise of less than a tenth.
     """
     return max(in_a_second, running // 4)
 
@@ -35,6 +38,7 @@ class LimitedKey(NamedTuple):
     taken: int = 0
     """How many have a slot."""
     slots: int = 0
+    """The key's limit: how many of its messages may run at once."""
     at_once: int = 0
     """How many may start within a second: as many as there are slots, unless the key has a rate."""
 
@@ -66,8 +70,9 @@ class DemandShare(NamedTuple):
     rate: float = 0.0
     """The messages a second that the whole queue may start; 0: any number."""
     keys: Mapping[int, LimitedKey] = MappingProxyType({})
-    """By hash: all limited keys below `listed_below`."""
+    """The counts of all limited keys whose hashes are below `listed_below`, by hash."""
     listed_below: int = KEY_SPACE
+    """KEY_SPACE if all limited keys are listed."""
 
     def plus(self, other: DemandShare) -> DemandShare:
         """Add the share of other partitions."""
@@ -108,6 +113,8 @@ class DemandShare(NamedTuple):
 
 
 def uncounted(queue: str) -> BrokerNotReady:
-    """Return the error for a queue without a figure. A partial sum would make an autoscaler stop workers."""
+    """Return the error for a queue whose demand cannot be counted in full. A partial sum would make an
+    autoscaler stop workers.
+    """
     reason = f"a leader of the queue {queue!r} is away, or of a release that does not count the demand"
     return BrokerNotReady(reason=reason)

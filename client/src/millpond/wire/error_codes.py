@@ -1,3 +1,3 @@
-"""The earlier name of `millpond.wire.errors.codes`."""
+"""An alias of `millpond.wire.errors.codes`, for programs that import it under this released name."""
 
 from millpond.wire.errors.codes import *  # noqa: F403 - all that it had

@@ -1,4 +1,8 @@
-"""Cuts some records out of a batch, as a batch with gaps as after compaction, which all versions read."""
+"""Makes an *excerpt* of a batch: a new batch with only some of its records, at their original offsets.
+
+An excerpt has gaps in its offsets like a compacted batch, so clients of all versions can read it. The
+broker's `queues/batches.py` and `queues/unpacked.py` use excerpts to send a worker only its leased records.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,13 @@ from millpond.wire.header import CODEC_MASK, HEADER_BYTES, LENGTH_END, Attribute
 
 RECORD_BYTES: Final = 100
 BATCH_BYTES: Final = 500
-"""About what the objects of a decoded record, and of a decoded batch, take besides their contents."""
+"""The approximate memory that the objects of a decoded record, and of a decoded batch, take besides their
+contents.
+"""
 PLAIN_BYTES_MAX: Final = 2 << 20
-"""A larger excerpt is compressed as its batch was, so that it still fits a response."""
+"""An excerpt up to this size is not compressed. A larger one gets its batch's codec, so that it still fits
+into a response.
+"""
 
 
 def decoded_bytes(batch: Batch) -> int:
@@ -28,7 +36,9 @@ def decoded_bytes(batch: Batch) -> int:
 
 
 class Unpacked:
-    """A batch from which an excerpt costs only its own size. Raises CorruptBatch and UnsupportedFormat."""
+    """A batch that is decompressed and indexed once, so that each excerpt costs only as much as its own size.
+    Raises CorruptBatch and UnsupportedFormat.
+    """
 
     def __init__(self, batch: Batch) -> None:
         self.header: Final = batch.header
@@ -38,7 +48,8 @@ class Unpacked:
         self._layout = layout._replace(
             null_keys=array("I", layout.null_keys), null_values=array("I", layout.null_values)
         )
-        offsets_of(self.header, layout.offset_deltas or None)  # checks them
+        # Called only to check the offsets.
+        offsets_of(self.header, layout.offset_deltas or None)
         self._deltas: Sequence[int] = layout.offset_deltas or range(count)
         self._keys = _starts(layout.key_lengths, layout.keys_at)
         self._values = _starts(layout.value_lengths, layout.values_at)
@@ -49,9 +60,13 @@ class Unpacked:
         """About the memory of this object."""
 
     def _position(self, offset: int) -> int:
+        """Return the position of the first record at or after an offset."""
         return bisect_left(self._deltas, offset - self.header.base_offset)
 
     def _bytes_at(self, position: int) -> int:
+        """A running total of decoded bytes at a record. Only differences between two positions have a
+        meaning.
+        """
         size = RECORD_BYTES * position + self._values[position] + (self._keys[position] if self._keys else 0)
         if self._names:
             pair = self._pairs[position]
@@ -63,8 +78,8 @@ class Unpacked:
         return self._bytes_at(self._position(end)) - self._bytes_at(self._position(start))
 
     def block(self, offset: int, block_bytes: int) -> Batch:
-        """Return the records around an offset, as a batch of about `block_bytes` decoded bytes. The blocks of
-        one size cover all offsets, and never overlap.
+        """Return the block of records that contains an offset, as a batch of about `block_bytes` decoded
+        bytes. For one `block_bytes`, the blocks cover all offsets of the batch, and never overlap.
         """
         base = self.header.base_offset
         positions = range(len(self._deltas))
@@ -81,6 +96,9 @@ class Unpacked:
         return self._cut(self.header, [(self._position(start), self._position(end)) for start, end in ranges])
 
     def _cut(self, header: BatchHeader, parts: Sequence[tuple[int, int]]) -> Batch:
+        """Encode the records in these ranges of positions as a batch with the offsets that `header`
+        covers.
+        """
         layout = self._layout
         shift = header.base_offset - self.header.base_offset
         deltas = [delta - shift for first, last in parts for delta in self._deltas[first:last]]

@@ -1,4 +1,6 @@
-"""The `fair` option of a work queue, which says where a message has the key by which it takes turns."""
+"""Checks the `fair` option of a work queue, with which messages of different keys, such as tenants, take
+turns. The option says where a message has that key: in its record key, or in a header.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ FAIR_LEVEL: Final = 11
 BY_HEADER: Final = "header:"
 CHARACTERS_MAX: Final = 255
 FAIR: Final = "millpond-fair"
-"""Header of the job of a task: the key by which it takes turns."""
+"""The header in which a task's job has the key by which it takes turns."""
 
 
 def is_fair_option(text: object) -> bool:
@@ -23,7 +25,9 @@ def is_fair_option(text: object) -> bool:
 
 
 def checked_fair(fair: str | None, order: str = "none") -> str:
-    """Return a worker's option as brokers take it. Raises InvalidConfig."""
+    """Return a worker's `fair` option as it is sent to brokers: empty if it is not set. Raises
+    InvalidConfig.
+    """
     if fair is None:
         return ""
     if not is_fair_option(fair):

@@ -1,7 +1,8 @@
 """Writes large fields of protobuf messages by hand, since protobuf's own encoder copies them three times.
 
-Encoded messages that follow each other parse as one, with the fields of all. So protobuf still encodes all
-that is small, and the reader sees no difference.
+Protobuf parses concatenated messages as one message with the fields of all. So the small fields are still
+encoded by the library, the large ones are appended, and the reader sees no difference. The SDK's producer
+stream, and the broker's fetch and replication streams, write batches in this way.
 """
 
 from __future__ import annotations
@@ -26,8 +27,10 @@ def varint(number: int) -> bytes:
 
 
 def before_bytes(outer: int, others: bytes, inner: int, size_bytes: int) -> bytes:
-    """Encode the field number `outer`, up to where the bytes of its own field number `inner` follow. `others`
-    are its other fields, encoded.
+    """Return the bytes that go before a payload of `size_bytes`, which is a field of a nested message.
+
+    `outer` is the field number of the nested message, and `inner` that of the payload within it. `others` are
+    the nested message's other fields, already encoded.
     """
     assert max(outer, inner) < 16, "a tag has one byte"
     head = b"%b%c%b" % (others, inner << 3 | _WITH_LENGTH, varint(size_bytes))

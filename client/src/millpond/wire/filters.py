@@ -1,4 +1,4 @@
-"""The `filter` of a work queue: which messages it gets, by their key and headers (rule Q21).
+"""Parses and applies the `filter` of a work queue, which selects messages by key and headers (rule Q21).
 
     filter     conditions, all joined by `and` or all by `or`
     condition  FIELD = TEXT | FIELD in (TEXT, …) | FIELD starts with TEXT | FIELD matches TEXT | FIELD exists
@@ -34,7 +34,9 @@ _OPERATORS: Final = "=, in, starts with, matches or exists"
 
 
 class Condition(NamedTuple):
-    """A test of a header's value, or without a `header` of the key. What is absent passes no test."""
+    """A test of one header's value, or of the key if `header` is None. A missing header or key fails every
+    test.
+    """
 
     header: str | None
     test: Callable[[bytes], object]
@@ -66,7 +68,7 @@ class Filter(NamedTuple):
 
 @lru_cache(maxsize=256)
 def parse_filter(text: str) -> Filter:
-    """Raises InvalidConfig, which says what is wrong."""
+    """Parse a filter. Raises InvalidConfig, which says what is wrong."""
     if len(text) > CHARACTERS_MAX:
         raise _refusal(f"has more than {CHARACTERS_MAX} characters")
     tokens = deque(_TOKEN.findall(text.rstrip(" \t\r\n")))
@@ -109,7 +111,8 @@ def _take_text(tokens: deque[str]) -> bytes:
     if not tokens or tokens[0] in "(),=":
         raise _unexpected(tokens, "a text")
     token = tokens.popleft()
-    if token[0] == "'":  # else the quotes would silently be part of the text
+    # Single quotes would otherwise silently become part of the text.
+    if token[0] == "'":
         raise _refusal(f"has {token[:40]!a}; quote a text with double quotes")
     try:
         return str(json.loads(token) if token[0] == '"' else token).encode()
@@ -148,8 +151,10 @@ def _take_condition(tokens: deque[str]) -> Condition:
 
 
 def _matcher(words: Sequence[bytes]) -> Callable[[bytes], object]:
-    """`*` stands for one word, and `#` for any number. What lies between two `#` matches at its first place
-    and is not tried elsewhere, so the time is linear in the value.
+    """Compile a pattern of words between dots, in which `*` stands for one word, and `#` for any number.
+
+    The words between two `#` are matched at the first place where they fit, and are never tried elsewhere (an
+    atomic group). So the time is linear in the length of the value.
     """
     if len(words) > PATTERN_WORDS_MAX:
         raise _refusal(f"has a pattern of more than {PATTERN_WORDS_MAX} words")

@@ -1,10 +1,13 @@
-"""The frame: 8 bytes that a replica writes before each stored batch.
+"""Encodes and checks the *frame*: 8 bytes that a replica writes before each stored batch.
 
 The first field is a checksum over bytes 0 to 20 of the batch header, which the batch's own checksum does not
-cover. A wrong epoch there would lead to wrong truncation, and a wrong magic to wrong decoding. The second
-field is the distance from the replica's durable end to the batch when it was written. It distinguishes damage
-from an unfinished write: if a later intact frame shows that a bad batch was once durable, the batch was
-damaged afterwards.
+cover. A wrong epoch there would lead to wrong truncation, and a wrong magic to wrong decoding.
+
+The second field says how many offsets the replica's durable end lay behind the batch when it was written.
+Recovery uses it to tell damage from an unfinished write: if a later intact frame shows that a bad batch was
+once durable, the batch was damaged afterwards.
+
+The broker's `storage` and the embedded queue's spool use frames. `frame_buffer` is about another kind.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Takes whole frames out of received bytes. A frame is a length in four bytes, and then as many bytes."""
+"""Splits the bytes received on a socket into frames. A frame is a length in four bytes, and that many bytes.
+
+Direct connections use it, in the SDK and between brokers. These are not the stored frames of `frame`.
+"""
 
 from __future__ import annotations
 
@@ -7,32 +10,37 @@ from typing import Final
 
 LENGTH_BYTES: Final = 4
 BUFFER_BYTES_MIN: Final = 4 << 10
-"""The room for received bytes at first. It grows while data fill it."""
+"""The initial size of the buffer. It grows, up to BUFFER_BYTES, whenever received data fill it."""
 BUFFER_BYTES: Final = 64 << 10
-"""The room as long as frames are small."""
+"""The largest size of the buffer as long as frames are small."""
 BUFFER_KEPT_BYTES_MAX: Final = (1 << 20) + (64 << 10)
-"""A larger buffer is given back after the frame that needed it. Pushes and fetched parts have up to 1 MiB."""
+"""A larger buffer is freed after the frame that needed it. Replication's pushes and the parts of a fetch have
+up to 1 MiB, and so fit.
+"""
 
 _LENGTH: Final = struct.Struct(">I").unpack_from
 
 
 class FrameBuffer:
-    """Received bytes that were not taken yet. `frame_bytes_max` may be changed at any time."""
+    """The received bytes that are not a whole frame yet. Read from the socket into `room()`, and then call
+    `received`. `frame_bytes_max` may be changed at any time.
+    """
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
         self._buffer = memoryview(bytearray(BUFFER_BYTES_MIN))
         self._size_bytes = BUFFER_BYTES_MIN
-        # What was received and not taken is between these two.
+        # The bytes of the unfinished frame lie between these two positions.
         self._start = self._end = 0
 
     def room(self) -> memoryview:
-        """Where the next bytes belong; never empty."""
+        """Return the part of the buffer into which to read the next bytes. It is never empty."""
         return self._buffer[self._end :]
 
     def received(self, count: int) -> list[memoryview]:
-        """This many bytes were written to `room`: return the frames that they complete, without their
-        lengths. Each is valid until `room` is called. Raises ValueError for a frame that is too long.
+        """Note that `count` bytes were written to `room`, and return the frames that they complete, without
+        their lengths. Each frame is valid until `room` is called. Raises ValueError for a frame that is too
+        long.
         """
         buffer = self._buffer
         start = self._start
@@ -46,7 +54,9 @@ class FrameBuffer:
             begin = start + LENGTH_BYTES
             if end - begin < length:
                 needed = LENGTH_BYTES + length
-                if end - start < BUFFER_KEPT_BYTES_MAX < needed:  # a mere length reserves no more than this
+                # A declared length alone reserves no more than this. The buffer grows further only once that
+                # much has arrived.
+                if end - start < BUFFER_KEPT_BYTES_MAX < needed:
                     needed = BUFFER_KEPT_BYTES_MAX
                 break
             start = begin + length
@@ -60,7 +70,9 @@ class FrameBuffer:
         return frames
 
     def _make_room(self, needed: int, *, is_full: bool) -> None:
-        """Make the next frame fit. Always in a new buffer, because callers may still hold `room`."""
+        """Resize or rewind the buffer so that the next frame, of `needed` bytes, fits. Bytes are never moved
+        within a buffer, only copied to a new one, because callers may still hold views of the old one.
+        """
         size = self._size_bytes
         wanted = size
         if is_full and size < BUFFER_BYTES:

@@ -24,7 +24,7 @@ CRC_START: Final = 21
 MAGIC_COLUMNS: Final = 3
 NO_PRODUCER_ID: Final = -1
 KEYED_ID_MIN: Final = 1 << 62
-"""Producer ids from here on are made from idempotency keys. Producers draw their own below it."""
+"""Producer ids from this number on are derived from idempotency keys. Producers draw random ids below it."""
 RECORDS_MAX: Final = 1 << 20
 """The limit of records in a batch. The smallest record takes 4 bytes encoded, and about a hundred decoded."""
 
@@ -43,15 +43,17 @@ class Attributes:
     CONTROL: Final = 1 << 5
     DELETE_HORIZON: Final = 1 << 6
     COLUMNS: Final = 1 << 7
-    """Repeats the magic where the checksum covers it, since it does not cover the magic byte itself."""
+    """Set in every batch of magic 3. The checksum does not cover the magic byte, but it covers this bit."""
     KEYS: Final = 1 << 8
     NULL_KEYS: Final = 1 << 9
     NULL_VALUES: Final = 1 << 10
     HEADERS: Final = 1 << 11
     TIMESTAMP_DELTAS: Final = 1 << 12
-    """The body has an i64 column of them. Otherwise every record has the base_timestamp."""
+    """The body has an i64 column of timestamp deltas. Otherwise every record has the base_timestamp."""
     OFFSET_DELTAS: Final = 1 << 13
-    """The body has a u32 column of them. Otherwise offsets are consecutive. Only compaction writes it."""
+    """The body has a u32 column of offset deltas. Otherwise offsets are consecutive. Producers never set
+    this; compacted batches and excerpts have it.
+    """
 
 
 CODEC_MASK: Final = 0b111

@@ -1,8 +1,15 @@
-"""The jobs of one partition by state, task and queue, from which their owner lists and counts (rule J10).
+"""Keeps the jobs of one partition by state, task and queue, so that their owner can list and count them
+(rule J10).
 
-The catalog is derived from the log and never stored. A job takes 34 bytes, and 8 more once it has ended.
-Jobs lie in blocks, in the order of their records' versions. Each block knows the oldest and the newest
-position of each group, so a list opens only the blocks from which it may take a job.
+The catalog is derived from the log and never stored. A job takes 34 bytes, and 8 more once it has ended. Each
+job has:
+
+- a *version*, that of its current record. Jobs lie in blocks, in the order of their versions.
+- a *position*, a number by which lists are sorted.
+- a *group*: its state, task and queue.
+
+Each block knows the oldest and the newest position of each group, so a list opens only the blocks from which
+it may take a job. `_core/tasks/owner/catalog.py` adds and lists jobs, and `job_index` removes replaced ones.
 """
 
 from __future__ import annotations
@@ -22,14 +29,16 @@ BLOCK_JOBS: Final = 1024
 FORGOTTEN_BLOCKS_MAX: Final = 4
 """How many blocks one call of `forget` goes through. Each takes a millisecond or two."""
 POSITION_BYTES: Final = 22
-"""A position is a whole number of this size. A greater one is that of a newer job."""
+"""The size of a position, which is a whole number. A newer job has a greater position."""
 
 _UNOPENED: Final = 0
-"""Stands for the version of a block in the heap of `newest`. It comes before the jobs of its position."""
+"""In the heap of `newest`, an entry with this version stands for a whole block that is not opened yet. It
+sorts before the jobs with the same position, so the block is opened before they are yielded.
+"""
 
 
 class Group(NamedTuple):
-    """What lists and counts choose jobs by."""
+    """The properties by which lists and counts select jobs."""
 
     state: str
     task: str
@@ -53,7 +62,9 @@ class _Row(NamedTuple):
 
 @dataclass(slots=True)
 class _Span:
-    """The jobs of one group in one block. A removal does not narrow the positions."""
+    """The count and the range of positions of one group's jobs in one block. A removal does not narrow the
+    range.
+    """
 
     count: int
     oldest: int
@@ -70,7 +81,9 @@ class _Block:
         self.groups = array("I")
         self.positions = bytearray()
         self.forgotten_ms = array("q")
-        """It ends at the last job that is ever forgotten, so that unfinished jobs need no such column."""
+        """When each job is to be forgotten. This column ends at the last job that has such a time, so a block
+        of unfinished jobs needs no memory for it.
+        """
         self.earliest_ms = NEVER_MS
         """No job of the block is forgotten before this time."""
         self.spans: dict[int, _Span] = {}
@@ -124,7 +137,7 @@ class JobCatalog:
         self._counts = Counter[int]()
         self._blocks: list[_Block] = []
         self._starts: list[int] = []
-        """For each block, a version that is not above any of its own."""
+        """For each block, a lower bound of its versions, for binary search."""
 
     def add(self, version: int, group: Group, position: int, forgotten_ms: int) -> None:
         """Add a job whose record is newer than those of all others."""
@@ -143,7 +156,9 @@ class JobCatalog:
         return self._numbers[group]
 
     def _count_removal(self, number: int) -> None:
-        """A group goes with its last job, so the catalog never has more groups than jobs."""
+        """Count a removed job. A group is dropped with its last job, so there are never more groups than
+        jobs.
+        """
         self._counts[number] -= 1
         if not self._counts[number]:
             del self._counts[number]
@@ -170,7 +185,7 @@ class JobCatalog:
             del self._blocks[number], self._starts[number]
 
     def forget(self, now_ms: int) -> bool:
-        """Remove the forgotten jobs of some blocks. Returns whether none is left."""
+        """Remove the jobs whose time has come, from a few blocks. Returns whether no such job is left."""
         due = [number for number, block in enumerate(self._blocks) if block.earliest_ms <= now_ms]
         for number in reversed(due[:FORGOTTEN_BLOCKS_MAX]):
             self._forget_in(number, now_ms)
@@ -192,7 +207,7 @@ class JobCatalog:
             yield group, self._counts[number]
 
     def newest(self, is_wanted: Callable[[Group], bool], up_to: int) -> Iterator[Listed]:
-        """Yield the jobs of the wanted groups with a position up to this one, the newest first."""
+        """Yield the jobs of the wanted groups whose positions are at most `up_to`, the newest first."""
         wanted = {self._numbers[group] for group, _ in self.counts() if is_wanted(group)}
         heap = []
         for number, block in enumerate(self._blocks):

@@ -1,7 +1,10 @@
-"""The marks of the current records in one partition of an app's state topic, by version.
+"""Indexes the marks (see `jobs.Mark`) of the current records in one partition of an app's state topic.
 
-Like the key index, it is derived from the log and never stored. A mark takes 17 bytes. Versions only grow, so
-the marks lie in sorted arrays, which are split into blocks to keep a removal cheap.
+The owner of the jobs finds here which records are protected, due, or to be checked, without reading them. The
+broker's `core/keys/index.py` keeps the index up to date.
+
+Like the key index, this index is derived from the log and never stored. A mark takes 17 bytes. Versions only
+grow, so the marks lie in sorted arrays, which are split into blocks to keep a removal cheap.
 """
 
 from __future__ import annotations
@@ -40,8 +43,9 @@ class JobIndex:
 
     def __init__(self) -> None:
         self.count = 0
+        """The number of marks."""
         self.checked = 0
-        """How many records are checked now and then."""
+        """The number of marks with `is_checked`."""
         self.newest = 0
         """The version of the latest mark."""
         self.latest_ms = 0
@@ -51,10 +55,12 @@ class JobIndex:
         self.tentative: set[int] = set()
         """The versions of the records that readers must not see yet."""
         self.catalog: JobCatalog | None = None
-        """The owner makes it for the first list or count, and adds to it. Only removals happen here."""
+        """The owner creates the catalog for the first list or count, and adds jobs to it. This class only
+        removes them.
+        """
         self._blocks: list[_Block] = []
         self._starts: list[int] = []
-        """For each block, a version that is not above any of its own."""
+        """For each block, a lower bound of its versions, for binary search."""
 
     @property
     def is_used(self) -> bool:
@@ -118,7 +124,9 @@ class JobIndex:
         return found is not None and bool(self._blocks[found[0]].flags[found[1]] & _PROTECTED)
 
     def postpone(self, version: int, due_ms: int) -> None:
-        """Make a record due at another time. Only this leader knows of that."""
+        """Make a record due at another time. That is not stored, so the next leader goes by the record's
+        mark.
+        """
         if (found := self._locate(version)) is not None:
             block = self._blocks[found[0]]
             at = found[1]
@@ -126,7 +134,9 @@ class JobIndex:
             self._set_due(block, at, due_ms)
 
     def make_postponed_due(self) -> None:
-        """Call this when the clock was set back, so that they do not wait for the difference."""
+        """Make all postponed records due at once. Call this when the clock was set back, or they would wait
+        longer by that difference.
+        """
         for block in self._blocks:
             for at, flags in enumerate(block.flags):
                 if flags & _POSTPONED:
@@ -138,7 +148,9 @@ class JobIndex:
         self.next_due_ms = min(self.next_due_ms, due_ms)
 
     def due(self, now_ms: int, limit: int, after: int = 0) -> list[int]:
-        """Return the next versions that are due. They stay due until they are postponed or replaced."""
+        """Return up to `limit` due versions above `after`. They stay due until they are postponed or
+        replaced.
+        """
         found: list[int] = []
         for block in self._blocks:
             if block.earliest_ms <= now_ms and len(found) < limit and block.versions[-1] > after:
@@ -149,7 +161,7 @@ class JobIndex:
         return found[:limit]
 
     def due_between(self, times: range, after: int, limit: int) -> list[int]:
-        """Return the next versions after this one that are due at one of these times."""
+        """Return up to `limit` versions above `after` whose due times lie in `times`."""
         found: list[int] = []
         for block in self._blocks[max(0, bisect_right(self._starts, after) - 1) :]:
             if block.earliest_ms < times.stop and max(block.dues) >= times.start:
@@ -160,7 +172,7 @@ class JobIndex:
         return found[:limit]
 
     def checked_after(self, version: int, limit: int) -> list[int]:
-        """Return the next versions after this one whose records are checked now and then."""
+        """Return up to `limit` versions above `version` whose marks have `is_checked`."""
         found: list[int] = []
         for block in self._blocks[max(0, bisect_right(self._starts, version) - 1) :]:
             flags = block.flags.translate(_ONLY_CHECKED)

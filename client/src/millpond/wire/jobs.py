@@ -1,4 +1,8 @@
-"""What clients and leaders agree on about the records of jobs that have an owner (rules J1 to J14)."""
+"""The names, marks and feature levels that clients and brokers share for the jobs of tasks (rules J1 to J14).
+
+A job's *owner* is the leader of the partition that has the job's record, in its app's state topic. *Released*
+means a version of the SDK from before owners, which still has to work beside this one.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +18,24 @@ CATALOG_LEVEL: Final = 16
 """The feature level from which owners list and count jobs, and read a history whose head has its parts."""
 
 STEPS_LEVEL: Final = 17
-"""The feature level that today's commands need. An earlier owner would drop parts of the steps it stores."""
+"""The feature level that this SDK's commands need. An owner of an earlier level would drop parts of the steps
+that it stores.
+"""
 
 Need: TypeAlias = Literal["new work", "results", "follow-ups"]
 """Why something is written, which decides how much of a disk's reserve it may use (rule 73)."""
 
 JOB: Final = "job:"
-"""The prefix of the keys of statuses."""
+"""The prefix of the keys under which the statuses of jobs are stored."""
 
 MARK: Final = "millpond-job"
 """The header of a record that the owner has written. No client can write it."""
 
 OWNED_VERSION: Final = (1 << 62) + 70
-"""The version that the message of an owned job names as its claim. A released worker then tries to write the
-job's status on this condition. The leader refuses that, and the worker gives the message back (rule J9).
+"""The claim in the message of an owned job: a version that no record has.
+
+A released worker that gets the message tries to write the job's status on the condition of this version. The
+leader refuses that, and the worker gives the message back (rule J9).
 """
 
 NO_MESSAGE: Final = "millpond-no-message"
@@ -36,8 +44,8 @@ client would take "not found" for an expired job (rule J9).
 """
 
 FAILED_MS: Final = 30 * 86_400_000
-"""How long a job that was not done is remembered: as long as its dead letter, or a late message, may live.
-A key of an app's state that lives this long or longer gets this much uptime (rule K5).
+"""How long a job that has not succeeded is remembered: as long as its dead letter, or a late message, may
+live. A key of an app's state with this time to live, or more, expires only after this much uptime (rule K5).
 """
 
 NEVER_MS: Final = (1 << 63) - 1
@@ -50,7 +58,7 @@ _FORM: Final = re.compile(rb"([01])([01])(?: (\d{1,18}))?( tentative)?")
 
 
 class Mark(NamedTuple):
-    """What the owner has to know about a record without reading it."""
+    """The header MARK of a job's record: what the owner has to know about the record without decoding it."""
 
     is_protected: bool
     """Whether only the owner may change the key."""
@@ -93,12 +101,14 @@ def is_queue_of_app(topic: str) -> bool:
 
 
 def celery_group_of(topic: str) -> str | None:
-    """Return the group that Celery's workers have, if a topic is named as one of their queues is."""
+    """Return the group of Celery's workers for a topic, or None if the topic is not named like a Celery
+    queue.
+    """
     return None if (found := _CELERY_QUEUE.fullmatch(topic)) is None else found[1]
 
 
 def has_jobs(topic: str) -> bool:
-    """Whether a topic is named as a queue of an app, or of Celery."""
+    """Whether a topic is named like a queue of an app, or of Celery."""
     return is_queue_of_app(topic) or celery_group_of(topic) is not None
 
 
@@ -113,15 +123,19 @@ def has_results(topic: str) -> bool:
 
 
 def is_declaration(key: bytes) -> bool:
-    """Whether a key of an app's state has what workers declare. It is small, and they need it to start."""
+    """Whether a key of an app's state holds the declarations of workers, such as their tasks. These are
+    small, and workers must write them in order to start.
+    """
     return key in (b"deploys", b"releases", b"tasks") or key.startswith(b"tasks:")
 
 
 def as_follow_up(message: bytes) -> bytes:
-    """Add the field for `is_follow_up` to a JSON object."""
+    """Mark a job's message, a JSON object, as a *follow-up*: one that a running job has enqueued."""
     return message[:-1] + _FOLLOW_UP + b"}"
 
 
 def is_follow_up(message: bytes | None) -> bool:
-    """Whether the message of a job ends with the field by which a running job has enqueued it (rule 73)."""
+    """Whether a job's message is a follow-up, which may use more of a full disk's reserve than new work
+    (rule 73). The mark is the last field, so the message need not be parsed.
+    """
     return message is not None and message.endswith(_FOLLOW_UP + b"}")

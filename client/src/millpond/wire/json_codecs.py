@@ -1,4 +1,7 @@
-"""Converts the values of one registered schema to JSON, and back."""
+"""Converts the values of one registered schema to JSON, and back.
+
+The SDK's `converter` uses these codecs to show and accept values as JSON.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +29,11 @@ PARTS_MAX: Final = 250_000
 JSON_BYTES_MAX: Final = 16 << 20
 JSON_BYTES_FREE: Final = 4096
 JSON_BYTES_PER_BYTE: Final = 64
-"""With JSON_BYTES_FREE, limits the JSON of a value, which repeats the names that the binary form omits."""
+"""The JSON of a value may have JSON_BYTES_FREE, plus this much for each byte of the value. JSON is larger
+because it repeats the names that the binary form omits.
+"""
 TYPE_KEY: Final = "@type"
-"""Names a Protobuf message other than the first of its schema."""
+"""The JSON key that names a value's Protobuf message type, unless that is the first type of its schema."""
 
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False)
@@ -74,7 +79,8 @@ class AvroCodec:
         except ValueError:
             if not self._takes_text or text.lstrip().startswith(b"{"):
                 raise
-        return self._encode(text.decode())  # texts arrive without their quotes
+        # A plain string may be given without JSON's quotes.
+        return self._encode(text.decode())
 
     def from_text(self, text: bytes) -> bytes:
         """Return a text as a string or symbol. If the schema takes none, the text is read as JSON."""
@@ -143,7 +149,8 @@ def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def _check_message(its: Descriptor, found: Any) -> None:
     """Raise ValueError for JSON that Protobuf's parser would take for another value."""
-    if not isinstance(found, dict) or its.file.package == "google.protobuf":  # those have forms of their own
+    # Protobuf's well-known types have JSON forms of their own.
+    if not isinstance(found, dict) or its.file.package == "google.protobuf":
         return
     for field in its.fields:
         given = [found[name] for name in {field.name, field.json_name} if name in found]

@@ -1,5 +1,7 @@
-"""JSON Schema as brokers and serializers both apply it: drafts, references, and reasons. Needs the extra
-`schemas`.
+"""Builds validators for JSON Schema: chooses the draft, resolves references, and words errors.
+
+The broker's `schemas/checker` and the SDK's `serde` both use it, so that they accept the same values. Needs
+the extra `schemas`.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ _BESIDE_REF: Final = frozenset(
     " maxItems maxLength maxProperties maximum minItems minLength minProperties minimum multipleOf not oneOf"
     " pattern patternProperties properties propertyNames required type uniqueItems".split()
 )
-"""Draft 7 ignores these beside a `$ref`."""
+"""Draft 7 ignores these keywords beside a `$ref`. So a schema that has them there is meant for a
+later draft.
+"""
 _BY_NAME: Final = (
     "$defs",
     "definitions",
@@ -39,7 +43,9 @@ _BY_NAME: Final = (
     "patternProperties",
     "properties",
 )
+"""Keywords whose values map names to subschemas. Those names are not keywords."""
 _DATA: Final = ("const", "default", "dependentRequired", "enum", "examples")
+"""Keywords whose values are data, and not subschemas."""
 
 
 class Documents(NamedTuple):
@@ -60,8 +66,8 @@ class Documents(NamedTuple):
 
 
 def validator(schema: Documents, *, strict: bool = False) -> Any:
-    """Return the library's validator. Unless `strict`, a schema that is valid only in draft 7 gets that one.
-    Raises InvalidSchema.
+    """Return the library's validator. Unless `strict`, a schema that fails to compile is tried again as draft
+    7. Raises InvalidSchema.
     """
     if strict and not all(map(_possible_drafts, (schema.root, *schema.used.values()))):
         raise InvalidSchema(reason='it mixes keywords of several drafts; name the right one in "$schema"')
@@ -109,8 +115,8 @@ def reason_of(error: Any, whole: str = "the value") -> str:
 
 
 def with_drafts(schemas: Sequence[Documents]) -> list[Documents]:
-    """Name a draft in each document. All get the same one if that changes the meaning of none, since the
-    library compares only schemas of one draft.
+    """Return the schemas with a `$schema` in each document. All get the same draft if that changes the
+    meaning of none, because the library can compare only schemas of one draft.
     """
     documents = [each for schema in schemas for each in (schema.root, *schema.used.values())]
     possible = [_possible_drafts(each) or [DRAFT_7] for each in documents]
@@ -148,6 +154,7 @@ def _declared_draft(document: Any) -> str | None:
 
 
 def _as_object(document: Any) -> dict[str, Any]:
+    """Return a schema as an object: `true` is `{}`, and `false` is `{"not": {}}`."""
     return document if isinstance(document, dict) else {} if document else {"not": {}}
 
 
@@ -167,8 +174,10 @@ def _subschemas(document: Any) -> Iterator[dict[str, Any]]:
 
 
 def registry(schema: Documents) -> Any:
-    """Return the library's registry of the referenced schemas, or None. Each is at every URI that a `$ref`
-    to it resolves to, in the document in which that stands. Raises ValueError.
+    """Return the library's registry of the referenced schemas, or None if there are none.
+
+    A schema is registered under every URI that a `$ref` to it resolves to, which depends on the document that
+    has the `$ref`. Raises ValueError.
     """
     base = _base_of(schema.root, BASE_URI)
     keys = {resolve_uri(base, key): key for key in schema.used}

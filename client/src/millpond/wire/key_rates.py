@@ -1,4 +1,4 @@
-"""The bounds of a rate by key, in messages a second (rule Q20)."""
+"""The bounds of a rate limit by key, in messages a second, and the name of a slot with a rate (rule Q20)."""
 
 import math
 from typing import Final
@@ -9,7 +9,9 @@ RATE_MAX: Final = 1_000_000
 
 
 def slot_name(key: int, rate: float) -> int:
-    """Return what a lease calls its slot: the key, mixed with the rate in steps of an eighth, so that a
-    message asks again after its rate was changed.
+    """Return the number by which a lease names its slot: the key's hash, mixed with the rate.
+
+    The rate is rounded in steps of about an eighth. After a larger change the name differs, and so the
+    message has to ask for a slot again.
     """
     return key ^ ((1000 + round(8 * math.log(rate))) << 8) if rate else key

@@ -12,9 +12,11 @@ ABSENT: Final = 0
 NO_VERSION: Final = (1 << 63) - 1
 """A version that no key ever has."""
 ROUND_WRITES_MAX: Final = 1000
-"""The most writes that one round of a writer may have (rule K4)."""
+"""The most writes in one *round*: the writes that a client sends together to one partition (rule K4)."""
 ROUNDS_MAX: Final = 1 << 21
-"""The rounds of one writer id. A round and a position in it have to fit into a batch's sequence number."""
+"""The most rounds of one writer id. A round's number and a position in it must fit into a batch's sequence
+number.
+"""
 MESSAGE_CALLS_MAX: Final = 2000
 """The most reads and writes in one message, which a broker handles without a pause."""
 
@@ -38,11 +40,11 @@ class KeyWrite(NamedTuple):
     if_version: int | None = None
     ttl_ms: int = 0
     if_version_after_write: int | None = None
-    """Takes the place of `if_version` if the write directly before it in its round is written."""
+    """A version that replaces `if_version` if the preceding write of the same round has succeeded."""
 
 
 class KeyResult(NamedTuple):
-    """The result of the read or write with this id, and of `more` that follow it."""
+    """The result of the read or write with this id, and also of the `more` ids that follow it."""
 
     id: int
     outcome: KeyOutcome

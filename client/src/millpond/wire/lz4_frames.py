@@ -1,7 +1,7 @@
 """Measures LZ4 frames from their headers, without decompressing them.
 
-cramjam decompresses any number of frames into a buffer of the caller's. It tells neither how many there were,
-nor how large the buffer has to be.
+The library cramjam decompresses any number of frames into the caller's buffer. It tells neither how many
+frames there were, nor how large the buffer has to be. `compression` and the SDK's `gateways` ask here first.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _CONTENT_CHECKSUM = 0x04
 _DICTIONARY = 0x01
 _IS_UNCOMPRESSED: Final = 1 << 31
 _RATIO_MAX: Final = 255
-"""One byte of a block stands for at most this many."""
+"""One byte of a compressed block expands to at most this many bytes."""
 
 
 class Lz4Extent(NamedTuple):

@@ -37,7 +37,9 @@ def why_invalid_filter(topic_filter: str) -> str | None:
 
 
 def filter_for(topic_filter: str, name: str) -> str | None:
-    """Return a rule's filter with a principal's name filled in, or None if the name would widen it."""
+    """Return a rule's filter with a principal's name filled in. Returns None if the name is empty or has
+    characters with a meaning in filters, which could make the rule match other topics.
+    """
     if NAME not in topic_filter:
         return topic_filter
     return None if not name or {"/", "+", "#", "$"} & set(name) else topic_filter.replace(NAME, name)

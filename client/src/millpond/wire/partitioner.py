@@ -1,4 +1,4 @@
-"""The mapping of keys to partitions, which must be the same in all clients."""
+"""Maps keys to partitions. The results must be the same in all clients and versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Formats and parses the indexes of records in a batch as ranges, such as `0-4,7`, for errors."""
+"""Formats and parses the indexes of records in a batch as ranges, such as `0-4,7`, for errors.
+
+A broker's refusal names the invalid records in this way (`InvalidRecord.positions`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The message classes of a registered Protobuf schema, made from its descriptors."""
+"""Builds the message classes of a registered Protobuf schema from its descriptors, at run time.
+
+The broker's `schemas/checker`, and the SDK's `serde` and `json_codecs`, use them to parse values.
+"""
 
 from __future__ import annotations
 

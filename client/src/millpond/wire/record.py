@@ -91,8 +91,11 @@ NO_HEADERS: Final = Headers()
 
 
 class _Steering(bytes):
-    """The value of a `millpond-` header, which applies only to the message it came with: new `Headers` leave
-    it out. The mark is the value's type, so that it survives `{**message.headers, …}`.
+    """The value of a `millpond-` header, such as an expiry, which applies only to the message that it came
+    with.
+
+    New `Headers` leave such values out, so a handler that copies a message's headers does not pass them on.
+    The mark is the value's type, so that it survives `{**message.headers, …}`.
     """
 
     __slots__ = ()
@@ -121,19 +124,25 @@ def mark_steering(headers: Headers) -> Headers:
 
 
 _NOT_PASSED_ON: Final = frozenset(("millpond-expires", "millpond-reply-to"))
-"""The headers by which a message that has copied them would be skipped, or answer another's request."""
+"""The headers that must not be copied to another record: that record would expire with this one, or its
+handler would reply to this one's request.
+"""
 
 
 class _Consumed(Headers):
-    """Headers of which new `Headers` leave out `_NOT_PASSED_ON`. The values stay plain bytes, since consumers
-    hand them to encoders that refuse a subclass.
+    """The headers of a consumed record. New `Headers` that are made from them leave out `_NOT_PASSED_ON`.
+
+    Unlike `_Steering` values, these stay plain bytes, because consumers hand them to encoders that refuse a
+    subclass.
     """
 
     __slots__ = ()
 
 
 def mark_consumed(headers: Headers) -> Headers:
-    """Mark the headers of a consumer's record, so that another record gets no expiry or reply address."""
+    """Mark the headers of a consumed record, so that a record which copies them gets no expiry or reply
+    address.
+    """
     items = headers.multi_items()
     for name, _ in items:
         if name in _NOT_PASSED_ON:

@@ -16,7 +16,9 @@ AHEAD_MS_MAX: Final = 10 * YEAR_MS
 """A later time is a mistake, such as one in microseconds."""
 
 _MADE: Final = re.compile(r"([0-9]{1,2})-([0-9]{1,19})-([0-9]{12,14})")
-"""No message is due before 1973, so a date such as 26-12-2026 is not one of these."""
+"""Matches a generated id (`MadeId`). No message is due before 1973, so its time has at least 12 digits, and a
+user's id such as the date 26-12-2026 does not match.
+"""
 _MADE_FOR_OLDER_BROKERS: Final = re.compile(r"[0-9]{1,2}-[0-9]{1,19}-[0-9]{1,14}")
 _EVERY: Final = re.compile(r"@every ([0-9]{1,12})(?:\.([0-9]{1,3}))?s")
 

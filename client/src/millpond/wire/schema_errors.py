@@ -1,3 +1,5 @@
-"""The earlier name of `millpond.wire.errors.schemas`. Errors that earlier versions pickled refer to it."""
+"""An alias of `millpond.wire.errors.schemas`. Errors that earlier versions have pickled refer to
+this name.
+"""
 
 from millpond.wire.errors.schemas import *  # noqa: F403 - all that it had

@@ -52,8 +52,10 @@ def resolve_uri(base: str, name: str) -> str:
 
 
 def reference_key(kind: str, user: str, name: str) -> str:
-    """Return what identifies a referenced schema among all that a schema uses. `user` is the key of the
-    schema that names it. In JSON Schema, `money.json` in `common/line.json` is `common/money.json`.
+    """Return the key that identifies a referenced schema among all schemas that another one uses.
+
+    `name` is the reference as it is written, and `user` is the key of the schema that contains it. In JSON
+    Schema, references are relative: `money.json` in `common/line.json` is `common/money.json`.
     """
     return resolve_uri(user, name) if kind == "JSON" else name
 
@@ -99,7 +101,8 @@ def _position_bytes(position: tuple[int, ...]) -> bytes:
 
 
 def _encode_varint(number: int) -> bytes:
-    return varint(number << 1)  # zigzag; there are no negative ones
+    # Zigzag encoding, for numbers that are never negative.
+    return varint(number << 1)
 
 
 def _read_varint(data: bytes, start: int) -> tuple[int, int]:

@@ -1,4 +1,7 @@
-"""Single keys, values and headers of a batch, without the cost of decoding all its records."""
+"""Reads single keys, values and headers from a batch, without the cost of decoding all its records.
+
+The broker's key index and its searches for single messages use it.
+"""
 
 from __future__ import annotations
 

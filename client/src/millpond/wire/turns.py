@@ -1,4 +1,8 @@
-"""How priorities take turns, for workers and for a broker's rate."""
+"""Decides from which priority the next messages are taken: a smooth weighted round robin.
+
+Workers use it (`_core/worker/prefetcher.py`, `embedded/work.py`), and so does a broker that divides a queue's
+rate among priorities.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,9 @@ from collections.abc import Mapping
 from typing import Final
 
 STARVATION_SECONDS: Final = 30.0
-"""A priority that has waited this long for a turn is next, whatever its weight. Only every other turn is
-given in this way: with long jobs all priorities are always overdue, and the weights must still count.
+"""A priority that has waited this long for a turn is *overdue*, and goes next whatever its weight. At most
+every other turn is given in this way: with long jobs all priorities are always overdue, and the weights must
+still count.
 """
 
 

@@ -66,7 +66,8 @@ class _Translation:
         if "default" not in schema:
             return {"name": name, "type": kind}
         default = schema["default"]
-        if isinstance(kind, list):  # the default of a union is of its first branch
+        # Avro requires a union's default to have the type of the first branch.
+        if isinstance(kind, list):
             first = _OF_VALUES.get(type(default))
             kind.sort(key=lambda branch: (branch != first, branch == "null"))
         return {"name": name, "type": kind, "default": default}

@@ -20,7 +20,9 @@ Converter = Callable[[Type], Callable[[Any], Any] | None]
 
 PARTS_FREE: Final = 10_000
 PARTS_PER_BYTE: Final = 8
-"""With PARTS_FREE, limits a value's fields and items. Nulls take no bytes, so its size alone does not."""
+"""A value may have PARTS_FREE fields and items, plus this many for each of its bytes. Its size alone would
+not limit them, because nulls take no bytes.
+"""
 _CUT_OFF: Final = "the value ends too early"
 
 
@@ -37,7 +39,7 @@ _Read = Callable[[_Cursor], Any]
 
 
 class Reader:
-    """Reads what was written with one type, as another type describes it.
+    """Decodes values that were written with the type `writer` into the shape of the type `reader`.
 
     With `names_branches`, a record or map in a union of several becomes {"its name": value}.
     """
@@ -95,7 +97,8 @@ class Reader:
         return read if convert is None else lambda cursor: convert(read(cursor))
 
     def _record(self, writer: Type, reader: Type) -> _Read:
-        @cache  # at the first value, since a record may contain itself
+        # Compiled at the first value and not now, because a record may contain itself.
+        @cache
         def compile_fields() -> Sequence[tuple[str | None, _Read]]:
             matching = matching_fields(reader, writer)
             return [
@@ -119,6 +122,7 @@ class Reader:
             except Mismatch as error:
                 error.path.append(name or "a field that the reader skips")
                 raise
+            # Fields that the reader lacks were read under the name None.
             record.pop(None, None)
             return record
 
@@ -129,7 +133,8 @@ class Reader:
             return partial(_fail, "the writer lacks this field, and it has no default")
         try:
             data = encode_default(field)
-        except Mismatch:  # schemas with such defaults are refused, but may be registered already
+        except Mismatch:
+            # A new schema with an invalid default is refused, but one may be registered already.
             return lambda _: deepcopy(field.default)
         read = self._compile(field.type, field.type)
         return lambda _: read(_Cursor(data, 0, PARTS_FREE + PARTS_PER_BYTE * len(data)))

@@ -1,4 +1,6 @@
-"""Schema resolution: which of a reader's types and fields reads what a writer wrote, and where none does."""
+"""Avro's schema resolution: finds the type or field of a reader's schema that reads each part of a writer's
+schema, and explains where there is none.
+"""
 
 from __future__ import annotations
 

@@ -87,7 +87,9 @@ class Type:
 
     @cached_property
     def branches(self) -> dict[tuple[str, str], Type]:
-        """A union's branches by kind and by full name or alias. A short name is there after a dot."""
+        """A union's branches, by their kind and any of their names: the full name, an alias, or the short
+        name with a dot before it. A full name wins over an alias, and an earlier branch over a later one.
+        """
         found = {(each.kind, f".{each.short_name}"): each for each in reversed(self.members)}
         found |= {(each.kind, alias): each for each in reversed(self.members) for alias in each.aliases}
         return found | {(each.kind, each.name): each for each in reversed(self.members)}
@@ -102,7 +104,9 @@ class Parsed(NamedTuple):
     type: Type
     named: list[Type]
     faults: list[str]
-    """Violations that leave the schema usable. They bar a new schema, but not one that is registered."""
+    """Violations of the specification that leave the schema usable. A new schema is refused for them, but one
+    that is already registered still works.
+    """
 
 
 def parse(document: Any, used: Iterable[Any] = ()) -> Parsed:

@@ -21,6 +21,7 @@ STEPS_MAX: Final = 1_000_000
 BYTES_MAX: Final = 64 << 20
 """No topic accepts larger values."""
 _LOSSY: Final = {"double": 1, "float": 2}
+"""The order in which a union's branches are tried: those that may lose digits come last."""
 _CONTAINERS: Final = {"record": dict, "map": dict, "array": list}
 
 
@@ -155,6 +156,7 @@ class _Writer:
                     errors.append(error)
             else:
                 return
+        # No branch fits. Report the error of the branch that matched furthest, if that tells more.
         deepest = max(errors, key=lambda error: len(error.path), default=None)
         raise deepest if deepest is not None and (deepest.path or len(errors) == 1) else _unfit(its, value)
 
