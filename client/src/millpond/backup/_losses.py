@@ -1,4 +1,8 @@
-"""Finds out whether logs have lost records that a snapshot's positions refer to (rules 3 and 25)."""
+"""Finds out whether logs have lost records that a snapshot's positions refer to (rules 3 and 25).
+
+A `Mark` is an offset with its leader epoch, by which the leader can tell where its log has diverged since.
+`_moment` and `writing` check their marks here.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +18,15 @@ from millpond.wire.record import TopicPartition
 
 
 def marks_of(logs: Logs) -> Iterator[Mark]:
-    """Yield the ends of these logs."""
+    """Yield a mark for the high watermark of each of these logs."""
     for key, log in logs.items():
         if (epoch := log.epoch_for(log.high_watermark)) is not None:
             yield Mark(key, log.high_watermark, epoch)
 
 
 async def find_losses(connection: Connection, scope: Scope, marks: Iterable[Mark]) -> dict[Mark, int]:
-    """Return, for each mark before which its log has lost records, where that loss begins. Partitions that
-    are not readable are left out. Raises as `list_offsets`.
+    """Return the marks before which their logs have lost records, each with the offset at which the loss
+    begins. Partitions that are not readable are left out. Raises as `list_offsets`.
     """
     by_epoch: dict[TopicPartition, dict[int, list[Mark]]] = {}
     for mark in marks:

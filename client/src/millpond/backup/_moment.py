@@ -1,4 +1,8 @@
-"""Finds a snapshot's moment: the state of groups, queues and logs between two commits (rule 60)."""
+"""Reads a snapshot's *moment*: the state of groups, queues, scheduled messages and log ends between two
+commits of transactions (rule 60).
+
+`writing` reads a moment in each of its rounds, and then copies the records up to it.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +34,11 @@ from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 QUEUES_TOPIC: Final = "__queues"
 """The internal topic in which brokers store the progress of work queues."""
 MOMENTS_MAX: Final = 3
-"""How many moments are tried if the rest of a queue's state is lost, as in a fail-over."""
+"""How many moments are tried if a queue's state cannot be read to its end, as after a fail-over."""
 
 
 class Moment(NamedTuple):
-    """All that transactions change, as it was between two commits."""
+    """Everything that transactions can change, as it was between two commits."""
 
     stored: calls.Stored
     positions: Mapping[str, Sequence[calls.Committed]]
@@ -44,12 +48,12 @@ class Moment(NamedTuple):
     """The number of scheduled messages."""
     logs: Logs
     marks: Sequence[calls.Mark]
-    """The moment is void once a log has lost records before one of these."""
+    """The moment is invalid if a log has lost records before one of these marks."""
 
 
 class MomentFinder:
-    """Reads moments. `writer` takes the scheduled messages; the `earlier` snapshots, newest first, stand in
-    for queues that are down.
+    """Reads moments. Scheduled messages are written to `writer`. If a queue's progress cannot be read, it is
+    taken from the `earlier` snapshots, which come newest first.
     """
 
     def __init__(
@@ -62,7 +66,9 @@ class MomentFinder:
         self._states = QueueStates(connection)
 
     async def find(self, *, is_dry: bool) -> tuple[Moment, Hold | None]:
-        """Read the moment, and say whether commits stood still; None if there was no need."""
+        """Read a moment. Also returns whether commits were held meanwhile, or None if that was not needed: in
+        a dry run, or for a stopped broker.
+        """
         left = MOMENTS_MAX
         try:
             while True:
@@ -76,6 +82,7 @@ class MomentFinder:
             await self._states.clear()
 
     async def _begin(self, *, is_dry: bool) -> tuple[Moment, Hold | None]:
+        """Read a moment while commits are held, with only the first part of each queue's state."""
         connection = self._connection
 
         async def read() -> Moment:
@@ -96,7 +103,10 @@ class MomentFinder:
         return await between_commits(connection, self._scope.outage, chosen, read)
 
     async def resumed_positions(self, moment: Moment) -> dict[str, list[GroupPosition]]:
-        """Return where the groups continue. A restored log has other epochs, and could not tell them."""
+        """Return the offsets at which the groups continue, moved back where a log has lost records that they
+        had read. This must be settled now: a restored log has other leader epochs, and could not reveal the
+        loss.
+        """
         marks = [each.mark for some in moment.positions.values() for each in some if each.mark is not None]
         losses = await find_losses(self._connection, self._scope, marks)
         found: dict[str, list[GroupPosition]] = {group: [] for group in moment.positions}
@@ -110,7 +120,7 @@ class MomentFinder:
         return found
 
     def report(self, hold: Hold | None) -> None:
-        """Tell the operator if commits went on during the moment that the snapshot has."""
+        """Warn the operator if commits could not be held while the snapshot's moment was read."""
         risk = "transactions that committed during the backup may lack their offsets and acknowledgements"
         if hold is Hold.BROKEN:
             self._scope.missing_texts.add(f"commits could not be held: {risk}")

@@ -1,4 +1,4 @@
-"""Writes the data files of a backup."""
+"""Writes the data files of a backup, for `writing` and `_moment`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from millpond.backup.store import (
 )
 
 FILE_BYTES: Final = 64 << 20
-"""A file holds pieces of many partitions, because each file costs an object store the same."""
+"""The size of a file. It holds pieces of many partitions, because each file has a fixed cost in an object
+store.
+"""
 
 
 class PieceWriter:

@@ -1,4 +1,7 @@
-"""Keeps track of what a backup covers (rule 25)."""
+"""Keeps track of which topics a backup covers, and of what it cannot read (rule 25).
+
+Topics may be created, changed and deleted while a backup runs. `writing` and `_moment` share one `Scope`.
+"""
 
 from __future__ import annotations
 
@@ -108,8 +111,8 @@ class Scope:
         return bool(grown)
 
     async def adopt_changed_policies(self) -> bool:
-        """Adopt the settings of topics that have become compacted meanwhile, because their copies may have
-        gaps. Return whether there are any.
+        """Adopt the settings of topics whose cleanup policy has changed meanwhile: the copy of a topic that
+        has become compacted may have gaps. Return whether there are any.
         """
         now = await calls.read_metadata(self._connection, self._connection.deadline(None))
         changed = {

@@ -31,7 +31,7 @@ AWAY_SECONDS: Final = 120.0
 PAUSE_SECONDS: Final = (0.2, 0.5, 1.0, 2.0, 5.0)
 """The pauses after consecutive failures. The last one repeats."""
 LIBRARY_RETRIES: Final = 2
-"""The library's own quick retries, which spare an upload in parts from beginning again."""
+"""The library's own quick retries of a request. They save a multipart upload from beginning again."""
 _PREFIXES: Final[Mapping[str, tuple[str, ...]]] = {
     **dict.fromkeys(("s3", "s3a"), ("AWS_",)),
     "gs": ("GOOGLE_",),

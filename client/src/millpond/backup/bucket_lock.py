@@ -24,12 +24,16 @@ _log: Final = logging.getLogger(__name__)
 LOCK: Final = "lock"
 RENEW_SECONDS: Final = 5.0
 LEASE_SECONDS: Final = 30.0
-"""A lock that has not changed for this long is taken over. Its holder relies on it for half as long."""
+"""A lock that has not changed for this long is taken over. Its holder trusts it for only half as long after
+each renewal.
+"""
 POLL_SECONDS: Final = 1.0
 RELEASE_SECONDS: Final = 10.0
 """How long the holder tries to release the lock. After that it expires by itself."""
 ATTEMPTS_MAX: Final = 3
-"""Attempts of one conditional write. An attempt fails if an earlier, unanswered one was carried out."""
+"""The attempts of one conditional write. An attempt can fail merely because an earlier write of ours, whose
+answer was lost, has changed the version.
+"""
 _FREE: Final = b"free"
 _HOLDER_CHARACTERS_MAX: Final = 200
 
@@ -77,7 +81,8 @@ class BucketLock:
                 renewing = tasks.create_task(self._renew_forever(), name="bucket lock")
                 try:
                     yield
-                except Exception as error:  # raised below as it is: the task group would wrap it
+                except Exception as error:
+                    # Raised below, outside the task group, which would wrap it in an ExceptionGroup.
                     failure = error
                 renewing.cancel()
         finally:
@@ -106,7 +111,8 @@ class BucketLock:
                 _log.warning("%s does not renew its lock; waiting for it to expire", _describe_holder(data))
         await self._write_as_holder()
         self._is_held = True
-        # Some stores accept conditions and ignore them.
+        # Some stores accept conditions and ignore them. So try to create the lock, which exists: that must
+        # fail.
         if (version := await self._store.write_if(LOCK, self._lock_content(b"held"), None)) is not None:
             self._version = version
             self._warn_unlocked()
@@ -117,7 +123,8 @@ class BucketLock:
     async def _renew_forever(self) -> None:
         while True:
             await asyncio.sleep(RENEW_SECONDS)
-            with suppress(OSError, DirectoryInUse):  # `check` finds the same, and raises it
+            # `check` meets the same error before the next write, and raises it.
+            with suppress(OSError, DirectoryInUse):
                 await self._renew(after_seconds=0.0)
 
     async def _renew(self, *, after_seconds: float) -> None:
@@ -154,7 +161,9 @@ class BucketLock:
         return data
 
     def _lock_content(self, state: bytes) -> bytes:
-        """Return the bytes of the lock object. They differ each time, as the version may be their hash."""
+        """Return the bytes of the lock object. They differ each time, because a store's version may be a hash
+        of the content, and every write must change the version.
+        """
         self._writes += 1
         holder = f"process {os.getpid()} on {socket.gethostname()}".encode()
         return b"%b %b-%d\n%b\n" % (state, self._token, self._writes, holder)

@@ -226,6 +226,7 @@ def _owners(snapshot: Snapshot, name: str) -> Iterator[str]:
 
 
 def _marker_from_text(name: str) -> str:
+    """Return a value for the setting `restoring`: a positive number that is derived from a text."""
     return str(int.from_bytes(hashlib.blake2b(name.encode(), digest_size=6).digest()) + 1)
 
 
@@ -235,7 +236,7 @@ class _RestoreRun:
     def __init__(
         self, client: Client, store: Store, snapshot: Snapshot, progress: Progress, *, is_beside: bool
     ) -> None:
-        """`is_beside`: the topic has another name, and the original may be in use."""
+        """`is_beside`: a topic is restored under another name, while the original may still be in use."""
         self._is_beside = is_beside
         self._client = client
         self._connection = client.connection
@@ -254,7 +255,9 @@ class _RestoreRun:
         return _marker_from_text(name)
 
     def _all_filled_marker(self) -> str:
-        """The last topic's value of `restoring` once all topics are filled, and only have to be opened."""
+        """The value of `restoring` that the last topic gets once all topics are filled, and only have to be
+        opened.
+        """
         return _marker_from_text(" ".join(map(self._restoring_marker, self._topics.values())))
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Restored:
@@ -287,6 +290,7 @@ class _RestoreRun:
             await side_by_side(self._verify_partition, copies.values())
         elif not is_filled:
             await self._create_topics()
+            # Positions are stored before the records, while the groups have no members. See `_add_epochs`.
             for group, its in positions.items():
                 await calls.set_positions(self._connection, group, its, {})
             await side_by_side(lambda key: self._fill_partition(key, copies[key]), copies)
@@ -317,14 +321,16 @@ class _RestoreRun:
         )
 
     def _are_topics_filled(self) -> bool:
-        """Whether an earlier run was interrupted while it opened the topics."""
+        """Whether an earlier run has filled all topics, and was interrupted while it opened them."""
         known = self._connection.view.topics
         marks = [known[name].config.get("restoring") if name in known else None for name in self._topics]
         return marks[-1:] == [self._all_filled_marker()] and None not in marks
 
     async def _add_epochs(self, positions: Mapping[str, Sequence[GroupPosition]]) -> None:
-        """Store the positions again, with the leader epochs that their records have got (rule 3). They were
-        stored before the records, since a group may have got members by now, and then cannot be changed.
+        """Store the positions again, with the leader epochs that their records now have (rule 3).
+
+        They were first stored before the records, because a group may get members during the restore, and
+        then its positions cannot be changed. Such a group keeps its positions without epochs.
         """
         for group, its in positions.items():
             with suppress(GroupNotEmpty):
@@ -449,6 +455,7 @@ class _RestoreRun:
         """Append the records that a partition still lacks. A fail-over can move its log end back."""
         connection = self._connection
         begins_at = copy.pieces[0].start if copy.pieces else copy.end
+        # No log ends at -1, so this appends nothing, and only returns the log's bounds.
         bounds = await calls.append(connection, key, -1, b"")
         while bounds.log_end < copy.end:
             if bounds.log_end == bounds.log_start < begins_at:
@@ -489,7 +496,8 @@ class _RestoreRun:
         }
         names = {bytes.fromhex(topic.id): known.full_name(name) for name, topic in self._topics.items()}
         found = calls.waiting(pages, ids, names)
-        # Includes the topic ids, since the topics may be deleted and restored again.
+        # The name by which repeated runs schedule each message only once. It includes the new topic ids,
+        # because the topics may be deleted and restored again.
         once = b"".join((self._snapshot.id.encode(), *sorted(ids.values())))
         refusals = Counter[str]()
         for partition, messages in () if is_dry else found.items():
@@ -505,6 +513,7 @@ class _RestoreRun:
         snapshot = self._snapshot
         present = await read_metadata(connection, connection.deadline(None))
         rights: Mapping[str, Any] = {}
+        # Rights are restored only to another cluster, and only if no access was ever withdrawn there.
         if present.cluster.hex() != snapshot.cluster and not present.has_withdrawals:
             rights = await self._last_rights()
         kept = {kind: [*rights.get(kind, ()), *present.requests.get(kind, ())] for kind in RIGHTS}
@@ -520,8 +529,10 @@ class _RestoreRun:
             self._notes += await _replay_requests(self._client, rights, RIGHTS)
 
     async def _last_rights(self) -> Mapping[str, Any]:
-        """The rights of the last snapshot, since each snapshot has all rights of its time. Empty if that one
-        is damaged, or is of another cluster, which may have replaced this one and withdrawn some rights.
+        """Return the rights of the newest snapshot, which lack whatever was withdrawn since the restored one.
+
+        Returns none if the newest snapshot is damaged, or is of another cluster. That cluster may have
+        replaced the original, and withdrawn some rights.
         """
         if (name := (await snapshots(self._store))[-1]) == self._snapshot.id:
             return self._snapshot.requests

@@ -51,8 +51,10 @@ async def stranger(admin: Admin, stored: Mapping[str, Any], topics: Collection[s
 
 
 async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Collection[str]) -> list[str]:
-    """Register schemas with the ids that they had, and restore settings: all, or those of some topics. Return
-    why some schemas were refused. Subjects that were there keep their settings, as does the cluster.
+    """Register the schemas with their original ids, and restore their settings: all, or those of some topics.
+
+    Returns the reason for each schema that was refused. Subjects that already exist keep their settings, and
+    so does a cluster that has its own.
     """
     schemas = _select_schemas(stored, topics)
     settings = stored.get("schema_settings", {})
@@ -61,6 +63,8 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
     there = {each.subject for each in await admin.list_schemas(deleted=True)}
     old = settings[""]
     common = (await admin.schema_settings()).as_dict()
+    # The settings that each subject gets at the end. Until then, those with versions are in IMPORT mode,
+    # which accepts given ids.
     after = {}
     if not topics and not any(common.values()) and there <= {each["subject"] for each in schemas}:
         after[""] = common = old
@@ -73,7 +77,8 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
     ):
         after[subject] = before = (await admin.schema_settings(subject)).as_dict()
         is_new = subject not in there and not any(before.values())
-        if is_new or before["mode"] == "IMPORT":  # an earlier run was killed
+        # A subject that is in IMPORT mode was left so by an earlier run that was killed.
+        if is_new or before["mode"] == "IMPORT":
             own = settings.get(subject, {})
             after[subject] = {**own, "compatibility": own.get("compatibility") or inherited}
         if subject in with_versions:
@@ -85,12 +90,15 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
             try:
                 await _register(admin, each)
             except (InvalidSchema, SchemaProtected, UnknownSchema) as error:
-                refusals.append(str(error))  # its version may be another schema here, which has to stay
+                # Its version number may belong to another schema in this cluster, which has to stay.
+                refusals.append(str(error))
             else:
                 registered.append(each)
-        for each in reversed(registered):  # reversed, since a schema in use cannot be deleted
+        # In reverse order, because a schema cannot be deleted while another refers to it.
+        for each in reversed(registered):
             if each["deleted"]:
-                with suppress(SchemaProtected, UnknownSchema):  # by an earlier run
+                # An earlier run may have deleted it.
+                with suppress(SchemaProtected, UnknownSchema):
                     await admin.delete_schema(each["subject"], each["version"])
     finally:
         for subject, its in after.items():

@@ -127,7 +127,8 @@ def _remove_half_written(root: Path) -> None:
     """Remove the file that a run was writing when it was killed."""
     for path in root.glob(f"{FILES}/*{BESIDE}"):
         if FILE_NAME.fullmatch(f"{FILES}/{path.stem}"):
-            with suppress(OSError):  # it only takes room
+            # The file only wastes space.
+            with suppress(OSError):
                 path.unlink()
 
 

@@ -1,11 +1,16 @@
-"""Makes snapshots of a running cluster.
+"""Makes snapshots of a running cluster, for `millpond backup`.
 
-The commits of groups and queues are read first, then the ends of the logs (the *cut*), and then the records
-up to the cut. So no position of a snapshot lies past its records. Transactions do not commit while positions
-are read, and later ones are left out (rule 60). Only what earlier snapshots lack is copied, and an
-interrupted run is resumed. If a topic is created or grows, compaction passes the cut, or a log loses records
-meanwhile, all of this is repeated for the newer records (rule 25). A partition that is down does not stop a
-backup: the snapshot keeps the earlier copy of it, and is marked as incomplete.
+A run works in *rounds*. Each round:
+
+- reads the positions of groups and queues, while transactions are kept from committing (`_moment`, rule 60);
+- finds the ends of the logs, the *cut*, so that no position lies past the snapshot's records;
+- copies the records up to the cut, as far as earlier snapshots, rounds and interrupted runs lack them.
+
+Transactions that commit later are left out. Another round follows if meanwhile a topic was created or has
+grown, compaction has passed the cut, or a log has lost records (rule 25).
+
+A partition that is down does not stop a backup: the snapshot keeps the earlier copy of it, and is marked as
+incomplete.
 """
 
 from __future__ import annotations
@@ -66,7 +71,7 @@ SAVE_SECONDS: Final = 30.0
 LAST_NOTE_SECONDS: Final = 10.0
 """How long a failed run may take to save its progress."""
 ROUNDS_MAX: Final = 20
-"""The most rounds of a run whose cut compaction keeps passing. Each round has less to copy."""
+"""The most rounds of one run, as when compaction keeps passing the cut. Each round has less to copy."""
 
 
 class Progress(Protocol):
@@ -285,7 +290,8 @@ class _BackupRun:
         if not is_dry:
             self._scope.leave_out_deleted()
             wanted = {key: each for key, each in wanted.items() if key.topic in self._scope.topics}
-            requests |= await self._read_schemas()  # last, because records name them
+            # Schemas are read last, so that the snapshot has every schema that its records name.
+            requests |= await self._read_schemas()
         ends = {key: each.end for key, each in wanted.items()}
         cut_short = {key: end for key, end in sorted(ends.items()) if not self._scope.is_readable(key)}
         snapshot = replace(
@@ -349,7 +355,9 @@ class _BackupRun:
                 self._scope.notes.append(f"{error.reason}; this one does not rely on it")
                 continue
             if found[-1].choice in ((), self._scope.topic_names):
-                break  # the newer snapshots covered only some of the topics
+                # This snapshot covers all topics of this run, so older ones are not needed. The newer ones
+                # had other topics.
+                break
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
         copies = merged(found)
@@ -402,12 +410,15 @@ class _BackupRun:
     # --- copying --------------------------------------------------------------------------------------
 
     async def _copy_all(self, wanted: dict[TopicPartition, _CopyPlan], cut: Cut) -> int:
-        """Copy the `wanted` partitions; cut short unreadable ones. Return the number of records missed."""
+        """Copy the `wanted` partitions. The plan of one that turns out to be unreadable is shortened to what
+        there is. Returns how many planned records were not copied.
+        """
         self._copies = {key: each.copy for key, each in wanted.items()}
 
         async def if_there(work: Callable[[TopicPartition], Any], key: TopicPartition) -> None:
             if self._scope.is_deleted(key.topic) or not self._scope.is_readable(key):
-                return  # another topic may have its name, and fewer partitions
+                # Another topic may have the deleted one's name by now, and fewer partitions.
+                return
             try:
                 with self._scope.outage.tolerated(key), self._scope.unless_deleted(key.topic):
                     await work(key)
@@ -418,7 +429,8 @@ class _BackupRun:
             for work in (cut.scan, lambda key: self._copy(key, wanted[key].end, cut)):
                 await side_by_side(partial(if_there, work), wanted)
             await self._writer.flush()
-        except BaseException:  # any failure, even an interrupt, saves the progress; re-raised
+        except BaseException:
+            # After any failure, even an interrupt, the progress is saved and the error raised again.
             with suppress(OSError, DirectoryInUse):
                 async with asyncio.timeout(LAST_NOTE_SECONDS):
                     await self._save_progress()
@@ -504,6 +516,7 @@ class _BackupRun:
 
     async def _save_progress(self) -> None:
         """Save the run's progress, so that another run can continue from there."""
+        # The file that is being filled is not durable yet, so its pieces do not count.
         files = {file for copy in self._copies.values() for file in _files_of_copy(copy)} - {
             self._writer.name
         }

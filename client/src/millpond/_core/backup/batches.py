@@ -1,4 +1,8 @@
-"""Prepares the record batches of a backup for restoring into another cluster."""
+"""Prepares the record batches of a backup for restoring into another cluster.
+
+`backup/restoring.py` sends the batches. `_transport/backup/records.py` uses `batch_from_offset` when it
+reads.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +85,9 @@ def _has_idempotency_key(header: BatchHeader) -> bool:
 
 
 def _strip_producer(header: BatchHeader, whole: memoryview) -> bytes | memoryview:
-    """Strip a batch of its producer and transaction: its records are committed. Markers become empty."""
+    """Remove the producer and the transactional flag from a committed batch. A marker becomes an
+    empty batch.
+    """
     if header.attributes & Attributes.CONTROL:
         return b"".join(part.data for part in nothing_in(header.base_offset, header.next_offset))
     producer_id, epoch, sequence = ANONYMOUS
@@ -104,7 +110,9 @@ def _aborted_placeholder(header: BatchHeader) -> bytes | memoryview:
 
 
 def batch_from_offset(batch: Batch, offset: int) -> bytes | memoryview:
-    """Return the part of a batch from `offset` on. Compaction merged it with batches already copied."""
+    """Return the part of a batch from `offset` on. A backup needs this when compaction has merged records
+    that it has copied with later ones.
+    """
     header = batch.header
     whole = decode_batch(batch)
     first = bisect_left(whole.offsets, offset)

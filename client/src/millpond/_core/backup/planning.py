@@ -1,4 +1,7 @@
-"""Decides which part of an earlier copy of a partition can be reused, so that only the rest is read."""
+"""Decides which part of an earlier copy of a partition can be reused, so that only the rest is read.
+
+`backup/writing.py` asks before it copies.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Gives a topic of a snapshot another name, so that it can be restored beside the original."""
+"""Gives a topic of a snapshot another name, so that it can be restored beside the original.
+
+`backup/restoring.py` calls it.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ SIDES: Final = ("key", "value")
 def renamed(snapshot: Snapshot, names: Mapping[str, str]) -> Snapshot:
     """Return a snapshot of only these topics, each under its new name, with its positions and queues.
 
-    Their schemas are under the old subjects as well as the new ones, because others may refer to them.
+    The topics' schemas are kept under the old subjects as well as the new ones, because other schemas may
+    refer to the old subjects.
     """
     subjects = {f"{old}-{side}": f"{new}-{side}" for old, new in names.items() for side in SIDES}
     replaced = {*subjects.values()} - {*subjects}

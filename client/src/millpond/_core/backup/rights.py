@@ -6,7 +6,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 RIGHTS: Final = ("members", "rules", "quotas", "users", "tokens")
-"""The requests of a snapshot that grant access. Credentials come last, once tenants confine them."""
+"""The kinds of requests in a snapshot that grant access, in the order of restoring. Users and tokens come
+last, so that they cannot be used before their tenants confine them.
+"""
 
 
 def absent(stored: Mapping[str, Any], present: Mapping[str, Any], now_ms: int) -> list[str]:
@@ -16,10 +18,11 @@ def absent(stored: Mapping[str, Any], present: Mapping[str, Any], now_ms: int) -
 
 
 def without_moved(stored: Mapping[str, Any], present: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Leave out all access of the principals that are in another tenant now, and return their names.
+    """Remove from the `stored` rights all principals that belong to another tenant now. Returns the remaining
+    rights, and the names of those principals.
 
-    Their rules and credentials would apply in that tenant. The cluster would also refuse their old tenant's
-    list of members as a whole, and nothing would confine the others on it.
+    Their rules and credentials would apply in the new tenant. The cluster would also refuse their old
+    tenant's whole list of members, and then nothing would confine the other principals on that list.
     """
     now = _tenants_by_principal(present)
     moved = {

@@ -1,8 +1,10 @@
-"""A snapshot: what one run of `millpond backup` has found, and in which files the records are.
+"""The format of a *snapshot*: what one run of `millpond backup` has found, and which files have the records.
 
 Every snapshot lists all its data, so that each can be restored by itself. Records are stored in pieces, which
-later snapshots reuse. A snapshot's file is a line with format, size and checksum, and then JSON, which only
-grows by fields that have a default.
+later snapshots reuse. A snapshot's file is a line with format, size and checksum, and then JSON. A field that
+is added to the JSON must have a default.
+
+`backup/writing.py` makes snapshots, and `backup/restoring.py` reads them.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ FORMAT: Final = 1
 MAGIC: Final = "millpond-backup"
 HEAD_BYTES_MAX: Final = 100
 NO_TERM: Final = -1
-"""Marks a copy that cannot be extended: its last offsets and epochs may never have been the cluster's."""
+"""The `term` of a copy that no later backup may extend, because it was read from a stopped broker's
+directory. Its last offsets and epochs may never have been the cluster's.
+"""
 
 
 class Piece(NamedTuple):
@@ -46,8 +50,8 @@ class PartitionCopy:
     log_start: int = 0
     end: int = 0
     term: int = 0
-    """The leader epoch of the partition when it was copied. In a later epoch, records may have been lost.
-    `NO_TERM` if the copy was read from a stopped directory.
+    """The leader epoch of the partition when it was copied. If the epoch is later now, the log may have lost
+    some of these records. `NO_TERM` if the copy was read from a stopped broker's directory.
     """
     pieces: tuple[Piece, ...] = ()
 
@@ -145,9 +149,12 @@ def encode(snapshot: Snapshot) -> bytes:
     values = asdict(snapshot)
     for name in ("left_out", "missing"):
         if not values[name]:
-            del values[name]  # so that earlier versions can restore it
+            # An empty field is left out, so that earlier versions, which do not know it, can restore the
+            # snapshot.
+            del values[name]
     if any("other_keys" in user for user in snapshot.requests.get("users", ())):
-        values["has_other_keys"] = True  # so that earlier versions refuse it before they restore anything
+        # Earlier versions do not know this field, and so refuse the snapshot before they restore anything.
+        values["has_other_keys"] = True
     body = json.dumps(values, separators=(",", ":")).encode()
     return f"{MAGIC} {FORMAT} {len(body)} {crc32c(body):08x}\n".encode() + body
 

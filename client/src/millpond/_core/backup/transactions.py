@@ -1,8 +1,11 @@
 """Decides which transactions a snapshot leaves out, so that it contains none partially (rule 25).
 
-Partitions are cut at different instants, and transactions overlap, so there may be no offsets that separate
-whole transactions. A transaction that wrote after the cut is therefore left out everywhere, and so is every
-transaction that may depend on it. All of these were committed after the snapshot began.
+The *cut* is the offset at which a snapshot ends in each partition. Partitions are cut at different instants,
+and transactions overlap, so there may be no offsets that separate whole transactions. A transaction that
+wrote after the cut is therefore left out everywhere, and so is every transaction that may depend on it. All
+of these were committed after the snapshot began.
+
+`_transport/backup/cut.py` feeds it the batches. Consumers and tables use parts of it too.
 """
 
 from __future__ import annotations
@@ -24,9 +27,9 @@ class LateTransactions:
     def __init__(self) -> None:
         self._late: set[Transaction] = set()
         self._written: dict[Transaction, dict[Hashable, int]] = {}
-        """The offset of the last batch in each partition."""
+        """For each transaction, the offset of its last batch in each partition."""
         self._commits: dict[Transaction, dict[Hashable, int]] = {}
-        """The offset of the marker in each partition."""
+        """For each committed transaction, the offset of its marker in each partition."""
 
     def see(self, partition: Hashable, header: BatchHeader, cut: int) -> None:
         """Record a batch of a partition whose snapshot ends at the offset `cut`."""

@@ -1,4 +1,7 @@
-"""Finds where the records of a snapshot end, and which transactions it leaves out (rules 24 and 25)."""
+"""Finds where the records of a snapshot end, and which transactions it leaves out (rules 24 and 25).
+
+The offsets at which a snapshot ends are its *cut*. `backup/writing.py` finds one in each round.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,9 @@ class Cut:
     """
 
     def __init__(self, connection: Connection, before: Logs, ends: Logs, after: Logs) -> None:
-        """`before`, `after`: the log offsets from before and after the search for `ends`."""
+        """`before` and `after` are the offsets of the logs from before and after the search for `ends`.
+        `before` is the *first reading*, made together with the positions of groups and queues.
+        """
         self.ends = ends
         self._late = LateTransactions()
         self.is_invalidated = False
@@ -55,8 +60,10 @@ class Cut:
             self.check(key, reader)
 
     def end_at_first_reading(self) -> None:
-        """Note that no commit was under way at the first reading (rule 60). Later records are not copied:
-        they may come from a transaction that is left out, as do the messages that it has scheduled.
+        """End the snapshot at the first reading, because commits were held while that was made (rule 60).
+
+        Later records are not copied. They may be effects of a transaction that is left out, such as the
+        messages that it has scheduled.
         """
         self._is_held = True
         for key, log in self.ends.items():

@@ -1,4 +1,7 @@
-"""Reads a cluster's state at a moment in which no transaction commits (rule 60)."""
+"""Reads a cluster's state at a moment in which no transaction commits (rule 60).
+
+`backup/_moment.py` calls it.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,15 @@ from millpond.wire.record import TopicPartition
 T = TypeVar("T")
 
 HOLD_SECONDS: Final = (3.0, 3.0, 8.0, 8.0)
-"""How long each attempt may delay commits. The first are short, since they may meet a fail-over, and all
-are well within a client's default timeout.
+"""How long each attempt may delay commits. The first attempts are short, because they may run into a
+fail-over. All are well within a client's default timeout.
 """
 
 
 class Hold(enum.Enum):
-    """Whether commits stood still."""
+    """Whether commits were held during a read: KEPT if so, BROKEN if every attempt failed, and UNSUPPORTED if
+    some brokers are too old to hold them.
+    """
 
     KEPT = enum.auto()
     BROKEN = enum.auto()
@@ -37,23 +42,28 @@ class Hold(enum.Enum):
 async def between_commits(
     connection: Connection, outage: Outage, topic_ids: Sequence[bytes], read: Callable[[], Awaitable[T]]
 ) -> tuple[T, Hold]:
-    """Call `read` until no transaction commits meanwhile, or no attempt is left. Return its last result.
+    """Call `read` while commits are held, and repeat that until an attempt has seen no commit. If none
+    succeeds, `read` is called once more without a hold. Returns its last result, and whether the hold was
+    kept.
 
     `topic_ids`: the topics that it reads; none means all.
     """
     coordinators = _Coordinators(connection, outage, topic_ids)
     for seconds in HOLD_SECONDS:
-        # Outages are waited for before anybody is held up.
+        # A hold of 0 seconds delays nobody. It waits until all coordinators answer, so that no commit is held
+        # during an outage.
         if await coordinators.hold(0.0, SHORT_SECONDS if outage.down else None) is None:
             break
         try:
             if (before := await coordinators.hold(seconds, seconds)) is None:
                 continue
             found = await read()
-            if not before:  # the cluster's first transaction may have come
+            # There was no coordinator. The cluster's first transaction may have created some meanwhile.
+            if not before:
                 await catch_up(connection, connection.deadline(None))
         finally:
             after = await coordinators.hold(0.0, max(seconds, SHORT_SECONDS))
+        # Each answer has a coordinator's leader epoch and count of commits, so equal answers mean no commit.
         if before == after:
             return found, Hold.KEPT
     return await read(), Hold.UNSUPPORTED if coordinators.are_too_old else Hold.BROKEN
@@ -70,7 +80,9 @@ class _Coordinators:
         self._holder = random.getrandbits(64)
 
     async def hold(self, seconds: float, timeout: float | None) -> list[object] | None:
-        """Delay commits for so long from now. Return the answers, or None unless all came in time."""
+        """Ask all coordinators to delay commits for `seconds` from now; 0 ends a hold. Returns their answers,
+        or None unless all have answered in time.
+        """
         topic = self._connection.view.topics.get(TRANSACTIONS_TOPIC)
         numbers = range(0 if topic is None else len(topic.partitions))
         calls = (self._ask(number, seconds, timeout) for number in numbers)

@@ -1,4 +1,8 @@
-"""Reads the states of queues: the first part of each while commits are held, and the rest later (rule 60)."""
+"""Reads the progress of queues for a backup (rule 60).
+
+A queue's state may be too large to read while commits are held. So only its first part is read then, and the
+broker keeps a copy of the *rest*, which is read afterwards. `backup/_moment.py` calls it.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,11 @@ from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 
 PAUSE_SECONDS: Final = 2.0
-"""The time between two parts of a state until `complete` is called. Brokers keep a rest for ten seconds."""
+"""The pause between two parts of a state, until `complete` is called. Reading slowly keeps the rest alive,
+which a broker drops after ten seconds.
+"""
 PAUSED_MAX: Final = 100
-"""With more rests than this, they are read at once: a broker keeps only 256."""
+"""With more unread rests than this, all are read without pauses, because a broker keeps only 256."""
 
 
 class QueueStates:
@@ -31,10 +37,12 @@ class QueueStates:
         self._rests: dict[tuple[str, int, str], asyncio.Task[str | MillpondError]] = {}
         self._is_wanted = asyncio.Event()
         self.marks: list[calls.Mark] = []
-        """How far the logs went when the states were begun."""
+        """The high watermarks of the logs when their states were begun, by which a later loss is found."""
 
     async def begin(self, key: TopicPartition, group: str, deadline: Deadline) -> QueueProgress | None:
-        """Fix a state as it is now, and return it for `complete`; None if nothing was ever leased."""
+        """Read the first part of a group's state, which fixes the whole state as it is now. Pass the result
+        to `complete`. Returns None if nothing was ever leased.
+        """
         first = await calls.read_progress(self._connection, key, group, deadline)
         if not first.end:
             return None

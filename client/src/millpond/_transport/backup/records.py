@@ -63,9 +63,11 @@ class RecordReader:
         self.offset = start
         self.last_epoch = last_epoch
         self.compacted_to = 0
-        """The newer records that replaced compacted ones may lie up to this offset (rule 24)."""
+        """How far the log is compacted: a record that compaction has removed was replaced by one below this
+        offset (rule 24).
+        """
         self.first_compacted_to = 0
-        """The same, as of the first answer."""
+        """The value of `compacted_to` in the leader's first answer."""
         self._is_uncommitted = is_uncommitted
         self._end = end
         self._topic = topic
@@ -137,6 +139,7 @@ class RecordReader:
     def _verify_and_advance(self, data: bytes) -> StoredBatches | None:
         """Verify the batches, drop those past the end, and advance the offset. Raises CorruptBatch."""
         first = parse_header(data, 0)
+        # Compaction may have merged records that were already read into this batch, so cut those off.
         if self.last_epoch is not None and first.base_offset < self.offset:
             rest = batch_from_offset(parse_batch(data[: first.size_bytes]), self.offset)
             data = b"".join((rest, data[first.size_bytes :]))

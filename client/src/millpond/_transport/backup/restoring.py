@@ -28,9 +28,11 @@ from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import partition_of
 
 PART_LINES: Final = 32
-"""How many lines of a queue's state go in one request. Earlier brokers need all of theirs, up to four."""
+"""How many lines of a queue's state go into one request. Older brokers need a whole state in one request, but
+theirs have at most four lines.
+"""
 BEGINNINGS_MAX: Final = 10
-"""How often the restore of a queue's state begins, which it does again after a fail-over."""
+"""The most attempts to restore a queue's state. After a fail-over, it is sent again from its first part."""
 APPEND_SECONDS: Final = 30.0
 """How long all replicas may take to store some megabytes."""
 
@@ -41,7 +43,7 @@ class Bounds(NamedTuple):
     log_start: int
     log_end: int
     leader_epoch: int | None = None
-    """The epoch to store beside a position in it. None if the broker is too old."""
+    """The leader epoch to store with a group's position in this log. None if the broker is too old."""
 
 
 # --- records -------------------------------------------------------------------------------------------
@@ -139,7 +141,8 @@ def waiting(
         if message.id:
             partition = partition_of(names[message.topic_id], message.id)  # noqa: PLW2901 - the name may be another
         message.topic_id = topic_ids[message.topic_id]
-        if not message.HasField("owner"):  # an older backup; the restoring principal must not become it
+        # An older backup has no owners. Without this, the principal that restores would become the owner.
+        if not message.HasField("owner"):
             message.owner = ""
         headers = [header for header in message.headers if header.name != LAST_RUN]
         del message.headers[:]
@@ -156,7 +159,8 @@ async def schedule(
     """
     refusals = list[str]()
     for number, some in enumerate(_split_into_requests(messages)):
-        # Each request has a producer id of its own, so that it is known again whatever became of the others.
+        # Each request has a producer id of its own, so that the coordinator recognises its repetition,
+        # whatever became of the other requests.
         key = partition.to_bytes(4) + number.to_bytes(4)
         producer_id = int.from_bytes(hashlib.blake2b(name, digest_size=8, salt=key).digest()) >> 2
         while some:
@@ -165,7 +169,8 @@ async def schedule(
             )
             try:
                 answer = await _send_schedule_request(connection, partition, request)
-            except OutOfOrderSequence as error:  # an earlier call has stored only as many as are expected
+            except OutOfOrderSequence as error:
+                # An earlier run has sent this request, and has stored only `error.expected` of its messages.
                 refusals += ["an earlier run could not restore it"] * max(0, len(some) - error.expected)
                 break
             if not answer.HasField("refused"):
