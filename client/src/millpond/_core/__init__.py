@@ -1,6 +1,9 @@
 """The client's decisions, without input or output: no clock, randomness, task or socket is used here.
 
-`cluster_view` is the cluster's metadata, `retry` has backoff and deadlines, `serdes` serializers,
-`timestamps` the conversion of times, `addresses` the parsing of bootstrap addresses, and `as_dict` the JSON
-form of data classes. `producer` and `consumer` have packages of their own.
+Each feature has a package, such as `producer`, `consumer`, `worker`, `keys`, `tasks` and `backup`.
+`_transport` does their I/O.
+
+The modules directly in this package are shared helpers and small features. For example, `cluster_view` is the
+cluster's metadata, `retry` has backoff and deadlines, `serdes` serializers, `timestamps` the conversion of
+times, `addresses` the parsing of bootstrap addresses, and `as_dict` the JSON form of data classes.
 """

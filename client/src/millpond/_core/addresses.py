@@ -86,7 +86,8 @@ def _is_ipv6(text: str) -> bool:
         IPv6Address(text)
     except ValueError:
         return False
-    return text.isprintable()  # a zone may be of any characters
+    # The zone, after `%`, may have any characters.
+    return text.isprintable()
 
 
 def _to_idna(host: str) -> str:

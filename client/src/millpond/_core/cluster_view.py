@@ -1,8 +1,8 @@
 """The cluster's metadata as known to a client: the brokers, the topics and the leaders of their partitions.
 
 A view is immutable. Each update creates a new one, so a view stays consistent while it is in use. The
-versions of views are comparable between brokers. The first update of a watch replaces the view; later ones
-have the changes.
+versions of views are comparable between brokers. A client follows the metadata with a *watch*, a stream from
+one broker. The first update of a watch replaces the view; later ones have only the changes.
 """
 
 from __future__ import annotations
@@ -117,7 +117,9 @@ class ClusterUpdate(NamedTuple):
 
 
 class _Topics(dict[str, TopicView]):
-    """Topics by name. One may be deleted during any `await`, so a missing name is a typed error."""
+    """Topics by name. A topic may be deleted during any `await`, so a missing name raises UnknownTopic and
+    not KeyError.
+    """
 
     def __missing__(self, name: str) -> TopicView:
         raise UnknownTopic(topic=name)
@@ -186,15 +188,16 @@ def _without_removed_topics(topics: Mapping[str, TopicView], removed: set[bytes]
 class Unreached(enum.StrEnum):
     """Why an address could not be reached, for reasons that the client acts on.
 
-    They are values of `ClusterUnavailable.tried`, among plain texts. Code compares members, never their text.
+    These members appear as values of `ClusterUnavailable.tried`, whose other values are plain texts. Code
+    compares members, never their text.
     """
 
     REFUSED = "connection refused"
     """Nothing listens there, so the request was not sent."""
     OTHER_CLUSTER = "a broker of another cluster answers there"
-    """It has not served the request (rule N1)."""
+    """That broker has refused the request without serving it (rule N1)."""
     OTHER_BROKER = "another broker of the cluster answers there"
-    """It has not served the request (rule N3)."""
+    """That broker has refused the request without serving it (rule N3)."""
     HTTP_PORT = "this port speaks HTTP and does not accept clients; it may be a broker's port for metrics"
     PEER_PORT = "this port does not accept clients; it may be a broker's port for other brokers"
 
@@ -222,7 +225,9 @@ class NotTrusted(str):
 
 
 def may_be_balancer(view: ClusterView, address: str) -> bool:
-    """Whether new connections to this address may reach different brokers: it is not one member's own."""
+    """Whether an address may be a load balancer, so that new connections may reach different brokers. That is
+    assumed unless exactly one broker advertises the address.
+    """
     return sum(broker.address == address for broker in view.brokers.values()) != 1
 
 

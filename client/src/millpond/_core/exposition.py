@@ -1,4 +1,4 @@
-"""The text format of Prometheus, for the few metrics of a client, which has no library for it."""
+"""Writes metrics in Prometheus' text format. A client has only a few, and so needs no library for that."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ def sample(name: str, value: float, /, **labels: str) -> str:
 def histogram(
     name: str, within: Mapping[float, int], count: int, total: float, /, **labels: str
 ) -> Iterator[str]:
-    """Yield the lines of `count` values with this total. `within`: how many are at most each bound."""
+    """Yield the lines of a histogram of `count` values whose sum is `total`. `within` maps each bucket's
+    upper bound to the number of values up to that bound.
+    """
     for bound, number in within.items():
         yield sample(f"{name}_bucket", number, **labels, le=f"{bound:g}")
     yield sample(f"{name}_bucket", count, **labels, le="+Inf")

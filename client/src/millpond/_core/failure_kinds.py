@@ -1,4 +1,7 @@
-"""Tells which failures are alike: by their exception, and the place that raised it."""
+"""Groups failures that are alike: those with the same task, exception and place that raised it.
+
+`admin/scans.py` uses it for the failures of queues, and `_core/tasks/filters.py` for those of jobs.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,9 @@ _FRAME: Final = re.compile(r'^[ |]*File "([^"\n]*)", line (\d+), in (\S+)', re.M
 _LIBRARY: Final = re.compile(r"[/\\](?:site-packages|dist-packages|lib[/\\]python[\d.]+|millpond)[/\\]")
 _EXCEPTION: Final = re.compile(r"^([A-Za-z_][\w.]*):(?: (.*))?$", re.MULTILINE)
 _VARYING: Final = re.compile(r"""'[^']*'|"[^"]*"|[\w.+-]*[\d@][\w.+@-]*""")
+"""The parts of a message that differ between failures of one kind: quoted texts, and words with a digit or
+`@`.
+"""
 
 
 class FailureKind(NamedTuple):
@@ -26,8 +32,8 @@ class FailureKind(NamedTuple):
 
 @lru_cache(maxsize=1024)
 def kind_of_reason(reason: str) -> tuple[FailureKind, str]:
-    """Return the kind of a queue's failure, and its message. A reason is any text; those of workers are
-    `Type: text`, and some programs give a traceback.
+    """Return the kind of a failure in a queue, and its message. `reason` may be any text: the SDK's workers
+    write `Type: text`, and some programs give a traceback.
     """
     frames = list(_FRAME.finditer(reason))
     named = _EXCEPTION.search(reason, frames[-1].end()) if frames else _EXCEPTION.match(reason)
@@ -36,7 +42,9 @@ def kind_of_reason(reason: str) -> tuple[FailureKind, str]:
 
 
 def kind_of(task: str, exception: str, message: str, traceback: str) -> FailureKind:
-    """Return the kind of a failure. Without a place, its message counts, except numbers and quoted parts."""
+    """Return the kind of a failure. If the traceback shows no place, the message's first line tells kinds
+    apart, without its numbers and quoted parts.
+    """
     place = _place_in(traceback)
     same = repr((task, exception, place or _VARYING.sub("", first_line(message))))
     return FailureKind(hashlib.sha256(same.encode()).hexdigest()[:16], exception, place, task)

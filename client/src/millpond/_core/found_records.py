@@ -1,4 +1,8 @@
-"""Records that an administrator has found, and may change later by their offsets (rule 3)."""
+"""Attaches a leader epoch to the records that an administrator's search has found.
+
+A later call may change such a record by its offset. If the log has lost records in between, another record
+may have that offset, and the epoch lets the broker notice that (rule 3).
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ Stored = Record[bytes | None, bytes | None]
 
 
 class FoundRecord(Record[bytes | None, bytes | None]):
-    """A record with the leader epoch in which it was seen. After a loss, another may have its offset."""
+    """A record with the leader epoch in which it was seen."""
 
     leader_epoch: int | None = None
 

@@ -1,8 +1,13 @@
-"""Holds back the batches of a table until their transactions are whole (rule 62).
+"""Holds back the batches that a table has read, until it can show each transaction in one step (rule 62).
 
-It works in *rounds*. A reader gets only committed batches, so all batches of the transactions that are held
-when a round begins lie below the high watermarks that leaders tell afterwards. Once everything up to there
-is read or seen ahead, it is known which of these transactions are whole.
+`_table_reader` drives this in *rounds*:
+
+- It calls `begin_round`, and then asks the leaders for their high watermarks.
+- It reads up to those. What it cannot read yet, it *sees ahead*: it gets only the batches' headers.
+- It calls `end_round`, which returns the batches to show.
+
+A reader gets only committed batches. So a transaction that was held when the round began has all its batches
+below those high watermarks, and at the end of the round it is known whether the table has read them all.
 """
 
 from __future__ import annotations
@@ -17,11 +22,11 @@ from millpond.wire.header import BatchHeader
 from millpond.wire.record import TopicPartition
 
 IN_ORDER_SECONDS: Final = 1.0
-"""How long the order of each partition is kept strictly. Transactions may overlap for ever, so that after
-this time a whole one overtakes those that were open when it wrote.
+"""How long batches are shown strictly in the order of their partitions. Transactions may overlap for ever, so
+after this time a whole transaction may overtake those that were still open when it wrote.
 """
 ENTRY_BYTES: Final = 1000
-"""What a held batch, or a transaction that was seen ahead, is taken to cost besides its records."""
+"""The assumed memory of a held batch, or of a transaction that was seen ahead, besides its records."""
 
 Offsets = Mapping[TopicPartition, int]
 
@@ -41,14 +46,20 @@ class HeldBatches:
         self.round_bytes = 0
         """The size of what was added since the last round began."""
         self.ahead: dict[Transaction, dict[TopicPartition, int]] = {}
-        """Where the batches of transactions end that were seen, and perhaps not read."""
+        """For each transaction that was seen ahead and may have unread batches: where those end, by
+        partition.
+        """
         self._held: dict[TopicPartition, list[_Held]] = {}
         self._held_bytes = 0
         self._asked: set[Transaction | None] = set()
         """The transactions that were held when the round began."""
+        # A *doubt* is a sign that compaction may have hidden which transaction some batches belong to. These
+        # count all doubts, those from before the round began, and those that a round has dealt with.
         self._doubts = self._doubts_asked = self._doubts_settled = 0
         self._together_to: Offsets = {}
-        """All batches below these offsets are released at once: compaction has hidden whose they are."""
+        """After a doubt, all batches below these offsets must be released in one step, because any of them
+        may belong to the same transaction.
+        """
 
     @property
     def size_bytes(self) -> int:
@@ -97,7 +108,11 @@ class HeldBatches:
         self.round_bytes = 0
 
     def end_round(self, read_to: Offsets, written_to: Offsets, now: float) -> list[FetchedBatch]:
-        """Return the batches to show in one step. All up to `written_to` was read, or seen ahead."""
+        """End a round, and return the batches to show in one step.
+
+        `written_to` has the round's high watermarks. Everything below them was read, up to `read_to`, or seen
+        ahead.
+        """
         self.ahead = {
             transaction: ends
             for transaction, ends in self.ahead.items()
@@ -106,6 +121,7 @@ class HeldBatches:
         if self._doubts_asked > self._doubts_settled:
             self._doubts_settled = self._doubts_asked
             self._together_to = written_to
+        # A doubt that arose during this round needs the high watermarks of the next.
         if self._doubts > self._doubts_settled:
             return []
         is_in_order = all(now - held[0].since < IN_ORDER_SECONDS for held in self._held.values())
@@ -128,7 +144,12 @@ class HeldBatches:
         return released
 
     def _find_waiting(self, *, is_in_order: bool) -> tuple[set[Transaction], dict[TopicPartition, int]]:
-        """Return the transactions that wait, and in each partition the index from which everything does."""
+        """Return the transactions that must wait, and for each partition the index from which all batches
+        must.
+
+        A transaction waits if it was not held when the round began, if it has unread batches, or if one of
+        its batches must not be shown before another transaction that waits.
+        """
         followed_from = self._find_followers(is_in_order=is_in_order)
         left = [each for each in followed_from if each not in self._asked or each in self.ahead]
         waiting = set(left)
@@ -143,8 +164,11 @@ class HeldBatches:
         return waiting, barriers
 
     def _find_followers(self, *, is_in_order: bool) -> dict[Transaction, dict[TopicPartition, int]]:
-        """Return for each held transaction the indexes from which batches must not be shown before it. What
-        was written after its end may have been computed from its values.
+        """Return, for each held transaction and partition, the index from which batches must not be shown
+        before that transaction.
+
+        With `is_in_order`, that is the transaction's first batch. Otherwise it is the transaction's end,
+        because what was written after the end may have been computed from its values.
         """
         found: dict[Transaction, dict[TopicPartition, int]] = {}
         for key, held in self._held.items():
@@ -152,7 +176,8 @@ class HeldBatches:
             for index, (item, transaction, _) in enumerate(held):
                 header = item.batch.header
                 before = latest.get(header.producer_id)
-                if before is not None and transaction != before:  # its marker, or its producer's next one
+                # This batch is the marker of `before`, or belongs to its producer's next transaction.
+                if before is not None and transaction != before:
                     found[before].setdefault(key, index)
                 if transaction is not None:
                     latest[header.producer_id] = transaction

@@ -1,4 +1,6 @@
-"""Counts the values of a JSON text before any is built. Built, they take up to thirty times its size."""
+"""Refuses a JSON text with too many values before it is parsed. Parsed, they take up to thirty times its
+size.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +16,10 @@ _VALUE: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[{]|[^\s"\[\]{},:]++', re.D
 
 def check_size(text: str) -> None:
     """Raise ValueError if the text has too many keys and values."""
-    if len(text) <= 2 * VALUES_MAX:  # each value takes a separator or a bracket, too
+    # A text this short cannot have too many, because each value takes a separator or a bracket too.
+    if len(text) <= 2 * VALUES_MAX:
         return
-    count = sum(1 for _ in islice(_VALUE.finditer(text), VALUES_MAX + 1))  # in steps, so other threads run
+    # A Python loop and not one call of `findall`, so that other threads get to run.
+    count = sum(1 for _ in islice(_VALUE.finditer(text), VALUES_MAX + 1))
     if count > VALUES_MAX:
         raise ValueError(f"has more than {VALUES_MAX:,} keys and values")

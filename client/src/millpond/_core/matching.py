@@ -1,4 +1,8 @@
-"""Searches users' values as people read them, however their JSON was written."""
+"""Decides whether a search matches a user's value, as a person would read it: ignoring case, Unicode forms
+and JSON's escapes.
+
+`admin/scans.py` searches messages with it, and `_core/tasks/filters.py` jobs.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,9 @@ ESCAPINGS_MAX: Final = 3
 PIECE_CHARACTERS: Final = 256
 """A text is normalised in pieces of this length, since sorting a letter's accents takes quadratic time."""
 MARKS_MAX: Final = 30
-"""How far a piece grows so that a letter keeps its accents. No language puts more on one letter."""
+"""How many characters a piece may grow by, so that a letter is not parted from its accents. No language puts
+more on one letter.
+"""
 JOINED_MAX: Final = 4
 """The most characters that normalising joins into one."""
 
@@ -25,6 +31,7 @@ _ESCAPES: Final = re.compile(r'(?:\\u[0-9a-fA-F]{4}|\\["\\/bfnrt])++')
 
 
 def _folded(text: str) -> str:
+    """Return a text in the form in which it is compared: case-folded, and normalised to NFKC."""
     if text.isascii():
         return text.lower()
     return "".join(normalize("NFKC", piece) for piece in _pieces(text.casefold()))

@@ -1,4 +1,6 @@
-"""What a queue tells about one of its messages, on a cluster or embedded."""
+"""The types in which a queue describes a single message, and the helpers that clusters and embedded queues
+share to find and cancel one.
+"""
 
 from __future__ import annotations
 
@@ -105,9 +107,13 @@ def newest(found: list[MessageStatus]) -> MessageStatus | None:
 
 
 def with_letter(found: MessageStatus | None, letters: list[MessageStatus]) -> MessageStatus | None:
-    """Return the dead letter of a settled message if it has one, and else the message. Without a message,
-    return the newest dead letter: those are kept for longer. A letter can be redriven before its dead message
-    is settled, and then counts instead.
+    """Choose between a message and the dead letters with its key, as the result of a search.
+
+    - If the message is settled and has a letter, that letter is returned.
+    - If there is no message, the newest letter is returned, because letters are kept for longer.
+    - If the message is dead and not settled yet, its letter counts only if it is no longer dead, as after a
+      redrive.
+    - Otherwise the message is returned.
     """
     if found is not None and found.state == "dead":
         letters = [each for each in letters if each.state != "dead"]

@@ -1,7 +1,7 @@
 """The settings of a queue, for the SDK, the command line and the gateways.
 
-A new one gets a row in `QUEUE_SETTINGS`, and for type checkers a line in each of the two classes above that.
-Brokers check its bounds with a parser of their own, because their refusals are replicated.
+A new setting gets a row in `QUEUE_SETTINGS`, and a field in both `QueueSettings` and `QueueChanges`. Brokers
+check its bounds with a parser of their own, because their refusals are replicated.
 """
 
 from __future__ import annotations
@@ -71,11 +71,14 @@ class Setting(NamedTuple):
 
     kind: Kind
     meaning: str
+    """The sentence that describes the setting in a command's help."""
     form: str = ""
     """How its value is written in a command's help."""
     choices: tuple[str, ...] = ()
     is_valid: Callable[[str], bool] = lambda _text: True
-    """For a gateway that keeps a text before any broker has seen it."""
+    """Checks a text on the client's side, for a gateway that stores the text before any broker has
+    seen it.
+    """
 
 
 QUEUE_SETTINGS: Final[Mapping[str, Setting]] = {

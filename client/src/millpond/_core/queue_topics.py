@@ -1,4 +1,8 @@
-"""The topics that make up a queue: the topic itself, those of other priorities, and the dead letters."""
+"""Finds the topics that make up a queue: its own, its priority topics, and their dead-letter topics. It also
+reads the headers of dead letters.
+
+`known` is always the client's view of the topics. `wire/companions.py` defines the names and ids.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +123,9 @@ def dead_letter(record: Record[bytes | None, bytes | None], prefix: str = "") ->
 
 
 def place_of(message_id: str) -> tuple[TopicPartition, int] | None:
-    """The partition and offset in the id of a message. None: it is not such an id."""
+    """Return the partition and offset in a message's id, `topic-partition-offset`. None for any
+    other text.
+    """
     topic, _, rest = message_id.rpartition("-")
     topic, _, partition = topic.rpartition("-")
     if not (topic and partition.isdecimal() and rest.isdecimal()):

@@ -1,4 +1,7 @@
-"""Plans which replicas move when brokers join or leave a cluster, or partitions are to have more replicas."""
+"""Plans which replicas move when brokers join or leave a cluster, or partitions are to have more replicas.
+
+`admin/rebalance.py` carries the plan out.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,10 @@ class Move(NamedTuple):
 
 
 def limit(rate: int) -> int:
-    """Return the `catch_up_rate` that limits copying to `rate` bytes a second during a rebalance. The value
-    is odd, while people set round numbers, so it can be recognised even after the rebalance was killed.
+    """Return the `catch_up_rate` that limits copying to `rate` bytes a second during a rebalance.
+
+    The value is made odd, while people set round numbers. So `is_left` can recognise it even after the
+    rebalance was killed.
     """
     return rate | 1
 
@@ -57,12 +62,17 @@ def plan(
 
 
 class _Placement:
+    """The replicas of all partitions while a plan is made. The first of a partition's `members` is its
+    preferred leader.
+    """
+
     def __init__(self, partitions: Mapping[TopicPartition, Sequence[int]], racks: Mapping[int, str]) -> None:
         self.members = {key: [one for one in its if one in racks] for key, its in partitions.items()}
         self._racks = racks
         self._held: dict[int, dict[TopicPartition, None]] = {broker: {} for broker in sorted(racks)}
         # A broker gives its replicas away in this order, which takes from each topic in proportion to its
-        # size. By name, new brokers would get the idle internal topics, and none of the busy ones.
+        # size. In the order of names, new brokers would get the idle internal topics, and none of the busy
+        # ones.
         sizes = Counter(key.topic for key in partitions)
         for key in sorted(partitions, key=lambda key: (key.partition + 0.5) / sizes[key.topic]):
             for broker in self.members[key]:
@@ -72,7 +82,7 @@ class _Placement:
         return len(self._held[broker])
 
     def set_replica_count(self, key: TopicPartition, replicas: int) -> None:
-        """Give a partition this many replicas."""
+        """Give a partition this many replicas, on as many racks as possible."""
         members = self.members[key]
         while len(members) > replicas:
             gone = max(members[1:], key=lambda broker: (self._replica_count(broker), broker))
@@ -104,7 +114,7 @@ class _Placement:
         self._held[new][key] = None
 
     def even_out_replicas(self) -> None:
-        """Move replicas until no broker holds two more than another that could take one."""
+        """Move replicas until no broker holds two more than another broker that could take one of them."""
         while self._move_one_replica():
             pass
 

@@ -1,4 +1,4 @@
-"""Words why brokers refuse writes, for the command line and the console."""
+"""Explains in words why brokers refuse writes, for the command line and the console."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ class Deadline(NamedTuple):
     at: float
     timeout: float
     cluster_id: bytes = b""
-    """The cluster in which the call began, if any. The call ends when its client leaves that (rule N2)."""
+    """The cluster in which the call began, if any. The call ends if its client moves to another (rule N2)."""
 
     @classmethod
     def after(cls, now: float, timeout: float, cluster_id: bytes = b"") -> Deadline:

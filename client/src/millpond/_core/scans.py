@@ -1,4 +1,8 @@
-"""The steps of a scan, which reads any number of messages a bounded piece at a time."""
+"""The cursors and steps of a *scan*, which reads any number of messages, a bounded piece at a time.
+
+Each step returns some items, and a cursor from which the next step continues. `admin/scans.py` and
+`tasks/scans.py` do the reading.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,11 @@ class Cursor(NamedTuple):
     """Where a scan goes on. It consists of plain values, so it can be stored as JSON."""
 
     part: str = ""
-    """Of a scan with several parts, the current one."""
+    """The current part of a scan that has several (see `in_turn`)."""
     spans: dict[str, dict[int, Span]] | None = None
-    """By topic and partition."""
+    """The offsets that are still to be read, by topic and partition."""
     position: tuple[int, ...] = ()
-    """In a list of scheduled messages."""
+    """Where a scan of scheduled messages continues."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +76,11 @@ def merged(
     *,
     backward: bool,
 ) -> Scan[T]:
-    """Merge by time what was read of each partition. A piece has its items by offset, and the span left."""
+    """Merge by time what was read of each partition, into one step.
+
+    `before` has each partition's span before the read. `pieces` has, in the same order, the items that were
+    read, sorted by offset, and the span that is left.
+    """
     runs = (piece[::-1] if backward else piece for piece, _ in pieces)
     items = list(heapq.merge(*runs, key=lambda item: record_of(item).timestamp, reverse=backward))
 

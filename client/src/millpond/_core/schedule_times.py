@@ -36,7 +36,9 @@ class When(NamedTuple):
     """The message's time to live, counted from when it is due."""
 
     def expires_ms(self, now_ms: int) -> int | None:
-        """When a one-off message expires. For recurring ones, brokers decide that at each run."""
+        """When a one-off message expires; None without a time to live. For a recurring message it is None
+        too, because brokers decide that at each run.
+        """
         if self.ttl_ms is None or self.cron:
             return None
         return max(self.at_ms or 0, now_ms + (self.delay_ms or 0)) + self.ttl_ms

@@ -14,7 +14,9 @@ entered: Final = _entered.get
 
 
 class Scope:
-    """A scope is not left, but closed for all tasks and threads at once. Any of them may close it."""
+    """A scope that no task leaves by itself. Any of its tasks or threads may close it for all, by clearing
+    `is_open`.
+    """
 
     is_open = True
 

@@ -1,4 +1,7 @@
-"""The values of a table: what it has read, and what its own program has committed since."""
+"""Keeps the values of a table: what it has read, and what its own program has committed since.
+
+`table` applies the records. `_transactions/tables.py` consults the values for writes in a transaction.
+"""
 
 from __future__ import annotations
 
@@ -27,22 +30,30 @@ class TableValues:
     def __init__(
         self, *, is_read: bool = True, keys_may_stray: bool = False, may_shrink: bool = False
     ) -> None:
-        """`may_shrink`: keep each key's offset, so that `drop_before` can find it."""
+        """Create the values of a table, which is open if `is_read`.
+
+        `keys_may_stray`: a key may be in several partitions (see `_newest`). `may_shrink`: keep each key's
+        offset, so that `drop_before` can find the keys that retention has removed.
+        """
         self.latest: dict[Any, Any] = {} if is_read else _UnopenedValues()
         self.is_read = is_read
         self.version = 0
         """Grows with each change."""
         self._ahead: dict[Any, tuple[int, int]] = {}
-        """Partition and offset of the program's own writes not yet read back. Older records must not undo
-        them.
+        """The partition and offset of the program's own writes that it has not read back yet, by key. Older
+        records must not undo them.
         """
         self._newest: dict[Any, tuple[int, int]] | None = {} if keys_may_stray else None
-        """Partition and timestamp of each key's last record or tombstone. Only kept for a topic that has
-        gained partitions, or that Kafka's clients write to, which do not agree on a hash. There, a key may be
-        in several partitions, which are read in any order.
+        """The partition and timestamp of each key's last record or tombstone; None unless `keys_may_stray`.
+
+        A key may be in several partitions if the topic has gained partitions, or if Kafka's clients write to
+        it, which do not agree on a hash. Partitions are read in any order, so the timestamp decides which
+        record counts.
         """
         self._superseded: dict[Any, dict[int, int]] = {}
-        """For a key that is in several partitions: its last timestamp in each, except that of `_newest`."""
+        """For a key that is in several partitions: its last timestamp in each, except the partition in
+        `_newest`.
+        """
         self.log_starts: Mapping[int, int] = {}
         """No value is from a record before these offsets, by partition."""
         self._offsets = KeyOffsets() if may_shrink else None
@@ -71,12 +82,15 @@ class TableValues:
             others.pop(partition, None)
             others[newest[0]] = newest[1]
         elif newest is not None:
-            timestamp = max(timestamp, newest[1])  # it follows that record, even if its clock was behind
+            # Within a partition the later offset wins, even if its producer's clock was behind.
+            timestamp = max(timestamp, newest[1])
         self._newest[key] = partition, timestamp
         return True
 
     def without_superseded(self, batch: RecordBatch[Any, Any]) -> RecordBatch[Any, Any]:
-        """Return the records that are still in the log, and that no applied one has superseded."""
+        """Return the records of a batch that still count: they are not before the log start, and no later
+        record of their key has been applied.
+        """
         early = self._early.of(batch.partition)
         start = self.log_starts.get(batch.partition, 0)
         if early or batch.offsets[0] < start:
@@ -97,8 +111,8 @@ class TableValues:
             self._early.forget_before(partition, offset)
 
     def drop_before(self, log_starts: Mapping[int, int]) -> list[Any] | None:
-        """Remove and return the keys whose records are before these offsets. None, and no value changes, if
-        only reading the topic again can tell what is left.
+        """Remove and return the keys whose records lie before these log starts. Returns None, and changes no
+        value, if the topic must be read again to tell what is left.
         """
         gone: list[Any] = []
         for partition, start in log_starts.items():
@@ -125,7 +139,8 @@ class TableValues:
         keys = batch.keys
         values = batch.values
         self.version += 1
-        # By identity: the values may be arrays, which compare in their own way.
+        # None is tested by identity and not with `in`, because values may be arrays, which compare in their
+        # own way.
         if not (self._ahead or any(value is None for value in values) or any(key is None for key in keys)):
             self.latest.update(zip(keys, values, strict=True))
             if self._offsets is not None:
@@ -144,8 +159,9 @@ class TableValues:
         self._store_at(key, value, partition, offset)
 
     def apply_own(self, batch: RecordBatch[Any, Any], position: int) -> None:
-        """Apply records that this program has committed and the reader, at `position`, has not reached.
-        Another producer's open transaction can hold the reader back for long.
+        """Apply records that this program has committed, but that its reader, at `position`, has not reached.
+        The table does not wait for the reader, because another producer's open transaction can hold that back
+        for long.
         """
         early = self._early.of(batch.partition)
         for index, (key, value, offset) in enumerate(
@@ -168,7 +184,8 @@ class TableValues:
         self.version += 1
         if value is None:
             self.latest.pop(key, None)
-        elif key is not None:  # otherwise a record from before the topic was compacted
+        elif key is not None:
+            # A record without a key is from before the topic became compacted, and is ignored.
             self.latest[key] = value
 
 

@@ -1,4 +1,4 @@
-"""Traces of messages: which are recorded, and the spans that they are made of.
+"""Decides which messages are traced, and makes the spans of their traces. `_tracing` exports them.
 
 A trace begins with the span `publish`, whose context travels in the headers of the record. What happens to
 the record later becomes spans below it: `append` and `commit` on the broker, `deliver` when a worker or
@@ -170,7 +170,9 @@ class Tracer:
         return with_context(headers, span.context)
 
     def _new_trace(self) -> TraceContext | None:
-        """Return the parent for the first span of a trace. If that is not sampled, only baggage needs it."""
+        """Return the parent context for the first span of a new trace. An unsampled trace needs a context
+        only to carry baggage, so without baggage this returns None for it.
+        """
         is_sampled = self.around.draw(32) < self._sampled_below
         baggage = self.around.baggage()
         if not (is_sampled or baggage):

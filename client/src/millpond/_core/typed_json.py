@@ -73,7 +73,9 @@ class Json(Generic[T]):
         """Return the JSON of a value. Raises InvalidRecord, which names the field, if it does not fit."""
         try:
             data = self._dump(value)
-            read = self._load(data)  # an instance may hold anything, and a reader must not notice it first
+            # The value is read back, because an instance may hold anything, and the sender should get the
+            # error, not a reader.
+            read = self._load(data)
             if read != value:
                 _check_nothing_lost(value, read, "$")
             if b"[" in data and getattr(ctx, "field", None) == "key":
@@ -87,6 +89,7 @@ class Json(Generic[T]):
         return self._load(data)
 
     def _check_all_read(self, data: bytes, value: T) -> None:
+        """Raise ValueError if `data` has a field that was dropped when it was decoded to `value`."""
         import msgspec  # noqa: PLC0415 - as above
 
         again = b"null"
@@ -150,8 +153,8 @@ def takes_bytes(model: Any) -> bool:
 
 
 def _check_nothing_lost(sent: Any, read: Any, path: str) -> None:
-    """Raise TypeError or ValueError if a reader would miss a part. Another form, such as a list for a tuple,
-    and what the model's own validators change, are no loss.
+    """Raise TypeError or ValueError if a reader would miss a part of `sent`. `read` is what its JSON decodes
+    to. Another form, such as a list for a tuple, is no loss, nor is a change by the model's own validators.
     """
     if read is None and isinstance(sent, float) and not math.isfinite(sent):
         raise ValueError(f"JSON has no {sent} - at `{path}`")
@@ -192,7 +195,8 @@ def _parts_of(value: Any) -> Mapping[Any, Any]:
         return value
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
-    if isinstance(value, set | frozenset):  # without an order, only a number that became None can be paired
+    # A set's items cannot be paired by position. The only loss to find is a NaN or infinity that became None.
+    if isinstance(value, set | frozenset):
         odd = [
             each for each in value if each is None or (isinstance(each, float) and not math.isfinite(each))
         ]
@@ -231,5 +235,6 @@ def _encode_nested(value: object) -> object:
 def _decode_nested(kind: type, parsed: object) -> object:
     import msgspec  # noqa: PLC0415 - as above
 
-    # A strict model takes a text for a time only from JSON, not from parsed values.
+    # The value is encoded again, because a strict model accepts a text for a time only from JSON, and not
+    # from parsed values.
     return parsed if kind is object else _adapter(kind).validate_json(msgspec.json.encode(parsed))

@@ -1,7 +1,8 @@
-"""Finds a field of some JSON that decoding has dropped.
+"""Finds a field of some JSON that was dropped when it was decoded to a model, for `typed_json`.
 
-The decoded value leads the search, and not its annotation: it shows which member of a union was chosen,
-whichever library has made it. A field is known if the value writes it again, or if its class declares it.
+The search follows the decoded value, and not its annotation, because the value shows which member of a union
+was chosen, whichever library has made it. A field is known if it appears when the value is encoded again, or
+if the value's class declares it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 def unknown_field(sent: Any, value: Any, again: Any, path: str = "$") -> str | None:
     """Return the path of a dropped field, or None.
 
-    `value` was decoded from `sent`, and `again` was encoded from `value`. Both are parsed JSON.
+    `value` was decoded from `sent`, and `again` was encoded from `value`. `sent` and `again` are parsed JSON.
     """
     if sent == again:
         return None
@@ -106,6 +107,8 @@ def _pydantic_config(kind: type) -> Mapping[str, Any]:
 
 
 def _opts_out(value: Any) -> bool:
-    """Pydantic's configuration has `extra` only if the program has set it."""
+    """Whether a model says that it accepts unknown fields. Pydantic's default to ignore them does not count:
+    its configuration has `extra` only if the program has set it.
+    """
     extra = _pydantic_config(type(value)).get("extra")
     return extra in ("ignore", "allow") or getattr(value, "__unknown_fields__", None) == "ignore"

@@ -1,4 +1,4 @@
-"""Numbers and times in the sentences that people read."""
+"""Formats numbers and durations for sentences that people read."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import math
 from typing import Final
 
 _UNITS: Final = (("second", 1, 60), ("minute", 60, 60), ("hour", 3600, 24), ("day", 86_400, math.inf))
-"""Each with its seconds, and the count from which the next one is used."""
+"""Each unit's name, its length in seconds, and the count from which the next unit is used."""
 
 
 def counted(count: int, noun: str) -> str:

@@ -21,7 +21,9 @@ OPERATIONS: Final = {
     "deliver": Operation("receive", "CLIENT"),
     "process": Operation("process", "CONSUMER"),
 }
-"""By the names of our spans. The others are steps within a broker, and of the kind INTERNAL."""
+"""The operation of each of our span names. Other spans are steps within a broker, and of the kind
+INTERNAL.
+"""
 LINKED: Final = ("deliver", "process")
 """These spans link to the context in which their message was created. That is also their parent."""
 ATTRIBUTES: Final = {
@@ -50,7 +52,8 @@ def attributes_of(operation: str, own: Mapping[str, Attribute]) -> dict[str, Att
     found: dict[str, Attribute] = {"messaging.system": "millpond", "messaging.operation.name": operation}
     if operation in OPERATIONS:
         found["messaging.operation.type"] = OPERATIONS[operation].type
-    if own.keys() >= {"topic", "partition", "offset"}:  # a job's id replaces it
+    # The loop below replaces this id if the span has a `job_id`.
+    if own.keys() >= {"topic", "partition", "offset"}:
         found["messaging.message.id"] = f"{own['topic']}-{own['partition']}-{own['offset']}"
     for name, value in own.items():
         found[ATTRIBUTES.get(name, f"messaging.millpond.{name}")] = (
@@ -60,8 +63,8 @@ def attributes_of(operation: str, own: Mapping[str, Attribute]) -> dict[str, Att
 
 
 def error_type(reason: str) -> str:
-    """Return the class or code with which a failure's text begins. A free text has none, and must not become
-    one, since collectors count spans by this attribute.
+    """Return the exception class or error code with which a failure's text begins, or OTHER_ERROR. A free
+    text must not become the type, because collectors count spans by this attribute.
     """
     named = _NAMED_ERROR.match(reason)
     return OTHER_ERROR if named is None else named[1]

@@ -56,7 +56,8 @@ def current_trace() -> TraceContext | None:
 def current_baggage() -> bytes:
     """Return the baggage that the program has in OpenTelemetry, or else that of the message being handled."""
     api = sys.modules.get("opentelemetry.baggage")
-    if api is None or not hasattr(api, "clear"):  # it is not imported, or not yet whole
+    # OpenTelemetry's baggage is not imported, or its import has not finished.
+    if api is None or not hasattr(api, "clear"):
         context = _current.get()
         return b"" if context is None else context.baggage
     entries = (f"{_quoted(name)}={_quoted(value)}" for name, value in api.get_all().items())

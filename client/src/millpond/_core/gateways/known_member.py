@@ -1,4 +1,7 @@
-"""A group member with a given id, such as that of a Kafka client behind a gateway."""
+"""A member of a consumer group whose id is given, such as that of a Kafka client behind a gateway.
+
+`_transport/gateways/consumer.py` runs it.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,8 @@ class KnownMember(Member):
         return any(holding.state is _State.NEW for holding in self._held.values())
 
     def disconnected(self, *, is_unheard: bool = False) -> None:
-        super().disconnected(is_unheard=is_unheard or self._is_returning)  # a rejoin can be repeated
+        # A returning member's join can safely be repeated, so it counts as not received.
+        super().disconnected(is_unheard=is_unheard or self._is_returning)
 
     def _join(self) -> Join:
         join = super()._join()

@@ -19,7 +19,9 @@ from millpond.wire.header import Attributes, BatchHeader
 from millpond.wire.record import TopicPartition
 
 EMPTY_BATCHES_MAX: Final = 1000
-"""How many batches without records are held back while records follow. They count against the buffer."""
+"""The most batches without records that are held back to be handed out with the records behind them. There is
+a limit because they take room in the buffer.
+"""
 
 
 def is_hole(batch: Batch) -> bool:
@@ -46,7 +48,9 @@ class PartitionBuffer(FetchBuffer):
             self.failed = item.error
             return
         if isinstance(item, FetchedGap):
-            return  # only markers are gone: a gap in the records is an error here
+            # Such a gap had only markers and aborted batches. A gap in the records arrives as an error,
+            # because of `raise_on_gap`.
+            return
         self._by_cursor.setdefault(item.cursor, deque()).append(item)
         if isinstance(item, FetchedBatch):
             self.bytes += len(item.batch.data)
@@ -91,8 +95,9 @@ class PartitionFetcher(Fetcher):
     ) -> bool:
         """Read a partition from an offset on. Returns whether that changes a subscription.
 
-        `client_epoch`: the leader epoch that the client has heard of. When it changes, what was read ahead is
-        dropped: the client has checked its position by then, and would not notice lost records after it.
+        `client_epoch`: the leader epoch that the gateway's client knows. When it changes, what was read ahead
+        is dropped. The client has checked its position against the new epoch by then, so it would not notice
+        if the buffer had records that the log has lost since.
         """
         cursor = self.cursors.get(key)
         if cursor is not None and (cursor.topic_id != topic_id or self._client_epochs[key] != client_epoch):
@@ -202,5 +207,7 @@ class PartitionFetcher(Fetcher):
                 self.remove(key)
 
     def _skip_lost_records(self, cursor: Cursor, header: BatchHeader, part: FetchedPart) -> bool:
-        """Pass the empty batch on. An error would make Kafka's clients start over, or skip to the end."""
+        """Hand out the empty batch that stands for lost records, instead of raising an error. An error would
+        make Kafka's clients start over, or skip to the end.
+        """
         return True

@@ -44,6 +44,7 @@ class _Partition:
 
     name: str
     is_kept: bool = True
+    """Whether acknowledged records must never be lost (see `Settings`)."""
     is_deleted: bool = False
     trimmed_to: int = 0
     """Records before this offset may be gone."""
@@ -62,12 +63,12 @@ class _Partition:
 
     @cached_property
     def read_up_to(self) -> int:
-        """For the second pass only."""
+        """The highest offset that was read. It is cached, so use it only in the second pass."""
         return max(self.read.values(), default=-1)
 
     @cached_property
     def known_offsets(self) -> list[int]:
-        """In order. For the second pass only."""
+        """The offsets with a known value, in order. They are cached, so use them only in the second pass."""
         return sorted(self.at)
 
 
@@ -141,6 +142,7 @@ def _check_poll(partition: _Partition, poll: Poll) -> Iterator[Anomaly]:
 
 
 def _check_placement(partition: _Partition, offset: int, value: str, how: str) -> Iterator[Anomaly]:
+    """Note that a value was seen at an offset. Yield an anomaly if either was seen with another before."""
     known = partition.at.setdefault(offset, value)
     if known != value:
         told = f"{offset} is {known}, and {value} as {how}"
@@ -155,6 +157,9 @@ def _check_placement(partition: _Partition, offset: int, value: str, how: str) -
 
 
 def _find_lost_records(partition: _Partition) -> Iterator[Anomaly]:
+    """Find acknowledged records that nobody read: `lost-write` if a later offset was read, and else
+    `unseen`.
+    """
     if not partition.is_kept or partition.is_deleted:
         return
     for send in partition.sends:
@@ -168,6 +173,7 @@ def _find_lost_records(partition: _Partition) -> Iterator[Anomaly]:
 
 
 def _find_aborted_reads(partition: _Partition) -> Iterator[Anomaly]:
+    """Find records that were read although their send has failed for certain (G1a)."""
     for send in partition.sends:
         if send.kind == FAIL:
             for value in send.values:
@@ -218,6 +224,7 @@ def _find_unordered_sends(partition: _Partition) -> Iterator[Anomaly]:
 
 
 def _check_poll_order(partition: _Partition, polls: list[Poll | Assign | Gap]) -> Iterator[Anomaly]:
+    """Find the places where one process has read an offset again, or has skipped a record."""
     expected: int | None = None
     for poll in polls:
         if isinstance(poll, Assign):
@@ -239,6 +246,7 @@ def _check_poll_order(partition: _Partition, polls: list[Poll | Assign | Gap]) -
 def _check_next_offset(
     partition: _Partition, poll: Poll, expected: int, offset: int, within: str
 ) -> Iterator[Anomaly]:
+    """Check one step of a reader. `within` is the anomaly's prefix: `int-` for a step inside one poll."""
     if offset < expected:
         told = f"{poll.process} read {offset} where {expected} is next"
         yield Anomaly(f"{within}nonmonotonic-poll", partition.name, told)

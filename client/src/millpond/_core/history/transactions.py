@@ -1,4 +1,4 @@
-"""The transactions in a history: the outcome of each, and which read records written by which."""
+"""Indexes the transactions of a history for `checker`: the outcome of each, and which has read from which."""
 
 from __future__ import annotations
 

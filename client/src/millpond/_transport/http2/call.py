@@ -23,7 +23,9 @@ from millpond._transport.http2.session import CLOSED, Http2Session, Stream
 _PREFIX: Final = struct.Struct(">?I")
 """Before each message: whether it is compressed, and its length."""
 _TIMEOUT_MS_MAX: Final = 99_999_999
-"""The header has room for eight digits. Of a longer timeout the broker is not told."""
+"""The longest timeout that the header `grpc-timeout`, with its eight digits, can carry. The broker is not
+told of a longer one.
+"""
 _CODES: Final = {str(code.value[0]): code for code in StatusCode}
 _HTTP_CODES: Final = {
     "400": StatusCode.INTERNAL,
@@ -161,7 +163,9 @@ class Http2Call:
         return self._code is not None
 
     def add_done_callback(self, callback: Callable[[Http2Call], object]) -> None:
-        """Call this at the end. For a call that was just made, and so has not ended."""
+        """Call `callback` when the call ends. Use it only right after making the call: it is never run for a
+        call that has already ended.
+        """
         self._callbacks.append(callback)
 
     def cancel(self) -> None:

@@ -1,4 +1,4 @@
-"""Channels to one address, in place of those of gRPC's core."""
+"""Channels to one address, which `_transport/channel.py` uses in place of gRPC's own in a forked process."""
 
 from __future__ import annotations
 
@@ -26,9 +26,14 @@ class Channel:
         self._message_bytes_max = message_bytes_max
         self._tasks = Tasks("client")
         self._sessions: list[Http2Session] = []
-        """The last one takes new calls. Each of the others lasts only as long as its calls, or is late."""
+        """The last session takes new calls. The others are draining, and close with their last call, or are
+        late: still in a slow handshake.
+        """
 
     def _session(self) -> Http2Session:
+        """Return the session for a new call. A late session that has completed its handshake is preferred,
+        and a new one is opened if there is no usable one.
+        """
         self._sessions = [session for session in self._sessions if not session.is_lost]
         late = [session for session in self._sessions if session.is_late]
         if late and late[0].is_ready:
@@ -91,7 +96,9 @@ class Channel:
 
 
 class BlockingChannel:
-    """As `grpc.Channel`, for one call. That runs in a thread, since the caller may block an event loop."""
+    """As `grpc.Channel`, but for a single call. The call runs on an event loop in a new thread, because the
+    caller's thread may already have a loop, which it is blocking.
+    """
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel

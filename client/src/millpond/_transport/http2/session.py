@@ -1,6 +1,7 @@
 """One HTTP/2 connection to a broker, with its streams of bytes.
 
-Once it is connected it has no task, so it also works after a program has cancelled all tasks.
+Once connected, a session runs on callbacks and has no task. So it still works after a program has cancelled
+all tasks. `channels` opens sessions, and `call` runs gRPC calls on their streams.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 from millpond.wire.frame_buffer import BUFFER_BYTES, FrameBuffer
 
 CONNECT_SECONDS: Final = 2.0
-"""How long calls wait for each step of connecting: the name with TCP, TLS, and the settings of HTTP/2."""
+"""How long calls wait for each step of connecting: resolving and TCP; TLS; and the settings of HTTP/2."""
 KEEPALIVE_SECONDS: Final = 10.0
 """A broker that was silent for this long gets a ping, and has as long again to answer."""
 WINDOW_BYTES: Final = 1 << 20
@@ -36,7 +37,9 @@ WINDOW_BYTES: Final = 1 << 20
 CLOSED: Final = "the channel was closed"
 """The reason with which streams end when their own client closes."""
 _NOT_ACCEPTED: Final = "failed to connect: connection refused this call"
-"""The reason for a request that was certainly not processed, in the words by which `Link` knows that."""
+"""The reason for a request that was certainly not processed. It has gRPC's wording, by which `Link`
+recognises that.
+"""
 
 _SETTINGS: Final[dict[SettingCodes | int, int]] = {
     SettingCodes.ENABLE_PUSH: 0,
@@ -53,7 +56,9 @@ class Stream:
     def __init__(self, headers: list[tuple[str, str]], on_end: Callable[[str | None], None]) -> None:
         self.headers: Final = headers
         self.on_end: Final = on_end
-        """Called once, unless the stream is dropped: with None after a whole response, else with why not."""
+        """Called once when the stream ends, unless it was dropped: with None after a whole response, and
+        otherwise with the reason of the failure.
+        """
         self.changed: Final = asyncio.Event()
         self.id = 0
         """0 until the headers are sent."""
@@ -112,9 +117,12 @@ class Http2Session:
         self.is_draining = False
         """Whether it takes no new streams, and closes after the last."""
         self.is_late = False
-        """Whether its calls have stopped waiting for the handshake, which goes on for later ones."""
+        """Whether the handshake has taken so long that the waiting calls have failed. It goes on, so that
+        later calls can use the connection.
+        """
         self.loop: Final = asyncio.get_running_loop()
         self._forks = process.forks
+        """The count of forks when the session was made. After another fork, the child must not use it."""
         self._h2 = _Draining(H2Configuration(header_encoding="latin-1"))
         self._socket: FrameSocket | None = None
         self._opened = ExitStack()
@@ -157,6 +165,7 @@ class Http2Session:
             self._flush()
 
     def _go_on_alone(self) -> None:
+        """Fail the calls that wait for a slow handshake, and let the handshake continue without them."""
         self.is_late = not self.is_draining
         self._timer = self.loop.call_later(HANDSHAKE_SECONDS_MAX, self.close, "timed out")
         for stream in list(self._sending):
@@ -169,6 +178,7 @@ class Http2Session:
         self._flush_soon()
 
     def _begin_step(self) -> None:
+        """Give the next step of connecting its own CONNECT_SECONDS."""
         if self.is_late:
             return
         self._timer.cancel()
@@ -187,7 +197,9 @@ class Http2Session:
             self._is_ping_unanswered = True
             wait_s = KEEPALIVE_SECONDS
             self._h2.ping(bytes(8))
-        else:  # a broker would ping a silent client, and hang up if the ping waits behind a large answer
+        else:
+            # Send some frame anyway. A broker would ping a silent client, and hang up if its ping got no
+            # reply in time because it waited behind a large answer.
             self._h2.increment_flow_control_window(1)
         self._flush_soon()
         self._timer = self.loop.call_later(wait_s, self._keep_alive)
@@ -201,7 +213,7 @@ class Http2Session:
         self._connecting.cancel()
         self._opened.close()
         for stream in {*self._streams.values(), *self._sending}:
-            # `Link` tells by gRPC's words whether a request may have arrived.
+            # `Link` tells from gRPC's wording, "failed to connect", that a request cannot have arrived.
             self._end(stream, reason if self.is_ready or reason is CLOSED else f"failed to connect: {reason}")
 
     # --- sending ----------------------------------------------------------------------------------------
