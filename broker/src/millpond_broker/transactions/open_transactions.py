@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond.wire.ranges import OFFSET_MAX
-from millpond_broker.coordinators.transaction_inquiry import ASK_SECONDS_MAX, ASK_SECONDS_MIN, Ask
+from millpond_broker.coordinators.transaction_inquiry import INQUIRY_BACKOFF, Ask
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.observe.logs import event
@@ -153,7 +153,7 @@ class OpenTransactions:
             if found is None or not found.is_open:
                 leader = partition.leader
                 is_inherited = leader is not None and start < leader.epoch_start
-                ask_at = now if is_inherited else now + ASK_SECONDS_MIN
+                ask_at = now if is_inherited else now + INQUIRY_BACKOFF.first_s
                 found = OpenTransaction(partition, leader, transaction, start, now, ask_at)
             found.open_ms = int((now - found.since) * 1000)
             if transaction.producer_id in ended:
@@ -190,7 +190,7 @@ class OpenTransactions:
             outcomes = [None] * len(due)
         for found, outcome in zip(due, outcomes, strict=True):
             age = self._clock.monotonic() - found.since
-            found.ask_at = now + min(max(age, ASK_SECONDS_MIN), ASK_SECONDS_MAX)
+            found.ask_at = now + INQUIRY_BACKOFF.clamp_s(age)
             found.is_sure |= outcome is not None
             if outcome is not Outcome.ABORTED or not found.is_open:
                 continue
