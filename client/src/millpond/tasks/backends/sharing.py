@@ -345,6 +345,6 @@ def _error_of(code: ErrorCode, facts: dict[str, Any]) -> MillpondError:
     """Make the error that the holder has answered with."""
     outcome = facts.pop("outcome", None)
     error = ERRORS[code](**facts)
-    if outcome is not None:
-        error.outcome = Outcome(outcome)
+    # Also the default of the class is set on the instance, so that `outcome` is always among the facts.
+    error.outcome = error.outcome if outcome is None else Outcome(outcome)
     return error
