@@ -1,5 +1,9 @@
-"""A cluster's set-up as one file, for `millpond export` and `millpond apply`.
+"""Describes a cluster's set-up as one YAML file, for `millpond export` and `millpond apply`.
 
-`reading` parses the file, and `state` fetches the cluster's metadata. `exporting` writes the file from them.
-`planning` compares the two, and tries each step on a copy of the metadata, with the brokers' own code.
+The set-up consists of topics, queues, queue defaults, members, rules and quotas. "The file" in this package
+is that YAML file.
+
+`state` fetches the cluster's metadata, from which `exporting` writes the file. `reading` parses the file.
+`planning` compares the file with the metadata, and tries each step on a copy of the metadata with the
+brokers' own code, so that it finds their refusals before anything is changed.
 """

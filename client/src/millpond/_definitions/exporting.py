@@ -1,4 +1,7 @@
-"""Writes the file for a cluster: sorted, without secrets, and without what is usual anyway."""
+"""Writes the YAML file for a cluster's set-up: sorted, without secrets, and without default values.
+
+Called by `cli/commands/export.py`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ HEAD: Final = "# The set-up of a millpond cluster. Apply it with: millpond apply
 
 
 class Exporter:
-    """Builds the document. `variables` then has the names that stand in it for secrets."""
+    """Builds the document. `variables` then has the environment variables that replace secrets in it."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -53,7 +56,9 @@ class Exporter:
         }
 
     def _topic(self, topic: TopicImage) -> dict[str, Any]:
-        """The usual number of replicas is left out, so that a laptop's file suits a cluster of three."""
+        """Return a topic's entry. The default number of replicas is left out, so that a file exported on a
+        laptop also suits a cluster of three.
+        """
         image = self._state.image
         found: dict[str, Any] = {"partitions": len(topic.partitions)}
         if topic.replicas != min(REPLICAS_DEFAULT_MAX, len(image.brokers)):
@@ -76,6 +81,7 @@ class Exporter:
         return found | {key: part for key, part in parts.items() if part}
 
     def _queue(self, name: str, settings: QueueSettings, usual: QueueSettings) -> dict[str, Any]:
+        """Return the settings of a queue that differ from `usual`, the ones that it would inherit."""
         own = queue_settings(settings)
         inherited = queue_settings(usual)
         found: dict[str, Any] = {}
@@ -90,8 +96,9 @@ class Exporter:
         return found
 
     def _variable(self, key: str, name: str) -> str:
+        """Return `$NAME`, a new environment variable for the secret setting `key` of the queue `name`."""
         variable = "_".join(re.findall(r"[A-Z0-9]+", f"{key} {name}".upper()))
-        while variable in self.variables:  # as for the topics a.b and a-b
+        while variable in self.variables:  # the topics a.b and a-b, for example, give the same name
             variable += "_"
         self.variables.append(variable)
         return f"${variable}"

@@ -1,4 +1,8 @@
-"""Tells what apps, gateways and brokers manage themselves. The file neither has nor changes it."""
+"""Tells which topics, queues and settings are managed by apps, gateways or brokers themselves.
+
+`millpond export` leaves these out of the file, and `millpond apply` does not change them. Called by `state`
+and `reading`.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +24,18 @@ def is_managed_setting(key: str) -> bool:
 
 
 def within_tenant(name: str) -> str:
-    """Return a topic's name as a tenant would say it. There need not be one now: its topics stay when its
-    last member leaves.
+    """Return a name without its first part, which may be a tenant's prefix.
+
+    Whether that tenant exists is not checked, because a tenant's topics stay when its last member leaves.
     """
     return name.partition(".")[2] or name
 
 
 class Managers:
-    """Who manages which topics. `of_mqtt` has the topics of the queues that were made over MQTT, and
-    `TOPIC GROUP` for groups on other topics. `of_results` has the tables in which Celery keeps results.
+    """Knows who manages each topic.
+
+    `of_mqtt` has the topics of the queues that were made over MQTT, and `TOPIC GROUP` for groups that were
+    made over MQTT on other topics. `of_results` has the tables in which Celery keeps results.
     """
 
     def __init__(self, image: MetadataImage, of_mqtt: Collection[str], of_results: Collection[str]) -> None:
@@ -38,7 +45,7 @@ class Managers:
         self._of_celery = {*_celery_namespaces(image)}
 
     def is_of_mqtt(self, topic: str, group: str) -> bool:
-        """Whether MQTT's workers have made this group on a topic of the administrator's."""
+        """Whether MQTT's workers have made this group on a topic that the administrator manages."""
         return f"{topic} {group}" in self._of_mqtt or within_tenant(group) == "mqtt"
 
     def of(self, name: str) -> str | None:
@@ -61,7 +68,9 @@ class Managers:
 
 
 def _celery_namespaces(image: MetadataImage) -> Iterator[str]:
-    """A namespace shows by a queue whose group has its name, or by its table of bindings."""
+    """Yield Celery's namespaces. One is recognised by its table of bindings, or by a topic
+    `NAMESPACE.queue-…` that has a queue whose group is named like the namespace.
+    """
     for topic in image.topics.values():
         if found := _OF_CELERY.fullmatch(topic.name):
             is_queue = found[2].startswith("queue-") and found[1] in topic.queues

@@ -1,6 +1,8 @@
 """Walks a YAML document, and collects mistakes with their places.
 
 Every scalar is taken as the text that stands there, so a topic named `no` or `1.10` keeps its name.
+
+Called by `reading`. The planning modules use its `Place` and `Mistake`.
 """
 
 from __future__ import annotations
@@ -16,14 +18,14 @@ import yaml
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
 
 VALUES_MAX: Final = 1_000_000
-"""The most values that a file has, with its keys. No more are visited either: with aliases, a small file
-could stand for billions.
+"""The most keys and values that a file may have. This also bounds the number of nodes that are visited, since
+with aliases a small file could expand to billions.
 """
 DEPTH_MAX: Final = 400
 """How deeply lists and mappings may be nested. The scanner's work for each value grows with its depth."""
 _NULL: Final = "tag:yaml.org,2002:null"
 _NO_BREAK_SPACE: Final = re.compile(r"(?:^ *-?|:)\xa0", re.MULTILINE)
-"""Where YAML needs a space. Text that was copied from a web page may have these."""
+"""Finds a no-break space where YAML needs an ordinary one, as in text that was copied from a web page."""
 _MERGE: Final = "tag:yaml.org,2002:merge"
 
 
@@ -57,14 +59,16 @@ class Value(NamedTuple):
 
 
 def reason_of(error: ValueError | MillpondError, place: Place) -> str:
-    """Return the text of an error, without the key if the place ends with it."""
+    """Return the text of an error. The setting's key is left out if the place already ends with it."""
     if isinstance(error, InvalidConfig) and place.path[-1:] == (error.key,):
         return error.reason
     return error.reason if isinstance(error, InvalidRequest) else str(error)
 
 
 class _Loader(yaml.SafeLoader):
-    """Gives all nodes of a line the same mark. Two marks of its own would triple the memory of a node."""
+    """Lets all nodes of a line share one mark (PyYAML's position), to save memory. With its own start and end
+    marks, a node would be three times as large.
+    """
 
     _mark: Any = None
 
@@ -79,7 +83,7 @@ class _Loader(yaml.SafeLoader):
 def _check_size(text: str) -> None:
     """Raise Unreadable if the text has too many values, before any is built. Raises YAMLError."""
     if yaml.__with_libyaml__:
-        # It is twenty times as fast, but refuses some texts that the loader takes.
+        # libyaml is twenty times as fast, but refuses some texts that the Python loader accepts.
         with suppress(yaml.YAMLError, UnicodeError):
             _count_values(yaml.parse(text, yaml.CSafeLoader))
             return
@@ -129,7 +133,7 @@ def document_of(text: str) -> Value:
 
 
 class Walker:
-    """Reads the nodes of one document. What is wrong is added to `mistakes`, and left out."""
+    """Reads the nodes of one document. An invalid node is recorded in `mistakes`, and skipped."""
 
     def __init__(self) -> None:
         self.mistakes: list[Mistake] = []
@@ -169,8 +173,8 @@ class Walker:
         return [Value(Place(node.start_mark.line + 1, value.place.path), node) for node in value.node.value]
 
     def entries(self, value: Value, known: Collection[str] | None = None) -> dict[str, Value]:
-        """Return the entries of a mapping, with those that `<<` merges in. Other keys than the `known` are
-        mistakes.
+        """Return the entries of a mapping, including those that `<<` merges in. If `known` is given, any
+        other key is a mistake.
         """
         if not isinstance(value.node, yaml.MappingNode):
             if value.node.tag != _NULL:
@@ -197,12 +201,13 @@ class Walker:
         return merged | found
 
     def refuse_unknown(self, place: Place, known: Collection[str]) -> None:
-        """Record that the last key of a place is none of these."""
+        """Record the mistake that the last key of `place` is not among the `known` keys."""
         close = get_close_matches(place.path[-1], known, n=1, cutoff=0.7)
         advice = f"did you mean {close[0]}?" if close else f"use {', '.join(known)}"
         self.mistakes.append(Mistake(place, f"is not known here; {advice}"))
 
     def _count(self, value: Value) -> None:
+        """Count the children of a list or mapping as visited. Raises Unreadable beyond `VALUES_MAX`."""
         self._left -= 1 + len(value.node.value)
         if self._left < 0:
             raise Unreadable(value.place.line, f"has more than {VALUES_MAX:,} values, with its aliases")

@@ -1,4 +1,7 @@
-"""A plan: its steps, what it leaves alone, and the metadata as they will be after the steps so far."""
+"""Holds a plan: its steps, what it leaves alone, and the metadata as they will be after those steps.
+
+The `planning*` modules fill it, and `cli/commands/apply.py` shows it and carries it out.
+"""
 
 from __future__ import annotations
 
@@ -19,21 +22,25 @@ Send = Callable[[Client], Awaitable[object]]
 
 @dataclass(frozen=True, kw_only=True)
 class Allowed:
-    """What the caller has asked for, beyond creating and changing."""
+    """What a plan may do beyond creating and changing: the flags `--prune` and `--delete`."""
 
     prune: bool = False
     delete: bool = False
 
 
 class Change(NamedTuple):
-    """One line of a plan. `keep` is for what the file lacks, and `details` then names the flag for it."""
+    """One line of a plan.
+
+    The action `keep` is for something that the cluster has and the file lacks. `details` then names the flag
+    that would remove it.
+    """
 
     action: Literal["create", "change", "remove", "delete", "keep"]
     kind: str
     name: str
     details: tuple[str, ...] = ()
     lowers: tuple[str, ...] = ()
-    """The settings by which it would keep data for less long."""
+    """The settings whose change would make the cluster drop data sooner."""
 
 
 class Step(NamedTuple):
@@ -57,7 +64,7 @@ class Plan:
 
     @contextmanager
     def at(self, place: Place, given: Mapping[str, Given] | None = None) -> Iterator[None]:
-        """Record a refusal in the block as a mistake at this place, or at the setting that it names."""
+        """Record an error of the block as a mistake at `place`, or at the setting that the error names."""
         try:
             yield
         except MillpondError as error:
@@ -68,12 +75,14 @@ class Plan:
     def add(
         self, place: Place, changes: Sequence[Change], tried: tuple[MetadataImage, object], send: Send
     ) -> None:
-        """Add a step. `tried` is what the brokers' handler has returned for its command."""
+        """Add a step. `tried` is what the brokers' handler has returned for the step's command. Its first
+        item is the metadata after the step.
+        """
         self.image = tried[0]
         self.steps.append(Step(place, changes, send))
 
     def removes(self, kind: str, name: str, *, has_data: bool = False) -> bool:
-        """Whether something that the file lacks is to go. If not, note that it is kept."""
+        """Whether to remove something that the cluster has and the file lacks. If not, add it to `kept`."""
         if self.allowed.delete if has_data else self.allowed.prune:
             return True
         self.kept.append(Change("keep", kind, name, ("--delete" if has_data else "--prune",)))
@@ -82,8 +91,10 @@ class Plan:
     def wanted(
         self, name: str, now: Mapping[str, str], given: Mapping[str, Given], usual: Mapping[str, str]
     ) -> dict[str, str]:
-        """Return the settings that something is to have. Those that the file lacks stay as they are `now`,
-        or become the `usual` ones when pruning. One whose variable is not set stays too.
+        """Return the settings that a topic, queue or quota is to have.
+
+        A setting that the file lacks keeps its value from `now`, or with `--prune` gets its value from
+        `usual`. A setting whose environment variable is not set also keeps its value.
         """
         found: dict[str, str | None] = {**now}
         for key in sorted({*now, *usual} - {*given}):

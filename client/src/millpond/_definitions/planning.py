@@ -1,4 +1,7 @@
-"""Makes the whole plan, in the order in which it is carried out. What destroys something comes late."""
+"""Makes the whole plan, in the order in which it is carried out. Deletions of data and of rules come last.
+
+Called by `cli/commands/apply.py`.
+"""
 
 from __future__ import annotations
 

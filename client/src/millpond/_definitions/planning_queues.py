@@ -1,4 +1,7 @@
-"""Plans the steps for queues, and for the defaults of new ones."""
+"""Plans the steps for queues, and for the defaults of new ones.
+
+Called by `planning`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,8 @@ def plan_defaults(plan: Plan, pattern: str, settings: Settings) -> None:
     if there is None or wanted != now:
         details = details_of(None if there is None else now, wanted, _show)
         change = Change("create" if there is None else "change", "queue defaults", pattern, details)
-        set_defaults(plan, settings.place, change, wanted or {"order": "none"})  # none would remove it
+        # Defaults without any setting would remove the pattern, so one setting is always sent.
+        set_defaults(plan, settings.place, change, wanted or {"order": "none"})
 
 
 def set_defaults(plan: Plan, place: Place, change: Change, put: Mapping[str, str]) -> None:
@@ -42,7 +46,7 @@ def set_defaults(plan: Plan, place: Place, change: Change, put: Mapping[str, str
 
 
 def plan_queue(plan: Plan, name: str, group: str, settings: Settings, consumers: Collection[str]) -> None:
-    """Create or change a queue. `consumers` has the names of consumer groups. Raises refusals."""
+    """Create or change a queue. `consumers` names the consumer groups. Raises the brokers' refusals."""
     topic = topic_named(plan.image, name)
     assert topic is not None, "it exists, or is planned"
     there = topic.queues.get(group)
@@ -73,7 +77,9 @@ def plan_queue(plan: Plan, name: str, group: str, settings: Settings, consumers:
 
 
 def _check_variables(settings: Settings, there: QueueSettings | None) -> None:
-    """A variable need not be set if the cluster has a value for its setting."""
+    """Raise InvalidConfig if a setting's environment variable is not set, unless the cluster already has a
+    value for that setting.
+    """
     for key, each in settings.given.items():
         if each.missing and key not in queue_settings(there or DEFAULTS):
             raise InvalidConfig(key=key, reason=f"set the environment variable {each.missing}")
@@ -92,7 +98,7 @@ def _checked(plan: Plan, texts: Mapping[str, str]) -> QueueSettings:
 
 
 def _lowered(before: QueueSettings, after: QueueSettings) -> tuple[str, ...]:
-    """Return the settings by which messages that are kept now would be dropped."""
+    """Return the settings whose change would drop messages that are kept now."""
     drops = {
         "ttl": (after.ttl_ms or math.inf) < (before.ttl_ms or math.inf),
         "dead_letter": before.dead_letter and not after.dead_letter,

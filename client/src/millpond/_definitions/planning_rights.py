@@ -1,7 +1,10 @@
 """Plans the steps for members, rules and quotas.
 
-Principals join their tenants before they get rules, which would otherwise reach beyond the tenant for a
-moment. Rights are taken away last, so that one that the file moves to a role is never missing.
+The order matters. Principals join their tenants before they get rules, since the rules would otherwise reach
+beyond the tenant for a moment. Rights are taken away last, so that a right which the file moves to a role is
+never missing.
+
+Called by `planning`.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from millpond_broker.core.metadata.commands import ChangeMembers, ChangeQuota, C
 T = TypeVar("T")
 
 TOGETHER_MAX: Final = 200
-"""The most rules or members in one call, which keeps it far below the size that brokers take."""
+"""The most rules or members in one call. This keeps the request far below the brokers' size limit."""
 
 
 def plan_grants(plan: Plan, file: Definitions) -> None:
@@ -39,7 +42,8 @@ def plan_grants(plan: Plan, file: Definitions) -> None:
     access = plan.image.access
     alone = replace(plan.image, access=replace(access, rights=replace(access.rights, rules=())))
     count = len(plan.mistakes)
-    for rule in added:  # one by one, for the place of each mistake
+    # Each rule is tried alone, so that a refusal is reported at that rule's line.
+    for rule in added:
         with plan.at(file.rules[rule]), calls.explaining_view(alone.feature_level, [rule.operation]):
             rights.change_rules(alone, 0, ChangeRules(added=(rule,)))
     for rules in _parts(added) if len(plan.mistakes) == count else ():
@@ -62,8 +66,11 @@ def plan_withdrawals(plan: Plan, file: Definitions) -> None:
 
 
 def _check_leavers(plan: Plan, file: Definitions) -> None:
-    """Refuse to give back what brokers take from a principal that leaves its tenant and joins none. The line
-    that meant the tenant's topics would mean everyone's.
+    """Record a mistake where the file would widen the rights of a principal that leaves its tenant.
+
+    Brokers take the rules and roles from a principal that leaves its tenant. If the principal joins no other
+    tenant, the file must not grant them again: a line that meant the tenant's topics would then mean
+    everyone's.
     """
     before = plan.before.image.access.rights
     now = plan.image.access.rights
@@ -102,6 +109,7 @@ def _parts(items: Sequence[T]) -> Iterator[tuple[T, ...]]:
 
 
 def _remove_members(plan: Plan, file: Definitions, prefix: str) -> None:
+    """Remove the members that the file lacks from the tenants or the roles, as `prefix` says."""
     if place := file.sections.get("members"):
         for party, names in plan.image.access.rights.members.items():
             others = (

@@ -1,4 +1,7 @@
-"""Plans the steps for topics and the retention of their dead letters."""
+"""Plans the steps for topics and the retention of their dead letters.
+
+Called by `planning`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
 
 PARTITIONS: Final = 3
-"""Of a new topic, as in `millpond topic create`."""
+"""The number of partitions of a new topic if the file gives none, as in `millpond topic create`."""
 _RETENTIONS: Final = ("retention_ms", "retention_bytes", "delete_retention_ms", "compaction_lag_ms_min")
 _USUAL: Final = texts_of(TopicConfig(), FEATURE_LEVEL)
 
@@ -107,7 +110,9 @@ def _change(plan: Plan, there: TopicImage, topic: Topic, min_insync: int | None)
     if details:
         command = SetTopicConfig(there.topic_id, tuple(put.items()), unset, min_insync)
         lowers = _lowered(there.config, config)
-        for companion in companions_of(plan.image, there):  # they inherit the change, and may keep more now
+        # Companion topics inherit the change. They may keep more than their topic does at present, so the
+        # change can lower their retention even if it does not lower the topic's.
+        for companion in companions_of(plan.image, there):
             after = topics.set_topic_config(plan.image, 0, passed_on(companion, command))[0]
             keys = _lowered(companion.config, after.topics[companion.topic_id].config)
             lowers += tuple(f"{key} of {companion.name}" for key in keys if key not in lowers)
@@ -120,7 +125,9 @@ def _change(plan: Plan, there: TopicImage, topic: Topic, min_insync: int | None)
 
 
 def plan_dead_letters(plan: Plan, name: str, settings: Settings) -> None:
-    """Set the retention of a topic's dead letters, and create their topic for that. Raises refusals."""
+    """Set the retention of a topic's dead letters, and create the dead-letter topic if that is needed. Raises
+    the brokers' refusals.
+    """
     letters = name + DEAD_LETTERS
     owner = topic_named(plan.image, name)
     assert owner is not None, "it exists, or is planned"
@@ -151,7 +158,7 @@ def plan_dead_letters(plan: Plan, name: str, settings: Settings) -> None:
 
 
 def _lowered(before: TopicConfig, after: TopicConfig) -> tuple[str, ...]:
-    """Return the settings by which records that are kept now would be removed sooner."""
+    """Return the settings whose change would remove records sooner than at present."""
 
     def amount(config: TopicConfig, key: str) -> float:
         value = getattr(config, key)
@@ -164,6 +171,7 @@ def _lowered(before: TopicConfig, after: TopicConfig) -> tuple[str, ...]:
 
 
 def _made_up_id(name: str) -> bytes:
+    """Return a topic id for trying a creation on the copy of the metadata. The id is never sent."""
     return hashlib.blake2b(name.encode(), digest_size=ID_BYTES).digest()
 
 

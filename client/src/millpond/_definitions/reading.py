@@ -1,4 +1,7 @@
-"""Parses the file, and finds all the mistakes that show without a cluster."""
+"""Parses the file into `Definitions`, and finds all the mistakes that can be found without a cluster.
+
+Called by `cli/commands/apply.py`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ SECTIONS: Final = ("topics", "queue_defaults", "members", "rules", "quotas")
 NUMBERS: Final = ("partitions", "replicas", "min_insync")
 DEAD_LETTER_SETTINGS: Final = ("retention_ms", "retention_bytes")
 SECRET_SETTINGS: Final = ("webhook", "webhook_secret")
-"""The address of a webhook is often all that it takes to call it."""
+"""The address of a webhook counts as a secret, because often nothing else is needed to call the webhook."""
 DEFAULT: Final = "default"
 """The value that resets a setting."""
 
@@ -35,7 +38,11 @@ _VARIABLE: Final = re.compile(r"\$([A-Za-z_][A-Za-z0-9_]*)|\$\{([A-Za-z_][A-Za-z
 
 
 class Given(NamedTuple):
-    """A setting as brokers take it; None resets it. `missing` names its variable, if that is not set."""
+    """A setting that the file gives.
+
+    `text` is the value in the form that brokers take, or None to reset the setting. If the value is to come
+    from an environment variable that is not set, `missing` is the variable's name.
+    """
 
     place: Place
     text: str | None
@@ -43,14 +50,14 @@ class Given(NamedTuple):
 
 
 class Settings(NamedTuple):
-    """The settings of one thing."""
+    """The settings of one queue, quota, pattern of queue defaults, or topic's dead letters."""
 
     place: Place
     given: Mapping[str, Given]
 
 
 class Topic(NamedTuple):
-    """A topic. `numbers` has those of `NUMBERS` that the file gives."""
+    """A topic's entry in the file. `numbers` has those keys of `NUMBERS` that the file gives."""
 
     place: Place
     numbers: Mapping[str, Given]
@@ -61,7 +68,7 @@ class Topic(NamedTuple):
 
 @dataclass
 class Definitions:
-    """What a file says. `sections` has the places of those that it has, even if they are empty."""
+    """What a file says. `sections` has the place of each section that is present, even if it is empty."""
 
     sections: dict[str, Place] = field(default_factory=dict)
     topics: dict[str, Topic] = field(default_factory=dict)
@@ -97,7 +104,7 @@ class _Reader(Walker):
                 for name, each in self.entries(value).items():
                     with self.at(each.place):
                         readers[SECTIONS.index(section)](name, each)
-            elif not section.startswith("x-"):  # a place for anchors
+            elif not section.startswith("x-"):  # top-level keys x-… are ignored, and can hold YAML anchors
                 self.refuse_unknown(value.place, SECTIONS)
 
     def _settings(

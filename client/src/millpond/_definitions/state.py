@@ -1,4 +1,7 @@
-"""Fetches a cluster's set-up at one instant, in the form in which brokers keep it."""
+"""Fetches a cluster's set-up at one instant, and rebuilds the brokers' own `MetadataImage` from it.
+
+Called by `planning` and `cli/commands/export.py`.
+"""
 
 from __future__ import annotations
 
@@ -28,14 +31,14 @@ from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings, change
 DEAD_LETTER_DEFAULTS: Final = {"retention_ms": str(RETENTION_MS), "retention_bytes": "-1"}
 """The retention with which brokers create a topic of dead letters."""
 _MQTT_QUEUES: Final = "mqtt.queues"
-"""The MQTT gateway's table of its queues. A key is a topic, after a + if it was made on first use,
+"""The MQTT gateway's table of its queues. A key is `TOPIC`, `+TOPIC` for a topic that was made on first use,
 or `+TOPIC GROUP`.
 """
 _CELERY_KEY: Final = re.compile(rb"celery-task(set)?-meta-")
 
 
 class State(NamedTuple):
-    """The metadata, without the places of partitions, and who manages which topics."""
+    """The cluster's metadata, without the real placement of partitions, and who manages which topics."""
 
     image: MetadataImage
     managers: Managers
@@ -64,7 +67,11 @@ async def fetch(client: Client) -> State:
 
 
 async def _has_celery_results(client: Client, topic: TopicImage) -> bool:
-    """An app that has another broker leaves nothing but this table, whose name anybody may choose."""
+    """Whether a topic is a table of Celery's results, judged by its first keys.
+
+    A Celery app that uses another message broker leaves nothing here but this table. Its name is no proof,
+    since anybody may choose such a name.
+    """
     if not topic.name.endswith(".results") or topic.config.key_index != "true":
         return False
     admin = client.admin
@@ -85,7 +92,7 @@ def topic_named(image: MetadataImage, name: str) -> TopicImage | None:
 
 
 def topic_settings(config: TopicConfig, explicit: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings that differ from the defaults, and the notes, as far as the file may have them."""
+    """Return a topic's notes, and its settings that differ from the defaults, except managed settings."""
     usual = texts_of(TopicConfig(), FEATURE_LEVEL)
     texts = {key: text for key, text in texts_of(config, FEATURE_LEVEL).items() if text != usual[key]}
     texts |= {key: text for key, text in explicit.items() if key.startswith(NOTE)}
@@ -98,15 +105,17 @@ def queue_settings(settings: QueueSettings) -> dict[str, str]:
 
 
 def dead_letter_settings(state: State, name: str) -> dict[str, str]:
-    """Return the retention of a topic's dead letters, as far as it differs from the usual one."""
+    """Return the retention settings of a topic's dead letters that differ from `DEAD_LETTER_DEFAULTS`."""
     letters = topic_named(state.image, name + DEAD_LETTERS)
-    if letters is None or state.managers.of(letters.name) is None:  # it is a topic like any other
+    if letters is None or state.managers.of(letters.name) is None:
+        # There is no dead-letter topic, or the topic of that name was created as an ordinary topic.
         return {}
     texts = texts_of(letters.config, FEATURE_LEVEL)
     return {key: texts[key] for key, usual in DEAD_LETTER_DEFAULTS.items() if texts[key] != usual}
 
 
 def _image_of(stored: Stored, view: ClusterView) -> MetadataImage:
+    """Build an image on which the brokers' handlers can be tried. Every partition is put on one broker."""
     holders = {each for topic in view.topics.values() for its in topic.partitions for each in its.replicas}
     brokers = {
         key: BrokerImage(key, 0, b"", "", broker.address, "", broker.rack, broker.version)
@@ -162,7 +171,7 @@ def _access_of(requests: Mapping[str, Any]) -> AccessImage:
             for each in requests.get("quotas", ())
         },
     )
-    # Of credentials it only matters who has one.
+    # For planning it only matters which principals have a credential, so each gets an empty token.
     names = [each["request"]["name"] for each in requests.get("tokens", ())]
     names += [each["name"] for each in requests.get("users", ())]
     return AccessImage(tokens={name: Token(name, b"") for name in names}, rights=rights)

@@ -1,6 +1,7 @@
 """Converts values between the file, which has units, and the texts that brokers take.
 
-Each `parse_…` raises ValueError, and each `show_…` gives what it parses back exactly.
+Each `parse_…` raises ValueError, and each `show_…` returns a value that `parse_…` turns back into exactly the
+same text.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _SIZES: Final = {
     "B": 1,
 }
 _NUMBER: Final = r"(?:0|[1-9][0-9_]{0,25})(?:\.[0-9]{1,12})?"
-"""Without leading zeros, which YAML 1.1 takes for octal."""
+"""A number without leading zeros, since YAML 1.1 would take those for octal."""
 _PART: Final = re.compile(rf"({_NUMBER}) ?([A-Za-z]+) ?")
 _WHOLE: Final = re.compile(r"-1|0|[1-9][0-9_]{0,25}")
 _FLAGS: Final = {"true": "true", "yes": "true", "on": "true", "false": "false", "no": "false", "off": "false"}
@@ -73,7 +74,7 @@ def _units_of_topic_setting(key: str) -> Mapping[str, int] | None:
 
 
 def parse_topic_setting(key: str, text: str) -> str:
-    """Parse a setting of a topic. A number without a unit has the one in the setting's name."""
+    """Parse a setting of a topic. A bare number is in the unit that the setting's name has."""
     if (units := _units_of_topic_setting(key)) is not None:
         return _parse_time(text) if units is _TIMES else _parse_size(text)
     return _FLAGS.get(text.lower(), text)
@@ -87,7 +88,7 @@ def show_topic_setting(key: str, text: str) -> Shown:
 
 
 def parse_seconds(text: str) -> str:
-    """Parse a time of a queue into ms. A number without a unit is in seconds, as in `millpond queue`."""
+    """Parse a time setting of a queue into ms. A bare number is in seconds, as in `millpond queue`."""
     return _parse_time(f"{text}s" if re.fullmatch(_NUMBER, text) else text)
 
 
