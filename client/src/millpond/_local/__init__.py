@@ -1,7 +1,7 @@
 """Runs broker processes on this machine, for `millpond.testing` and `millpond up`.
 
-It writes their configuration files, finds free ports, and starts and stops the processes. It uses only the
-standard library.
+The package writes the brokers' configuration files, finds free ports, and starts and stops the processes.
+Only `certificates` imports a package from outside of the standard library.
 
-`machines` writes such files for other machines, for `millpond init`.
+`machines` writes configuration files for other machines, for `millpond init`.
 """

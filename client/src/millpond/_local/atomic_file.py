@@ -1,4 +1,7 @@
-"""Atomic writes of small files: after a crash, a file has either its old or its new contents."""
+"""Writes small files atomically: after a crash, a file has either its old or its new contents.
+
+Used throughout `_local/`.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from millpond import _system
 from millpond.wire.errors import NotADataDirectory
 
 BESIDE: Final = ".new"
-"""The suffix of a new version until it replaces the file."""
+"""The suffix of the temporary file that has the new contents until it replaces the real file."""
 
 
 def write_whole(path: Path, text: str, mode: int = 0o644) -> None:
@@ -21,7 +24,8 @@ def write_whole(path: Path, text: str, mode: int = 0o644) -> None:
     If the file already has these contents it is not written, so that a start can succeed on a full disk.
     """
     if _has_contents(path, text):
-        sync_directory(path.parent)  # the process that wrote it may have been killed before this
+        # The process that wrote the file may have been killed before it synced the directory.
+        sync_directory(path.parent)
         return
     beside = path.with_name(path.name + BESIDE)
     beside.unlink(missing_ok=True)  # left by a killed process, maybe with another mode

@@ -1,4 +1,7 @@
-"""Writes the configuration files of a local cluster's brokers, and the secret that they share."""
+"""Writes the configuration files of a local cluster's brokers, and the secret that they share.
+
+Called by `up/supervisor.py` and `testing/cluster.py`.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,9 @@ HEAD: Final = """\
 # Written in: {home}
 
 """
-"""A broker compares the last line with the place of the file. If they are equal, the file is not a copy."""
+"""The first lines of a configuration file. A broker compares the directory in the last line with the one that
+the file is in. If they are equal, the directory was neither copied nor moved.
+"""
 
 
 class Addresses(NamedTuple):
@@ -56,7 +61,7 @@ def existing_broker_count(directory: Path) -> int:
 def check_broker_count(directory: Path, count: int, voters: int | None = None) -> None:
     """Raise InvalidConfig if a directory has a cluster with another number of brokers.
 
-    With `voters`, brokers can be added, since they do not become voters.
+    If `voters` is given, the cluster may grow, since the added brokers do not become voters.
     """
     before = existing_broker_count(directory)
     if before not in (0, count) and (voters is None or before > count):
@@ -81,7 +86,7 @@ def write_configs(
             raise InvalidConfig(key=key, reason="is set by LocalCluster")
     homes = [directory / f"broker-{number}" for number in range(1, count + 1)]
     if addresses is None:
-        # The metadata of several voters have the addresses by which they reach each other.
+        # The voters' metadata store the addresses by which they reach each other, so those must be kept.
         known = _peer_addresses(homes) if count > 1 else {}
         chosen = enumerate(free_addresses(count), 1)
         addresses = [own._replace(peer=known.get(number, own.peer)) for number, own in chosen]
@@ -156,7 +161,7 @@ def _write_config(path: Path, config: Mapping[str, Any]) -> None:
         "\n".join((f"[{json.dumps(section)}]", *lines, "")) for section, lines in sections.items()
     )
     write_whole(path, HEAD.format(home=_toml_value("home", path.parent)) + text)
-    # Report errors here, since the output of a process that fails is harder to read.
+    # Load the file to report its errors here. The output of a broker that fails to start is harder to read.
     from millpond_broker.config import load  # noqa: PLC0415 - the server, only when brokers are started
 
     load(path, {}, {})

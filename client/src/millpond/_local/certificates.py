@@ -1,16 +1,19 @@
-"""A private certificate authority in a directory, and the certificates that it signs.
+"""Keeps a private certificate authority (CA) in a directory, and issues certificates with it.
 
-ca.crt          the authority's certificate, which clients and brokers trust
-ca.key          its private key: anyone who has it can pose as any broker or client
-ca-browser.crt  the same authority with constraints on addresses too, if it has any on names
-NAME.crt        the certificate of a broker or a client
-NAME.key        its private key
+The directory has:
+- `ca.crt`: the authority's certificate, which clients and brokers trust.
+- `ca.key`: its private key. Anyone who has it can pose as any broker or client.
+- `ca-browser.crt`: only if `ca.crt` constrains names. It is a certificate of the same authority that
+  constrains IP addresses as well.
+- `NAME.crt` and `NAME.key`: the certificate of a broker or a client, and its private key.
 
-Making a certificate again renews it, and keeps its key. So only one file changes, in one step, and a running
-broker never finds a certificate beside the key of another.
+Issuing a certificate again renews it, and keeps its key. So only one file changes, atomically, and a running
+broker never finds a certificate and a key that do not match.
 
-Browsers get a certificate of their own because gRPC's TLS library refuses every certificate with an address
-under an authority that constrains addresses.
+Browsers get a CA certificate of their own because gRPC's TLS library refuses every certificate with an IP
+address under an authority that constrains addresses.
+
+Called by `encryption`, `machines` and `cli/commands/cert.py`.
 """
 
 from __future__ import annotations
@@ -55,7 +58,9 @@ PRIVATE_NETWORKS: Final = (
 NEIGHBOUR_BITS: Final = {4: 24, 6: 64}
 """By IP version: the prefix of the network around a public address, in which machines can be added."""
 NUMBER_MAX: Final = 99
-"""Beside a machine `b1`, an authority signs for `b0` to `b99`: a constraint cannot be a pattern."""
+"""For a machine named `b1`, the authority also signs for `b0` to `b99`. They are listed one by one, since a
+name constraint cannot be a pattern.
+"""
 
 _PUBLIC_SUFFIX: Final = re.compile(r"[a-z]{2,3}\.[a-z]{2}")
 """Domains such as co.uk, in which anybody can register a name."""
@@ -82,7 +87,7 @@ class Issued(NamedTuple):
 class Authority:
     """A certificate authority whose files are in a directory. Both are created if they are missing.
 
-    A new one with `scopes` signs only for the names and addresses in them.
+    A new authority that is given `scopes` signs only for the names and addresses in them.
 
     Raises InvalidConfig if its files are not valid or not complete, and OSError.
     """
@@ -102,7 +107,9 @@ class Authority:
 
     @property
     def scopes(self) -> tuple[Scope, ...]:
-        """The domains and networks for which it signs. Without any of one kind, it signs for all of those."""
+        """The domains and networks for which the authority signs. If there is no domain among them, it signs
+        for all domains, and likewise for networks.
+        """
         domains = _scopes_of(self._own)
         if not domains or not self.for_browsers.exists():
             return domains
@@ -110,8 +117,9 @@ class Authority:
         return (*domains, *(scope for scope in for_browsers if not isinstance(scope, str)))
 
     def allow(self, scopes: Sequence[Scope]) -> list[Path]:
-        """Sign for these too. Return the authority's certificates that this has changed. They keep their key
-        and their end, so all that it has signed stays valid.
+        """Let the authority sign for these scopes too, and return the paths of its certificates that changed.
+
+        They keep their key and their expiry time, so all that the authority has signed stays valid.
         """
         known = self.scopes
         added = [scope for scope in scopes if not _is_within(scope, known)]
@@ -162,7 +170,7 @@ class Authority:
         return self._issue((name,), [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
     def _write_authority(self, path: Path, scopes: Sequence[Scope], life: dt.timedelta) -> None:
-        """Write one of the CA's certificates. The key is written first, so none exists without it."""
+        """Write a certificate of the CA. The key is written first, so no certificate exists without it."""
         key_path = self._directory / f"{CA}.key"
         key = _read_key(key_path) if key_path.exists() else _create_key_file(key_path)
         name = _x509_name("millpond private authority")
@@ -255,7 +263,9 @@ def _scopes_of(certificate: x509.Certificate) -> tuple[Scope, ...]:
 
 
 def _is_within(scope: Scope, known: Sequence[Scope]) -> bool:
-    """Whether constraints admit all of a scope. As in X.509, a kind that they do not mention is free."""
+    """Whether the `known` constraints admit all of `scope`. As in X.509, domains are unconstrained if `known`
+    has no domain, and likewise networks.
+    """
     if isinstance(scope, str):
         domains = [each for each in known if isinstance(each, str)]
         return not domains or any(f".{scope}".endswith(f".{domain}") for domain in domains)
@@ -264,7 +274,7 @@ def _is_within(scope: Scope, known: Sequence[Scope]) -> bool:
 
 
 def _is_address(name: str) -> bool:
-    """Raises InvalidConfig if it is no host name either."""
+    """Whether `name` is an IP address. Raises InvalidConfig if it is not a host name either."""
     return isinstance(_alternative_name(name), x509.IPAddress)
 
 

@@ -1,4 +1,7 @@
-"""Sets up TLS for a local cluster, with certificates from a private certificate authority."""
+"""Sets up TLS for a local cluster, with certificates from a private certificate authority.
+
+Called by `up/supervisor.py` and `testing/cluster.py`.
+"""
 
 from __future__ import annotations
 

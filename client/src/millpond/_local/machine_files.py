@@ -1,5 +1,7 @@
-"""The texts in a machine's folder: the settings of its brokers, and the script that installs them with the
-units of `systemd_units`.
+"""Makes the files of a machine's folder for `millpond init`: the settings of its brokers, and the script that
+installs them together with the units of `systemd_units`.
+
+Called by `machines`.
 """
 
 from __future__ import annotations
@@ -13,19 +15,20 @@ from millpond._local import systemd_units
 
 CERTIFICATE: Final = "broker.crt"
 PEERS, METRICS, DIRECT, DIRECT_PEERS, GATEWAY = range(1, 6)
-"""How far each port is above that for clients."""
+"""The offset of each further port of a broker from its port for clients."""
 PORT_STEP: Final = 10
-"""How far the ports of each further broker of a machine are above those of the one before."""
+"""The distance between the ports of two consecutive brokers on one machine."""
 ID_STEP: Final = 1000
-"""The same for its id: machine 2 has the brokers 2, 1002, 2002 and so on."""
+"""The distance between the ids of the brokers on one machine: machine 2 has 2, 1002, 2002 and so on."""
 BROKERS_PER_MACHINE_MAX: Final = 32
-"""Three such machines come close to the 100 brokers up to which clusters are simulated."""
+"""Three machines with this many come close to 100 brokers, the largest cluster that is simulated."""
 
 
 @dataclass(frozen=True)
 class Machine:
-    """Others reach a machine by the first of its names; its certificate has them all. `id` is that of its
-    first broker.
+    """One machine of a cluster. `id` is the id of its first broker.
+
+    Other machines reach it by the first of its `names`. Its certificate has all of them.
     """
 
     id: int
@@ -38,12 +41,12 @@ class Machine:
 
     @property
     def folder(self) -> str:
-        """The name of its folder. scp would take a colon for the end of a host."""
+        """The name of its folder. Colons are replaced, since scp would take one for the end of a host."""
         return self.host.replace(":", "_")
 
     @property
     def rack(self) -> str:
-        """The rack of its brokers, if it has several. A host's name may be too long for that."""
+        """The rack of its brokers, if it has several. The host name is not used, since it may be too long."""
         return f"machine-{self.id}"
 
     def address(self, port: int) -> str:
@@ -68,7 +71,9 @@ class Layout:
 
 
 def settings_of(layout: Layout, machine: Machine) -> dict[str, str]:
-    """Return the texts that belong to the operator once they are written, by the names of their files."""
+    """Return a machine's configuration files, by name. Once written, they belong to the operator, and are
+    never replaced.
+    """
     files = {"broker.toml": _settings(layout, machine)}
     for number in range(1, layout.brokers_per_machine):
         broker_id = machine.id + number * ID_STEP
@@ -78,7 +83,7 @@ def settings_of(layout: Layout, machine: Machine) -> dict[str, str]:
 
 
 def scripts_of(layout: Layout, machine: Machine) -> dict[str, str]:
-    """Return the texts that an upgrade replaces, by the names of their files."""
+    """Return a machine's install script and systemd units, by name. An upgrade replaces them."""
     gateway = f"{'[::]' if ':' in machine.host else '0.0.0.0'}:{layout.port + GATEWAY}"  # noqa: S104 - for others
     script = _INSTALL.replace("@PROGRAM@", layout.program).replace("@HOST@", machine.host)
     script = script.replace("@RACK@", machine.rack)

@@ -1,4 +1,4 @@
-"""The directory that `millpond init` writes: a folder for each machine, and one for the administrator.
+"""Writes the directory of `millpond init`: a folder for each machine, and one for the administrator.
 
 admin/machines.json         the machines, their ids and the voters
 admin/certs/                the authority, and the certificates that it has signed
@@ -7,9 +7,11 @@ admin/ca.crt, token, env    what the administrator's commands need
 admin/ca-browser.crt        what the administrator's browser trusts
 HOST/                       see `machine_files`
 
-A machine's folder can be written again from `admin/`. No file is ever replaced but a certificate, the list of
-machines, and by `upgrade` the scripts and units. The authority signs only for names like those of the
-machines, since browsers trust it.
+A machine's folder can be written again from `admin/`. The only files that are ever replaced are certificates
+and the list of machines, and, by `upgrade`, the scripts, the units and `admin/env`. Since browsers trust the
+authority, it signs only for names like those of the machines.
+
+Called by `cli/commands/init.py`.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ RECORD: Final = "machines.json"
 PRIVATE_FILE: Final = 0o600
 PRIVATE_FOLDER: Final = 0o700
 INSTALL_SECONDS_MAX: Final = 60.0
-"""How long one machine may hold up the renewal of the others."""
+"""How long installing a certificate on one machine may take, so that the other machines get theirs too."""
 _PORT_MAX: Final = 65535
 _AS_ROOT: Final = 'if [ "$(id -u)" = 0 ]; then sh -s; else sudo -n sh -s; fi'
 _UNREACHABLE: Final = ("0.0.0.0", "::")  # noqa: S104 - refused, not bound
@@ -72,8 +74,9 @@ def create(
     allowed: Sequence[str] = (),
     brokers_per_machine: int = 1,
 ) -> tuple[Layout, list[Written]]:
-    """Write the directory of a new cluster, whole or not at all. Each host is NAME[,NAME…]. `allowed` has
-    further domains and networks for the authority. Raises InvalidConfig and OSError.
+    """Write the directory of a new cluster, completely or not at all. Raises InvalidConfig and OSError.
+
+    Each host is NAME[,NAME…]. `allowed` has further domains and networks for which the authority may sign.
     """
     if directory.exists() or directory.is_symlink():
         reason = "exists already; use --add, --renew or --upgrade for that cluster, or another --directory"
@@ -120,8 +123,9 @@ def add(directory: Path, hosts: Sequence[str], *, days: int) -> tuple[Layout, li
 
 
 def renew(directory: Path, hosts: Sequence[str], *, days: int) -> tuple[Layout, list[Written]]:
-    """Renew the certificates of these machines, or of all, and write what their folders lack. Further names
-    of a host are added to its certificate. Raises InvalidConfig and OSError.
+    """Renew the certificates of `hosts`, or of all machines if it is empty, and write the files that their
+    folders lack. Further names given for a host are added to its certificate. Raises InvalidConfig and
+    OSError.
     """
     with _opened(directory) as before:
         known = {machine.host: machine for machine in before.machines}
@@ -162,8 +166,10 @@ def upgrade(directory: Path, brokers_per_machine: int | None) -> Layout:
 
 
 def allow(directory: Path, allowed: Sequence[str]) -> list[str]:
-    """Let the authority sign for further domains and networks. Return the names of its certificates that have
-    changed, since those who trust them need them anew. Raises InvalidConfig and OSError.
+    """Let the authority sign for further domains and networks. Raises InvalidConfig and OSError.
+
+    Return the file names of the CA certificates that have changed. Whoever trusts the authority needs the new
+    files.
     """
     with _opened(directory) as layout:
         authority = Authority(directory / ADMIN / "certs")
@@ -179,7 +185,7 @@ def allow(directory: Path, allowed: Sequence[str]) -> list[str]:
 def install_certificate(written: Written) -> str | None:
     """Replace the certificate on a machine over SSH, without any prompt. Return why that failed, or None.
 
-    Nothing else is changed or started there, and the key does not travel.
+    Nothing else is changed or started there, and the private key is not sent.
     """
     machine, issued = written
     script = replacing_certificate(read_text(issued.certificate), read_text(issued.key))
@@ -232,10 +238,11 @@ def _check_room(layout: Layout) -> None:
 
 @contextmanager
 def _opened(directory: Path) -> Iterator[Layout]:
-    """Read the list of machines, and keep other commands out of the directory during the block."""
+    """Yield the stored layout, and lock the directory against other commands during the block."""
     admin = directory / ADMIN
     for name in (RECORD, "secret", "first-token", "certs/ca.crt", "certs/ca.key"):
-        if not (admin / name).is_file():  # a new authority would not be trusted by the running brokers
+        # A missing authority must not be created again: the running brokers would not trust the new one.
+        if not (admin / name).is_file():
             reason = "is missing; with --directory, name the directory that `millpond init` has written"
             raise InvalidConfig(key=str(admin / name), reason=reason)
     with (admin / "secret").open("rb") as locked:
@@ -259,7 +266,11 @@ def _opened(directory: Path) -> Iterator[Layout]:
 
 
 def _write_machines(directory: Path, layout: Layout, machines: Sequence[Machine], days: int) -> list[Written]:
-    """The list is stored before the folders, so that no id is given twice, and `renew` can finish them."""
+    """Issue the certificates of `machines`, store the layout, and write the machines' folders.
+
+    The layout is stored before the folders, so that after an interruption no id is given twice, and `renew`
+    can complete the folders.
+    """
     admin = directory / ADMIN
     authority = Authority(admin / "certs")
     authority.check_names([name for machine in machines for name in machine.names])

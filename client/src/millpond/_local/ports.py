@@ -1,4 +1,7 @@
-"""Finds free TCP ports that a broker can keep across restarts."""
+"""Finds free TCP ports that a broker can keep across restarts.
+
+Called by `broker_config` and `up/addresses.py`.
+"""
 
 from __future__ import annotations
 
@@ -27,16 +30,18 @@ _latest: Final[deque[int]] = deque(maxlen=50)
 
 
 def free_ports(count: int) -> list[int]:
-    """Return different ports that nothing listens on.
+    """Return `count` different ports that nothing listens on.
 
-    They are not reserved. Another process may take one first, so a caller must be ready to try again with
-    other ports. They are below the range that the system uses for outgoing connections. Otherwise a
-    connection could take the port of a restarting broker, even that of a client which then connects to
-    itself.
+    The ports are not reserved. Another process may take one first, so a caller must be ready to try again
+    with other ports.
+
+    They are below the range that the system uses for outgoing connections. Otherwise an outgoing connection
+    could take the port of a restarting broker. That could even be the connection of the broker's own client,
+    which would then be connected to itself.
     """
     ports = _candidate_ports()
     held: list[socket.socket] = []
-    # The system's randomness, since test runs with the same seed would try the same ports.
+    # Use the system's randomness, since test runs with the same seed would otherwise try the same ports.
     chance = random.SystemRandom()
     try:
         for _ in range(_TRIES_MAX):

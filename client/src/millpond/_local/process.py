@@ -3,6 +3,9 @@
 Two pipes connect the broker to this process. Its stdout has one line, written when the broker is ready, and
 is closed when the broker exits. Its stdin is closed when this process ends for any reason, and the broker
 then stops (`--exit-with-parent`). Its stderr is the log file.
+
+Used by `start`, `up/supervisor.py` and `testing/cluster.py`. Methods that return `Steps` are procedures,
+which `wait` runs.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ ENDS_POLL_SECONDS: Final = 3600.0
 """The longest single wait for the exit of a process, which may run for days."""
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker")
-"""With -P, Python does not import files from the current directory that have the name of a module."""
+"""The command that starts a broker. With -P, a file in the current directory cannot shadow a module."""
 
 
 class BrokerProcess:
@@ -56,7 +59,9 @@ class BrokerProcess:
         *,
         settings: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
-        """`settings`: environment variables for the broker's settings. It inherits no others."""
+        """`settings` has environment variables for the broker's settings. The broker inherits no such
+        variable from this process.
+        """
         self.number = number
         self._settings = settings
         self.ready: dict[str, Any] = {}
@@ -107,9 +112,9 @@ class BrokerProcess:
                 stdout=subprocess.PIPE,
                 stderr=log,
                 env={**_environment_without_settings(), **self._settings},
-                # A process group of its own keeps Ctrl-C in a terminal from the broker, which this process
-                # stops in order. The system also ends a paused broker if its parent is killed, as its group
-                # is then orphaned.
+                # In a process group of its own, the broker does not get a terminal's Ctrl-C, so this process
+                # can stop it in an orderly way. Also, the system ends a paused broker if its parent is
+                # killed, as the broker's group is then orphaned.
                 process_group=0,
             )
 
@@ -136,9 +141,7 @@ class BrokerProcess:
         )
 
     def _read_first_line(self, until: float) -> Steps[bytes | None]:
-        """Read the first line of stdout, which may be incomplete at its end. Returns None when the time is
-        up.
-        """
+        """Read the first line of stdout, which is cut short if stdout ends first. Returns None at `until`."""
         while b"\n" not in self._output and len(self._output) < OUTPUT_BYTES_MAX:
             if not (yield Wait(self._stdout_descriptor, until)):
                 return None
@@ -312,7 +315,8 @@ def _lock_log(log: BinaryIO) -> None:
     open ends.
     """
     with contextlib.suppress(OSError):
-        # Locked already, or not supported by the file system: only a hint is lost.
+        # If the log is locked already, or the file system has no locks, only the hint that
+        # `has_running_writer` gives is lost.
         _system.lock(log.fileno())
 
 

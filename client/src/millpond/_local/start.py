@@ -1,4 +1,7 @@
-"""Starts several brokers at the same time, since the brokers of a cluster wait for each other."""
+"""Starts several brokers at the same time, since the brokers of a cluster wait for each other.
+
+Called by `up/supervisor.py` and `testing/cluster.py`.
+"""
 
 from __future__ import annotations
 

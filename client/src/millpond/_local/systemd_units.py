@@ -1,4 +1,7 @@
-"""The systemd units that `millpond init` writes. `make systemd-check` runs them under a real systemd."""
+"""The systemd units that `millpond init` writes. `make systemd-check` runs them under a real systemd.
+
+Called by `machine_files`.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,11 @@ CHECKSUMS: Final = (
     "ad35ad81ffa54b63",  # the first broker
     "f2b213adc732ec9d",  # further brokers
 )
-"""Of each unit that any version has written, without the lines of its command: the beginning of its SHA-256.
-`install.sh` replaces only such units, so that it undoes nobody's edits. Add to these when a unit changes.
+"""The checksum of each unit that any version has written: the beginning of the SHA-256 of the unit without
+the lines of its command.
+
+`install.sh` replaces an installed unit only if its checksum is here, so that nobody's edits are undone. Add a
+checksum whenever a unit changes.
 """
 
 

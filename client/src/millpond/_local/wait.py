@@ -2,6 +2,9 @@
 
 A procedure is a generator. It yields each `Wait`, and is sent whether the event came in time. It makes system
 calls itself, but none that block for long.
+
+This lets `process` and `start` be written once, for both blocking and asynchronous callers. They are run by
+`testing/cluster.py` and `up/supervisor.py`.
 """
 
 from __future__ import annotations

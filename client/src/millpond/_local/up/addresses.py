@@ -1,4 +1,7 @@
-"""Chooses the addresses for the brokers of `millpond up`, and checks that they are free."""
+"""Chooses the addresses for the brokers of `millpond up`, and checks that they are free.
+
+Called by `supervisor`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,9 @@ PORTS_EACH: Final = 10
 """The distance between the first ports of two brokers. Each has ports for clients, for brokers and for HTTP.
 """
 TRIES_MAX: Final = 5
-"""Attempts to find free ports, since one of them may be the fixed port of a voter that is not running yet."""
+"""How often free ports are chosen. A port that is free now may be the fixed port of a voter that is not
+running yet.
+"""
 
 _OTHER_PORTS: Final = "choose other ports with --port (0 takes free ones)"
 PURPOSES: Final[Mapping[str, str]] = {

@@ -10,6 +10,8 @@ The first start may be interrupted at any point. The directory then has, in this
 3. Directories, the secret and `broker.toml`: the same; the next start writes them again.
 4. Metadata of some voters: the voters' addresses are fixed, and the next start completes the bootstrap.
 5. `founded` in `cluster.json`: all brokers were ready, so each must have metadata.
+
+Called by `supervisor`. Other modules take the names of the directory's files from here.
 """
 
 from __future__ import annotations
@@ -34,7 +36,9 @@ SECRET: Final = "secret"  # noqa: S105 - the name of its file
 CERTIFICATES: Final = "certs"
 LOCK: Final = "up.lock"
 MARK: Final = "ephemeral"
-"""A file in temporary directories, which are removed with their cluster. It has the path of its directory."""
+"""The file that marks a temporary directory, which is removed with its cluster. It contains the directory's
+path.
+"""
 
 _HOME: Final = re.compile(r"broker-([1-9][0-9]{0,8})")
 _OURS: Final = frozenset(
@@ -120,7 +124,7 @@ _FOR_GOOD: Final = (
 
 
 def _check_can_replace(directory: Path, record: ClusterRecord, number: int) -> None:
-    """Raise InvalidConfig unless a broker's data are gone, and the others can take it in again."""
+    """Raise InvalidConfig unless the broker's data are gone, and enough voters are left to admit it again."""
     data = directory / f"broker-{number}" / "data"
     left = set(range(1, record.founders + 1)) - {number, *record.joining}
     if not record.is_founded or number > record.brokers:
@@ -169,15 +173,17 @@ def _check_no_broker_missing(directory: Path, record: ClusterRecord) -> None:
 
 def missing_broker_path(directory: Path, number: int, record: ClusterRecord) -> str | None:
     """Return the missing directory or file of a broker that has run before, relative to `directory`, or None.
-    The broker must not start without it: the others would refuse it, and a single broker would begin with an
-    empty cluster.
+
+    The broker must not start without it: the others would refuse the broker, and a single broker would begin
+    with an empty cluster.
     """
     if number in record.joining:
         return None
     name = f"broker-{number}"
     if not (directory / name).is_dir():
         return name
-    # Until all brokers have been ready, a voter may not have any metadata yet. Other brokers store none.
+    # Until all brokers have been ready, a voter may not have any metadata yet. Brokers that were added later
+    # are not expected to have any.
     part = (
         f"{name}/data/metadata"
         if record.is_founded and number <= record.founders

@@ -1,9 +1,11 @@
-"""The file `cluster.json`, in which `millpond up` records the cluster of a directory.
+"""Reads and writes `cluster.json`, in which `millpond up` records which cluster a directory has.
 
 <directory>/cluster.json    format, brokers, peers, founded, secure, added, joining
 
 It is written before the first broker starts. Without it, a cluster of three that lost a broker's directory
 would look like a cluster of two.
+
+Used by `checks` and `supervisor`.
 """
 
 from __future__ import annotations
@@ -27,8 +29,8 @@ class ClusterRecord(NamedTuple):
 
     brokers: int
     peers: tuple[str, ...]
-    """The host:port by which the others know each voter. It is part of their metadata. Empty for a single
-    broker.
+    """The host:port by which the other brokers know each broker. For a voter it is part of the cluster's
+    metadata. Empty for a single broker.
     """
     is_founded: bool
     """Whether all brokers have been ready once, so that each must have metadata."""

@@ -1,7 +1,9 @@
-"""The directory of a local cluster, which is either kept or temporary. Only one process can use it at a time.
+"""Creates and locks the directory of a local cluster, which is either persistent or temporary.
 
-A temporary directory has a mark file with its own path. It is only removed if that path is still right, so a
-copied or moved directory is kept.
+Only one process can use a directory at a time. A temporary directory has a mark file that contains its own
+path. The directory is only removed if that path is still right, so a copied or moved directory is kept.
+
+Called by `cli/commands/up.py` and `supervisor`.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from millpond.wire.errors import DirectoryInUse
 
 TEMPORARY: Final = "millpond-up-"
 LEFT_MAX: Final = 100
-"""The number of abandoned directories that one start removes."""
+"""The most abandoned directories that one start removes."""
 BEGUN_SECONDS: Final = 60.0
 """The age from which a temporary directory without a mark is abandoned: its process was killed before it
 wrote one.
@@ -63,7 +65,7 @@ def temporary_directory() -> Iterator[Path]:
     directory = Path(tempfile.mkdtemp(prefix=TEMPORARY)).absolute()
     try:
         with _holding_lock(directory):
-            # Only after locking it, since a marked directory without a lock counts as abandoned.
+            # Write the mark only after locking, since a marked directory without a lock counts as abandoned.
             (directory / MARK).write_bytes(os.fsencode(directory))
             yield directory
     finally:
@@ -110,8 +112,8 @@ def _remove_abandoned(where: Path) -> None:
     left = (found for found in sorted(where.glob(f"{TEMPORARY}*")) if _may_be_abandoned(found))
     for found in itertools.islice(left, LEFT_MAX):
         with contextlib.suppress(OSError, DirectoryInUse), _holding_lock(found):
-            # Check the mark again: before it was locked, another process may have begun to keep the
-            # directory.
+            # Check the mark again: before we got the lock, another process may have made the directory
+            # persistent.
             if (
                 (_has_own_mark(found) or _has_no_data(found))
                 and not running_broker_ids(found)

@@ -1,4 +1,7 @@
-"""Runs the gateway process of `millpond up`, and restarts it as `Restarts` decides."""
+"""Runs the gateway process of `millpond up`, and restarts it as `Restarts` decides.
+
+Called by `cli/commands/up.py`.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Reads new lines of a broker's log file, and bounds the size of that file.
 
 Brokers write to a file and not to a pipe, so that a slow reader cannot block them.
+
+Used by `cli/screen.py`.
 """
 
 from __future__ import annotations
@@ -10,13 +12,13 @@ from pathlib import Path
 from typing import Final
 
 READ_BYTES_MAX: Final = 64 << 10
-"""The limit of one read, so that no broker fills the screen alone."""
+"""The most bytes of one read, so that one broker's log cannot crowd out those of the others."""
 BEHIND_BYTES_MAX: Final = 1 << 20
-"""The limit of unread lines, for example while a terminal is stopped. Older lines are skipped, but stay in
-the file.
+"""The most unread bytes, which pile up for example while a terminal is stopped. Beyond this, older lines are
+skipped, but stay in the file.
 """
 LINE_BYTES_MAX: Final = READ_BYTES_MAX
-"""Longer lines are split. Those of brokers are shorter."""
+"""Longer lines are split. A broker's log lines are shorter than this."""
 FILE_BYTES_MAX: Final = 64 << 20
 """The size at which a completely read file is truncated. The log of the previous run is kept beside it."""
 

@@ -1,5 +1,7 @@
 """Decides when a broker or gateway that exited is started again, with growing pauses and a limit of
 attempts.
+
+Used by `supervisor` and `gateway`.
 """
 
 from __future__ import annotations

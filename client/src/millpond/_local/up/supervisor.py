@@ -1,6 +1,8 @@
 """Runs a local cluster for `millpond up`: starts, restarts and stops its brokers, and reports events.
 
 One task per broker waits for its exit and restarts it as `Restarts` decides.
+
+Called by `cli/commands/up.py`.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ STOP_SECONDS_MAX: Final = STOP_TIMEOUT_MS / 1000 + 10.0
 FORMER_SECONDS_MAX: Final = STOP_SECONDS_MAX + 5.0
 """How long to wait for the brokers of a killed earlier run, which stop by themselves."""
 FORMER_POLL_SECONDS: Final = 0.1
-"""The interval of checks whether they have stopped."""
+"""How often to check whether those earlier brokers have stopped, or whether the admin token exists."""
 ADMIN_TOKEN: Final = "admin-token"  # noqa: S105 - the name of a file
 """The file in a broker's data directory with the token of an administrator."""
 
@@ -195,7 +197,7 @@ class Supervisor:
 
     def _choose_free_addresses(self) -> list[Addresses]:
         options = replace(self._options, directory=self._directory, brokers=len(self._brokers))
-        self._record = options.examine()  # it may have changed
+        self._record = options.examine()  # the directory may have changed since it was last examined
         addresses = choose_addresses(self._options.port, self._record)
         check_free(addresses, self._record)
         return addresses
