@@ -1,8 +1,9 @@
 """Celery on millpond. Importing this package makes `millpond://` a `broker_url` and a `result_backend`.
 
-`transport` is kombu's side of the broker, and stands on `queues`, `exchanges` and `feeds`. `backend` keeps
+`transport` is the kombu transport, and is built on `queues`, `exchanges` and `feeds`. `backend` stores
 results, and `chords` the members of chords. All of them share the one client that `session` opens in each
-process. `_replies` has the queues of `rpc://`. `_outages` and `_time_limits` say who waits for how long.
+process. `_replies` has the reply queues of `rpc://`. `_outages` decides how long calls wait for an
+unreachable cluster, and `_time_limits` keeps that wait out of tasks' time limits.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ __all__ = ["disconnect"]
 
 
 def _allow_mingle(**_: Any) -> None:
-    """Let a new worker ask the others which tasks are revoked. Celery has a list of brokers for that."""
+    """Let a new worker ask the others which tasks are revoked. Celery does that only for transports in a
+    list.
+    """
     from celery.worker.consumer.mingle import Mingle  # noqa: PLC0415 - much to load, and only workers need it
 
     Mingle.compatible_transports = {*Mingle.compatible_transports, SCHEME}
@@ -32,14 +35,16 @@ def _allow_mingle(**_: Any) -> None:
 def _count_lost_members(**_: Any) -> None:
     """Let a worker count a chord's member whose process died after it had stored its success.
 
-    Celery acknowledges such a task without a signal, and its chord would never end. Counting twice is safe.
+    Celery acknowledges such a task without a signal, so its chord would never end. Counting a member twice is
+    safe.
     """
     from celery.worker.request import Request  # noqa: PLC0415 - as above
 
     from millpond.celery.backend import Backend  # noqa: PLC0415 - as above
 
     if (stored_success := getattr(Request, "_success_was_stored", None)) is None:
-        return  # without it, Celery runs the task again or fails it, and both count
+        # Without that method, Celery runs the task again or fails it, and either way the member is counted.
+        return
 
     def counting(request: Any) -> Any:
         meta = stored_success(request)
@@ -48,7 +53,8 @@ def _count_lost_members(**_: Any) -> None:
             context = request._context  # noqa: SLF001 - what Celery itself gives to backends
             try:
                 backend.on_chord_part_return(context, meta["status"], meta["result"])
-            except _outages.OUTAGE_ERRORS:  # Celery would hold the message for as long as the worker lives
+            except _outages.OUTAGE_ERRORS:
+                # Without the rejection, Celery would hold the message for as long as the worker lives.
                 request.reject(requeue=True)
                 raise
         return meta
@@ -57,7 +63,7 @@ def _count_lost_members(**_: Any) -> None:
 
 
 def _outlast_outages(**_: Any) -> None:
-    """Keep an outage from failing a task, and with it the steps that follow."""
+    """Keep an outage of the cluster from failing a task, and with it the rest of the task's chain."""
     _outages.watch_tasks()
     _time_limits.extend_prefork()
     if "gevent" in sys.modules:
@@ -69,8 +75,8 @@ def _outlast_outages(**_: Any) -> None:
 def _end_child(**_: Any) -> None:
     """Send the last events of a pool's child, and end the client's thread.
 
-    Celery looks for the exit status as soon as the child's descriptors are closed. A child with threads
-    often has none yet, and would be replaced only five seconds later.
+    Celery checks for the exit status as soon as the child's descriptors are closed. A child that still has
+    threads often has no status yet at that moment, and would be replaced only five seconds later.
     """
     disconnect()
 

@@ -1,4 +1,7 @@
-"""The time limit of Celery's gevent pool, which stands still like those of `_time_limits`."""
+"""Stops the clock of the time limit in Celery's gevent pool while a task waits for an unreachable cluster.
+
+`_time_limits` says why, and does the same for the prefork pool. Installed by the package's `__init__`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from millpond.celery._time_limits import Stalls, stalls
 
 
 class _Limit(gevent.Timeout):  # type: ignore[misc]  # its base has no types
-    """Is raised in its `with` block once that has worked for so many seconds."""
+    """A timeout that is raised in its `with` block after `seconds`, not counting waits for the cluster."""
 
     def __enter__(self) -> None:
         self._task = gevent.getcurrent()
@@ -42,7 +45,11 @@ class _Limit(gevent.Timeout):  # type: ignore[misc]  # its base has no types
 
 @cache
 def extend_pool() -> None:
-    """Put our limit within the pool's, which never expires but still handles each `gevent.Timeout`."""
+    """Make the gevent pool enforce its time limit with `_Limit`.
+
+    The pool's own timeout is set to never expire. The pool still handles `_Limit`, as it does any
+    `gevent.Timeout`.
+    """
     apply = pool.apply_timeout
 
     def apply_limited(target: Any, *args: Any, timeout: float, timeout_callback: Any, **options: Any) -> Any:

@@ -1,4 +1,7 @@
-"""Celery's transport options: which are followed, and a warning for each of the others."""
+"""Lists the transport options of Celery that millpond honours, and warns of the others.
+
+Called by `transport` and `backend`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,9 @@ _RETRIES: Final = (
     "connect_retries_timeout",
 )
 _POLICY: Final = ("errback", "callback", "on_revive", "retry_errors")
-"""kombu itself reads both kinds, and copies each `retry_policy` into the options."""
+"""kombu itself reads the options in `_RETRIES` and `_POLICY`, and copies each `retry_policy` into the
+transport options.
+"""
 _FOLLOWED: Final[dict[str, dict[str, object]]] = {
     BROKER: {
         **dict.fromkeys(("global_keyprefix", *_RETRIES, *_POLICY), _ANY),
@@ -29,7 +34,8 @@ _FOLLOWED: Final[dict[str, dict[str, object]]] = {
     },
     BACKEND: {"global_keyprefix": _ANY, "result_chord_ordered": True},
 }
-"""For each setting, its options with the value that is followed."""
+"""For each of the two settings: the options that are honoured, each with its only honoured value or `_ANY`.
+"""
 _INSTEAD: Final = {
     "confirm_publish": "every task is confirmed",
     "polling_interval": "the brokers push messages",
@@ -41,10 +47,11 @@ _INSTEAD: Final = {
     "socket_timeout": "set timeout= in the address",
     "visibility_timeout": "a task stays with its worker for as long as that answers",
 }
+"""For options without effect: what holds instead. It is added to the warning."""
 
 
 def warn_of_ignored(setting: str, options: Mapping[str, Any] | None) -> None:
-    """Name each option that has no effect, once in a process. Its value may be a secret, and is left out."""
+    """Warn of each option that has no effect, once per process. Values may be secrets, and are not logged."""
     followed = _FOLLOWED[setting]
     for name, value in dict(options or {}).items():
         if name not in followed or followed[name] not in (_ANY, value):

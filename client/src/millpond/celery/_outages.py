@@ -1,7 +1,9 @@
-"""How long a call waits for a cluster that is away, and what happens when it gives up.
+"""Decides how long a call waits for an unreachable cluster, and what happens when it gives up.
 
-The client repeats a send without doubling it, whereas each of kombu's retries could be written. So a task
-gets one send, which lasts as long as its sender can wait.
+Our client retries a send without duplicating it, whereas each of kombu's retries could write the message once
+more. So a task is sent with one call, which lasts as long as its sender can wait.
+
+The package's `__init__` installs the hooks. `transport`, `backend` and `exchanges` ask for the timeouts.
 """
 
 from __future__ import annotations
@@ -27,28 +29,37 @@ from millpond.celery.session import TEMPORARY_ERRORS, log
 from millpond.errors import PartialDelivery
 
 OUTAGE_SECONDS: Final = 600.0
-"""How long a task's outcome, and what workers and beat send, wait for a cluster that is away."""
+"""How long to wait for an unreachable cluster when storing a task's outcome, or when a worker or beat sends.
+"""
 LAST_CHANCE_SECONDS: Final = 3600.0
-"""The same for a task without `acks_late`, which cannot run again."""
+"""Replaces `OUTAGE_SECONDS` in a task without `acks_late`, which cannot run again."""
 OUTAGE_ERRORS: Final[tuple[type[Exception], ...]] = (*TEMPORARY_ERRORS, PartialDelivery)
 RETRIES_MAX: Final = 1000
-"""A policy with more retries than this counts as one without an end."""
+"""A retry policy with more retries than this counts as unlimited."""
 
 _sending: Final[ContextVar[float | None]] = ContextVar("sending", default=None)
-"""While Celery sends a task: the seconds that its sender asks to wait."""
+"""While Celery sends a task: the seconds that the sender's retry policy asks to wait. Otherwise None."""
 _is_unattended: Final = ContextVar("is_unattended", default=False)
+"""Whether this is the main thread of a worker or of beat, whose failed sends nobody would repeat."""
 _traced: Final = LocalStack()
-"""The task that a worker runs in this thread. Celery's own stack begins later and ends earlier."""
+"""The task that a worker runs in this thread. Celery's own stack has the task for a shorter time: it is
+pushed there later, and popped earlier.
+"""
 _running: Final[list[str]] = []
-"""The tasks that this process runs. The threads that they start inherit no context."""
+"""The ids of the tasks that this process runs. A global, since threads that a task starts inherit no context.
+"""
 
 
 class _Abandoned(BaseException):
-    """Ends a task that is to run again. Celery would take an `Exception` for a failure, and acknowledge."""
+    """Ends a task that is to run again. Celery would take an `Exception` for a failure of the task, and
+    acknowledge its message.
+    """
 
 
 class _SendError(Exception):
-    """Ends a send that may have been written. Celery repeats a callback after an `OperationalError`."""
+    """Ends a send that may have been written. It is no `OperationalError`, since Celery repeats a callback
+    after one of those.
+    """
 
 
 def is_in_task() -> bool:
@@ -57,7 +68,7 @@ def is_in_task() -> bool:
 
 
 def outage_seconds() -> float:
-    """Return how long this thread waits if it waits out an outage."""
+    """Return how long this thread waits for an unreachable cluster, if `waits_out_outages` is true."""
     return LAST_CHANCE_SECONDS if is_in_task() and not _traced.top.acks_late else OUTAGE_SECONDS
 
 
@@ -69,7 +80,8 @@ def waits_out_outages() -> bool:
 def for_caller(address: Address, *, is_backend: bool = False) -> Address:
     """Return the address with the timeout that suits this thread's caller.
 
-    A task's thread also waits for the backend, in which a chord begins before anything is sent.
+    A thread that a task has started also waits out outages of the backend, because a chord is stored there
+    before any of its tasks is sent.
     """
     seconds = outage_seconds() if waits_out_outages() or (is_backend and _running) else _sending.get() or 0
     return replace(address, timeout=seconds) if seconds > address.timeout else address
@@ -77,7 +89,11 @@ def for_caller(address: Address, *, is_backend: bool = False) -> Address:
 
 @contextmanager
 def waiting() -> Iterator[None]:
-    """Surround calls to the cluster. If they fail while Celery sends a task, nobody repeats them."""
+    """Wrap calls to the cluster: count their time as a stall, and convert the errors of an outage.
+
+    A task with `acks_late` is abandoned, to run again. During a send, the error becomes `_SendError`, so that
+    nobody repeats the send.
+    """
     try:
         with nullcontext() if (own := stalls.get()) is None else own.counting():
             yield
@@ -90,12 +106,16 @@ def waiting() -> Iterator[None]:
 
 
 def note_unattended(**_: Any) -> None:
-    """Let this thread's tasks wait out an outage. It is a worker's or beat's, so nobody sends them again."""
+    """Let the sends of this thread wait out an outage. It is a worker's or beat's thread, so nobody would
+    repeat a failed send.
+    """
     _is_unattended.set(True)
 
 
 def watch_sends() -> None:
-    """Note when Celery sends a task. Its signals leave out the queue for results, and sends that fail."""
+    """Wrap `Celery.send_task`, to know when a task is being sent. Celery's signals would not do: they cover
+    neither the declaration of the queue for results, nor sends that fail.
+    """
     send_task = Celery.send_task
 
     @wraps(send_task)
@@ -112,7 +132,9 @@ def watch_sends() -> None:
 
 
 def retry_seconds(conf: Any, options: Mapping[str, Any]) -> float:
-    """Add up the pauses of a send's `retry_policy`. It would last that long on a port that refuses."""
+    """Return the sum of the pauses in a send's `retry_policy`, up to `OUTAGE_SECONDS`. That is how long
+    Celery would try if the broker's port refused connections.
+    """
     if not (conf.task_publish_retry if options.get("retry") is None else options["retry"]):
         return 0
     policy = {**(conf.task_publish_retry_policy or {}), **(options.get("retry_policy") or {})}
@@ -145,11 +167,13 @@ def watch_tasks() -> None:
             _running.append(task_id)
             try:
                 outcome = run(task_id, args, kwargs, request)
-                is_skipped = outcome.info is None and outcome.runtime is None  # it had succeeded before
+                # Celery skips a task that has succeeded before.
+                is_skipped = outcome.info is None and outcome.runtime is None
                 if is_skipped and hasattr(task.backend, "count_succeeded"):
                     task.backend.count_succeeded(Context(request))
                 if outcome.info is not None and isinstance(outcome.info.retval, BaseException):
-                    free_variables(outcome.info.retval)  # Celery leaves those of its causes
+                    # Celery does not free the local variables in the tracebacks of the error's causes.
+                    free_variables(outcome.info.retval)
             except _Abandoned as error:
                 log.error("task %s[%s] will run again, since the cluster is away: %s", name, task_id, error)
                 outcome = requeued(str(error))

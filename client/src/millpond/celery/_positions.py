@@ -1,6 +1,8 @@
-"""Positions in the topic of an exchange, which outlast the consumers that read it.
+"""Finds positions in the topic of an exchange, so that a new consumer can continue where an old one was.
 
-Each has a leader epoch, because a log that loses records gives their offsets to new ones (rule 3).
+A position has a leader epoch, because a log that loses records gives their offsets to new ones (rule 3).
+
+Called by `exchanges`, `feeds` and `_replies`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ def at_end(session: CelerySession, topic: str) -> Position:
 
 
 def resumed(session: CelerySession, topic: str, position: Position) -> Position:
-    """Return where a reader goes on: at `position`, or earlier if the log has lost records before it."""
+    """Return where a reader continues: at `position`, or earlier if the log has lost records before it."""
     if position.leader_epoch is None:
         return position
     answer = _ask(session, topic, position)
@@ -35,7 +37,7 @@ def resumed(session: CelerySession, topic: str, position: Position) -> Position:
 
 
 def reached(consumer: Consumer[Any, Any], topic: str, before: Position) -> Position:
-    """Return the position of a consumer that was at `before`."""
+    """Return a consumer's current position. If it knows no leader epoch, that of `before` is kept."""
     epoch = consumer._inner._position_epoch(TopicPartition(topic, 0))  # noqa: SLF001 - applications need none
     return Position(consumer.position(topic, 0), before.leader_epoch if epoch is None else epoch)
 

@@ -1,8 +1,13 @@
-"""The queues of the backend `rpc://`, of which Celery declares one for each thread and never closes any.
+"""Implements the reply queues of the result backend `rpc://`.
 
-So such a queue has neither a topic nor a thread. Workers send results to the topic of the default exchange.
-One thread of the caller's process reads that, and keeps what is meant for the process's queues. A result
-leaves its queue only when a caller waits for it, since a new thread may get the queue of a dead one.
+Celery declares one such queue for each thread, and never closes any. So a reply queue has neither a topic nor
+a thread of its own. Workers send results to the topic of the default exchange. One thread of the caller's
+process reads that topic, and keeps the results that are meant for the process's queues.
+
+A result leaves its queue only when a caller waits for it, since a new thread may get the queue of a dead
+thread.
+
+Called by `transport`. `session` closes the queues.
 """
 
 from __future__ import annotations
@@ -30,15 +35,19 @@ if TYPE_CHECKING:
     from millpond import Record
 
 QUEUES_MAX: Final = 20_000
-"""Beyond this, a process forgets the queue that it has not used for the longest time."""
+"""With more reply queues than this, a process forgets the least recently used one."""
 RESULTS_MAX: Final = 100_000
-"""Beyond this, a process drops the oldest result that nobody has asked for."""
+"""With this many unclaimed results, a process drops the oldest for each new one."""
 BYTES_MAX: Final = 16 * 2**20
-"""Beyond this, a process keeps only the offset of a result, and reads it again when it is asked for."""
+"""The most bytes of results in memory. Of a further result only the offset is kept, and the result is read
+again when it is asked for.
+"""
 
 
 class _Place(NamedTuple):
-    """Identifies a result. After a loss, or in a topic that was made again, another may have its offset."""
+    """Identifies a result. The offset alone would not: after a loss of records, or in a topic that was
+    created again, another result may have the same offset.
+    """
 
     offset: int
     checksum: int
@@ -57,19 +66,19 @@ class _Queue:
 
 
 class Replies:
-    """The queues of one process. It is thread-safe."""
+    """The reply queues of one process. It is thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._queues: OrderedDict[str, _Queue] = OrderedDict()
-        """The one that was declared last is the last."""
+        """By name, in the order of their latest declarations."""
         self._results: OrderedDict[_Place, tuple[_Queue, bytes]] = OrderedDict()
-        """Exactly those in the queues. The value is empty if there was no room for it."""
+        """Exactly the results that are in the queues, oldest first. The value is empty beyond `BYTES_MAX`."""
         self._bytes = 0
         self._has_warned = False
         self._reader: _Reader | None = None
         self._next: Position | None = None
-        """Where a reader goes on after one has failed."""
+        """Where a new reader continues after the previous one has failed."""
 
     def __contains__(self, name: str) -> bool:
         return name in self._queues
@@ -104,7 +113,7 @@ class Replies:
             try:
                 if value := value or _read_again(session, place):
                     return Arrival(name, value, False, settle)
-            except BaseException:  # the next call is to find it, whatever has ended this one
+            except BaseException:  # whatever has ended this call, the next one must find the result
                 settle("release", "")
                 raise
         if self._reader is None:
@@ -119,7 +128,7 @@ class Replies:
             reader.close()
 
     def _start(self, session: CelerySession) -> None:
-        # Without the lock, behind which each thread would wait out an outage in turn.
+        # Ask without the lock. With it, the threads would wait out an outage one after another.
         start = exchanges.end_of(session, exchanges.DEFAULT)
         with self._lock:
             if self._reader is None:
@@ -127,7 +136,7 @@ class Replies:
                 self._reader = _Reader(self, session, self._next)
 
     def sort(self, records: Iterable[Record[Any, Any]], position: Position) -> None:
-        """Keep the records that are results for these queues. `position` is the one behind them."""
+        """Add the results among the records to their queues. `position` is just after the records."""
         with self._lock:
             for record in records:
                 self._add((record.key or b"").decode(errors="replace"), _Place.of(record), record.value)
@@ -135,17 +144,19 @@ class Replies:
             self._forget_unused()
 
     def fail(self, error: Exception) -> None:
-        """Tell those who wait that the reader has ended."""
+        """Tell the waiting connections that the reader has ended with an error."""
         log.error("cannot receive results until a caller asks again: %s", error)
         with self._lock:
             self._reader = None
             if isinstance(error, UnknownTopic | OffsetOutOfRange):
-                self._next = Position(0)  # a worker may make the topic again, and write to it, before we look
+                # Read from the start: a worker may create the topic again, and write to it, before our next
+                # read.
+                self._next = Position(0)
             for feed in [feed for queue in self._queues.values() for feed in queue.feeds]:
                 feed.fail(error)
 
     def _settle(self, name: str, place: _Place, value: bytes, verdict: Verdict, reason: str) -> None:
-        if verdict in ("nack", "release"):  # Celery puts back a state that it has only looked at
+        if verdict in ("nack", "release"):  # Celery puts back a task's state that it has only inspected
             with self._lock:
                 self._add(name, place, value, is_first=True)
 
@@ -193,7 +204,7 @@ class Replies:
 
 
 class _Reader(Feed):
-    """The thread that reads results. It gives them to the queues, and none to kombu."""
+    """The thread that reads results. It passes them to `Replies`, and delivers nothing to kombu itself."""
 
     def __init__(self, replies: Replies, session: CelerySession, start: Position) -> None:
         self._replies = replies
@@ -221,7 +232,7 @@ class _Reader(Feed):
 
 
 def _read_again(session: CelerySession, place: _Place) -> bytes:
-    """Return a result, or nothing if its topic no longer has it."""
+    """Read a result that was not kept in memory. Return empty bytes if the topic no longer has it."""
     topic = session.address.exchange_topic(exchanges.DEFAULT)
     with (
         suppress(OffsetOutOfRange),
@@ -236,7 +247,7 @@ def _read_again(session: CelerySession, place: _Place) -> bytes:
 
 
 class ReplyFeed:
-    """Hands the results of a queue to one connection, while that waits for messages."""
+    """Hands the results of a reply queue to one kombu connection, while the connection waits for messages."""
 
     def __init__(
         self, queue: str, session: CelerySession, inbox: Inbox, deliver: Callable[[Arrival], bool]
@@ -251,7 +262,8 @@ class ReplyFeed:
         self._replies.subscribe(self)
 
     def wake(self) -> None:
-        if not self._is_awake:  # so steps do not pile up in an inbox that nobody looks at
+        # At most one step is queued, so that steps do not pile up in an inbox that nobody reads.
+        if not self._is_awake:
             self._is_awake = True
             self.inbox.put([self._deliver_next])
 
@@ -273,7 +285,7 @@ class ReplyFeed:
             if error is not None and not self._replies.is_reading:
                 fail(error)
             arrival = self._replies.receive(self._session, self.queue)
-        except BaseException:  # the next wait is to try again, whatever has ended this one
+        except BaseException:  # whatever has ended this wait, the next one must try again
             self.wake()
             raise
         if arrival is None:

@@ -1,7 +1,10 @@
-"""Stops the clock of a task's time limits while the task waits for a cluster that is away.
+"""Stops the clock of a task's time limits while the task waits for an unreachable cluster.
 
 Celery sends a task's successors and its retry within the time limit, and acknowledges a task that exceeds
 it. So an outage would end a chain whose steps have all succeeded.
+
+Such a wait is called a stall. `_outages` counts the stalls. The package's `__init__` installs the hooks for
+the prefork pool, and `_green_limits` has those for gevent.
 """
 
 from __future__ import annotations
@@ -17,15 +20,19 @@ from billiard import RawArray, current_process
 from kombu.asynchronous import get_event_loop
 
 STALL_SECONDS: Final = 0.5
-"""A shorter call is part of the task's work, so a task that sends in an endless loop meets its limit."""
+"""The shortest call that counts as a stall. A shorter call is part of the task's work, so that a task that
+sends in an endless loop still reaches its limit.
+"""
 CHECK_SECONDS: Final = 0.1
-"""The least time between two readings of a clock."""
+"""The least time between two checks of a postponed limit."""
 
 
 class Stalls:
-    """The time for which a task has waited. It is one number, so another process reads it without a lock.
+    """The seconds for which a task has waited for the cluster.
 
-    During a call, the time of the call's start is subtracted, which makes the number negative.
+    This is stored as one number, so that another process can read it without a lock. During a call, the
+    call's monotonic start time is subtracted, which makes the number negative. Adding the current time then
+    gives the total so far.
     """
 
     def __init__(self, cell: MutableSequence[float]) -> None:
@@ -48,7 +55,9 @@ class Stalls:
             self._cell[0] = before + (seconds if seconds >= STALL_SECONDS else 0)
 
     def postponement(self, due: float) -> float:
-        """Return the seconds after which to look again at a limit, or 0 if the task has exceeded it."""
+        """Return the seconds after which to check again a limit that was due at `due`, or 0 if the task has
+        exceeded the limit.
+        """
         number = self._cell[0]
         now = time.monotonic()
         left = due + (number + now if number < 0 else number) - now
@@ -56,7 +65,7 @@ class Stalls:
 
 
 stalls: Final[ContextVar[Stalls | None]] = ContextVar("stalls", default=None)
-"""Those of this thread's task, if its pool has time limits."""
+"""The stalls of this thread's task, or None if its pool has no time limits."""
 
 
 def begin_child(**_: Any) -> None:
@@ -66,7 +75,7 @@ def begin_child(**_: Any) -> None:
 
 @cache
 def extend_prefork() -> None:
-    """Let the timers of the prefork pool look at their child's stalls. Celery has no hook here."""
+    """Make the timers of the prefork pool allow for their child's stalls. Celery has no hook here."""
     from celery.concurrency.asynpool import AsynPool  # noqa: PLC0415 - much to load, and only workers need it
 
     def make_watched(pool: Any, worker: Any) -> Any:
@@ -81,6 +90,10 @@ def extend_prefork() -> None:
 
 
 def _postponing(expire: Callable[..., None], limit: str) -> Callable[..., None]:
+    """Wrap a pool's timer callback so that it is postponed by the child's stalls. `limit` names the attribute
+    of the job that has the time limit.
+    """
+
     def check(pool: Any, job_id: int, *rest: Any) -> None:
         job = pool._cache.get(job_id)  # noqa: SLF001 - this is a method of the pool
         child = job and pool._process_by_pid(job._worker_pid)[0]  # noqa: SLF001 - as above

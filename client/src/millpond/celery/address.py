@@ -1,4 +1,7 @@
-"""What a `millpond://` URL says, and the names of the topics that follow from it."""
+"""Parses a `millpond://` URL, and derives the names of topics from it.
+
+Used by `transport`, `backend` and `session`.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,15 @@ from millpond.errors import InvalidConfig
 SCHEME: Final = "millpond"
 FORM: Final = "millpond://[user:password@ or :token@]host:port[,host:port][/namespace][?option=value]"
 TIMEOUT_SECONDS: Final = 4.0
-"""As for `millpond.tasks`: a request that sends a task fails well before its web server kills it."""
+"""The default timeout, as in `millpond.tasks`. A web request that sends a task then fails well before its web
+server kills it.
+"""
 
 _URL: Final = re.compile(rf"(?:{SCHEME}://)?(?:([^:/?]*):([^/?]*)@)?([^@/?]*)(?:/([^@?]*))?(?:\?(.*))?")
 _NAMESPACE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,49}")
 _PLAIN: Final = re.compile(r"[A-Za-z0-9._-]{0,150}")
 _COMPANIONS: Final = (".critical", ".high", ".low", ".background", ".dlq")
-"""A topic with such a suffix belongs to the topic without it."""
+"""The suffixes of priority and dead-letter topics. Such a topic belongs to the topic without the suffix."""
 
 
 def _seconds(text: str) -> float:
@@ -71,13 +76,14 @@ class Address:
     most_urgent: int = 9
     """Which end of the priorities goes first: 9 as on RabbitMQ, or 0 as on Redis."""
     fair: str | None = None
-    """The header of tasks by whose values they take turns."""
+    """The name of a header. Tasks take turns by its values."""
 
     @classmethod
     def parse(cls, url: str, connect_timeout: float | None = None) -> Address:
         """Read a URL. Raises InvalidConfig, which never repeats the credentials.
 
-        A project that has given connections more time gives it to calls too, unless the URL has a `timeout`.
+        `connect_timeout` is the project's timeout for connections. If it is longer than the default timeout
+        of calls, it applies to calls too, unless the URL has a `timeout`.
         """
         if (found := _URL.fullmatch(url)) is None:
             raise InvalidConfig(key="url", reason=f"must have the form {FORM}")
@@ -122,7 +128,7 @@ def _option(name: str, text: str) -> Any:
 
 
 def _escaped(name: str) -> str:
-    """Return a name as it is if a topic can end in it, and otherwise its plain characters and a digest."""
+    """Return `name` if it can be the end of a topic's name, and otherwise a cleaned form with a digest."""
     if _PLAIN.fullmatch(name) and not name.endswith(_COMPANIONS):
         return name
     digest = hashlib.blake2b(name.encode(errors="surrogatepass"), digest_size=8).hexdigest()

@@ -1,4 +1,8 @@
-"""The result backend: each result is a key of a lazy table, which expires by itself and can be waited for."""
+"""Implements Celery's result backend. Each result is a key of a lazy table, so it expires by itself and can
+be waited for.
+
+Celery loads this module for a `result_backend` of `millpond://`. `chords` counts the members of chords.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ Meta = dict[str, Any]
 
 RETRY_SECONDS: Final = 0.5
 CHECK_SECONDS: Final = 0.5
-"""How often a caller that waits for one result looks at the others: its parents, or the rest of its group."""
+"""How often a caller that waits for one result also checks others: its parents, or the rest of its group."""
 LAST_READ_SECONDS: Final = 5.0
 """The time for a read at the end of a wait, so that even `timeout=0` finds a result that is there."""
 CHORD_SECONDS_MIN: Final = 7 * 86_400
@@ -36,7 +40,7 @@ CHORD_SECONDS_MIN: Final = 7 * 86_400
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no types
-    """Celery makes one for each thread. They share the client of their process."""
+    """The result backend. Celery makes one for each thread, and they share the client of their process."""
 
     supports_autoexpire = supports_native_join = supports_result_compression = True
 
@@ -55,7 +59,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         return isinstance(exc, TEMPORARY_ERRORS)
 
     def prepare_exception(self, exc: BaseException, serializer: str | None = None) -> Any:
-        """Keep the text of our own errors. In JSON, Celery keeps only `args`, and they have none."""
+        """Keep the text of millpond's errors. In JSON, Celery keeps only `args`, which these errors do not
+        have.
+        """
         prepared = super().prepare_exception(exc, serializer)
         if isinstance(exc, MillpondError) and isinstance(prepared, dict):
             prepared["exc_message"] = [str(exc)]
@@ -65,12 +71,15 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
 
     @waiting()
     def _with_table(self, call: Callable[[Table], T]) -> T:
-        """Call once. In a task, this waits out an outage: a chord's members are sent only after it."""
+        """Make a call to the table of results, without repeating it.
+
+        In a task, the call waits out an outage, since a chord's members are sent only after it has returned.
+        """
         return session_of(for_caller(self._address, is_backend=True)).with_table("results", call)
 
     @waiting()
     def _call_through_outages(self, call: Callable[[Table], T]) -> T:
-        """Repeat a call through an outage. It has to bear being repeated after it has taken effect."""
+        """Repeat a call until an outage ends. The call must be safe to repeat after it has taken effect."""
         until = time.monotonic() + outage_seconds()
         while True:
             try:
@@ -161,7 +170,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         READY_STATES: Collection[str] = states.READY_STATES,  # noqa: N803 - Celery's name
         **_: Any,
     ) -> Iterator[tuple[str, Meta]]:
-        """Yield the tasks as they end. `on_message` also gets the states before that."""
+        """Yield the id and result of each task as it ends. `on_message` also gets the earlier states."""
         until = math.inf if timeout is None else time.monotonic() + timeout
         versions = dict.fromkeys(task_ids, ABSENT)
         rounds = 0
@@ -187,7 +196,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
     def _changes(
         self, versions: dict[str, int], until: float, *, is_last: bool
     ) -> list[tuple[str, Entry[bytes] | None]]:
-        """Wait for the last task, which usually ends last, and return all whose version has changed."""
+        """Wait briefly for the last task, which usually ends last, and return all tasks whose version has
+        changed. With `is_last`, read without waiting.
+        """
         task_ids = list(versions)
         keys = [self.get_key_for_task(task_id) for task_id in task_ids]
 
@@ -223,10 +234,12 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         group_id, results = header_result_args
         self._with_table(lambda table: self._chord(table, group_id).begin())
-        # Members report one by one, so the shape of nested groups has to be kept. A generator has none yet.
+        # Members report one by one, so the shape of nested groups has to be stored. If `results` is a
+        # generator, its shape is not known yet.
         if type(results) in (list, tuple) and any(isinstance(each, GroupResult) for each in results):
             header = self.app.GroupResult(group_id, results)
-            header.save(backend=self)  # where earlier releases keep it, for only as long as a result
+            # Earlier releases read the shape from the saved group, which lasts only as long as a result.
+            header.save(backend=self)
             shape = ensure_bytes(self.encode({"result": header.as_tuple()}))
             self._with_table(lambda table: self._chord(table, group_id).set_shape(shape))
 
@@ -259,7 +272,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]  # its base has no ty
         self._call_through_outages(lambda table: self._chord(table, group_id).finish())
 
     def count_succeeded(self, request: Any) -> None:
-        """Count a member that Celery skips. It may have ended between its result and its count."""
+        """Count a chord's member that Celery skips because it has succeeded before. Its earlier run may have
+        died after storing the result and before being counted.
+        """
         if request.chord and (meta := self.get_task_meta(request.id))["status"] == states.SUCCESS:
             self.on_chord_part_return(request, states.SUCCESS, meta["result"])
 

@@ -1,8 +1,11 @@
-"""Counts the members of a chord as a set, so that one that runs twice cannot start the body early.
+"""Counts the members of a chord as a set, so that a member that runs twice cannot start the body early.
 
-A member takes a number from the chord's counter, and stores its result under that number. So its cost does
-not grow with the chord. The counter only says when to look: the chord is complete once the results have as
-many different task ids as it has members. A number whose member died before storing its result stays empty.
+A member takes a number from the chord's counter, and stores its result under that number. So the cost for a
+member does not grow with the chord. The counter only says when it is worth reading the results: the chord is
+complete once they have as many different task ids as the chord has members. A number stays empty if its
+member died before storing its result.
+
+Called by `backend`.
 """
 
 from __future__ import annotations
@@ -20,14 +23,16 @@ PAGE_KEYS = 1000
 
 class _Counter(NamedTuple):
     size: int | None = None
-    """The number of members. Celery says it before it sends the last one."""
+    """The number of members, or None until Celery gives it, which is before it sends the last member."""
     added: int = 0
-    """How many members tasks have added since."""
+    """How many further members were added by running tasks (`add_to_chord`)."""
     first: int = 0
     end: int = 0
     """The numbers from `first` up to `end` have been taken."""
     finisher: str | None = None
-    """The id of the member that starts the body. If it dies meanwhile, it does so when it comes again."""
+    """The id of the member that starts the body. If that member dies meanwhile, it starts the body when it is
+    delivered again.
+    """
     is_done: bool = False
 
 
@@ -45,16 +50,20 @@ class Chord:
         self._ttl = ttl
 
     def begin(self) -> None:
-        """Begin anew if the chord has run before, since a frozen signature keeps its id."""
+        """Reset the counter if the chord has run before: a frozen signature keeps its id between runs."""
         if self._read().is_done:
             self._change(lambda old: _Counter(first=old.end, end=old.end) if old.is_done else old)
 
     def set_shape(self, shape: bytes) -> None:
-        """Keep how the members are nested. The first may join after `ttl`, and its result lasts as long."""
+        """Store how the members are nested.
+
+        The shape is kept for twice `ttl`: the first member may join up to `ttl` later, and its result then
+        lasts for another `ttl`.
+        """
         self._table.set(self._shape_key, shape, ttl=self._ttl and 2 * self._ttl)
 
     def shape(self, other_key: bytes) -> bytes | None:
-        """Return how the members are nested, or else the value of another key."""
+        """Return how the members are nested. If that is not stored, fall back to the value of `other_key`."""
         return next((each.value for each in self._table.get_many([self._shape_key, other_key]) if each), None)
 
     def set_size(self, size: int) -> None:
@@ -64,13 +73,16 @@ class Chord:
         self._change(lambda old: old._replace(added=old.added + 1))
 
     def join(self, task_id: str, index: int | None, result: bytes) -> list[bytes] | None:
-        """Note a member's result. Returns all results in order if this member is to start the body."""
+        """Store a member's result. Returns all results in order if this member is to start the body, else
+        None.
+        """
         counter = self._change(lambda old: old if old.is_done else old._replace(end=old.end + 1))
         if counter.is_done:
             return None
         value = json.dumps([task_id, index]).encode() + b"\n" + result
         self._table.set(self._key_of(counter.end - 1), value, ttl=self._ttl)
-        counter = self._read()  # again: a member with a later number may have looked before this write
+        # Read the counter again: a member with a later number may have read the results before this write.
+        counter = self._read()
         if counter.size is None or counter.end - counter.first < (size := counter.size + counter.added):
             return None
         if len(results := self._results(counter)) < size:

@@ -1,8 +1,11 @@
-"""Exchanges: which queues get a message. Senders decide that from a table that all processes share.
+"""Implements exchanges, which decide which queues get a message. The sender of a message decides that, from a
+table of bindings that all processes share.
 
-Commands, their replies and events go to temporary queues, which come and go too often to be topics. Such a
-queue is only a position in a topic of its exchange, and a filter, in the process that declared it. So the
-table need not name it, and a process that dies leaves nothing behind.
+Celery's commands, their replies and events go to temporary queues, which come and go too often to be topics.
+A temporary queue is only a position in its exchange's topic, and a filter, in the process that declared the
+queue. So the table need not list temporary queues, and a process that dies leaves nothing behind.
+
+Called by `transport`, and by `_replies` for the default exchange.
 """
 
 from __future__ import annotations
@@ -29,9 +32,11 @@ KINDS: Final = frozenset({"direct", "topic", "fanout"})
 DEFAULT: Final = ""
 """The exchange to which every queue is bound by its name."""
 TOPIC_CONFIG: Final = {"retention_ms": 3_600_000, "segment_ms": 600_000}
-"""The messages of temporary queues are of use only to those who are listening."""
+"""A short retention, since messages for temporary queues are of use only to those who are listening."""
 REPLY_BYTES_MAX: Final = 4_000_000
-"""One reply has all tasks of a worker, or all that were revoked. This fits the brokers' default batch."""
+"""The largest record of an exchange's topic. One reply can list all tasks of a worker, or all revoked tasks.
+This size fits into a batch with the brokers' default limit.
+"""
 EVENT_SECONDS: Final = 5.0
 """How long a message that is not persistent, such as a heartbeat, may hold up its sender."""
 NOT_PERSISTENT: Final = 1
@@ -60,7 +65,7 @@ def _key_of(session: CelerySession, exchange: str) -> bytes:
 
 
 def routes_of(session: CelerySession, exchange: str, timeout: float | None = None) -> Routes:
-    """Read the routes of an exchange. They have every binding that anybody has made before."""
+    """Read the routes of an exchange. They include every binding that any process has made so far."""
     key = _key_of(session, exchange)
     entry = session.with_table("bindings", lambda table: table.get(key, timeout=timeout))
     return _decode(None if entry is None else entry.value)
@@ -88,7 +93,10 @@ def matches(kind: str, binding_key: str, routing_key: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def _pattern_of(binding_key: str) -> re.Pattern[str]:
-    """`*` stands for one word, and `#` for any number of them. Each word comes with the dot before it."""
+    """Compile a topic binding, in which `*` stands for one word and `#` for any number of words.
+
+    The pattern matches each word with a dot before it, so a routing key needs a dot in front.
+    """
     wildcards = {"*": r"\.[^.]*", "#": r"(?:\..*)?"}
     return re.compile("".join(wildcards.get(word, re.escape(f".{word}")) for word in binding_key.split(".")))
 
@@ -100,7 +108,8 @@ def publish(session: CelerySession, exchange: str, routing_key: str, message: di
     """Send a message to each queue that it is meant for."""
     if exchange == DEFAULT:
         if queues.is_task(message) or routing_key not in session.temporary_queues:
-            with suppress(UnknownTopic):  # then it is a reply to a temporary queue of another process
+            # Without a topic of that name, the message is a reply to a temporary queue of another process.
+            with suppress(UnknownTopic):
                 return queues.send(session, routing_key, message, creates=queues.is_task(message))
         return _broadcast(session, exchange, routing_key, message)
     routes = routes_of(session, exchange, _event_seconds() if _is_event(message) else None)
@@ -119,7 +128,9 @@ def _is_event(message: dict[str, Any]) -> bool:
 
 
 def _event_seconds() -> float | None:
-    """A task's events wait like all that it sends, since their failure would be the task's."""
+    """Return the timeout for sending an event. Inside a task there is no special one: the event waits like
+    all that the task sends, since its failure would fail the task.
+    """
     return None if is_in_task() else EVENT_SECONDS
 
 
@@ -156,7 +167,7 @@ def end_of(session: CelerySession, exchange: str) -> Position:
 
 @dataclass
 class Tap:
-    """What a temporary queue takes from the topic of one exchange."""
+    """The part of a temporary queue that reads one exchange: a position in its topic, and binding keys."""
 
     queue: str
     topic: str

@@ -1,7 +1,9 @@
-"""Threads that wait for messages, and hand them to the thread that runs kombu's callbacks.
+"""Runs feeds: threads that wait for messages, and hand them to the thread that runs kombu's callbacks.
 
-Brokers push messages, so nothing polls: a feed blocks in the SDK, and wakes Celery's event loop through the
-socket of an `Inbox`. A `Window` keeps it within the prefetch count.
+Brokers push messages, so nothing polls. A feed blocks in the SDK, and wakes Celery's event loop through the
+socket of an `Inbox`. A `Window` keeps the feed within the prefetch count.
+
+Used by `transport` and `_replies`.
 """
 
 from __future__ import annotations
@@ -29,9 +31,13 @@ Step: TypeAlias = Callable[[], bool]
 """Work for kombu's thread. Returns whether it has delivered a message."""
 
 PREFETCH_MAX: Final = 10_000
-"""The limit of a channel without a prefetch count. It is also the most that a partition has in work."""
+"""The most unsettled messages of a channel, also if it has no prefetch count. It is also the most messages
+that a partition has in work.
+"""
 GATHER_SECONDS: Final = 0.005
-"""How long a feed with little room waits for more, since one call for many messages costs less."""
+"""How long a feed with little room in its window waits for more room. One call for many messages costs less
+than several calls.
+"""
 FIRST_SECONDS: Final = 0.05
 """How long a new feed lets messages of all priorities arrive, so that it begins with the most urgent."""
 POLL_SECONDS: Final = 1.0
@@ -39,11 +45,13 @@ POLL_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 1.0
 CLOSE_SECONDS: Final = 10.0
 WEIGHTS: Final = {"critical": 10_000, "high": 1000, "normal": 100, "low": 10, "background": 1}
-"""Steeper than the SDK's, since Celery's users expect an urgent task to go first."""
+"""The weights of the priorities. They are steeper than the SDK's, since Celery's users expect an urgent task
+to go first.
+"""
 
 
 class Inbox:
-    """The steps that wait for the thread of one connection. The windows of its feeds bound their number."""
+    """The steps that wait for the thread of one kombu connection. The feeds' windows bound their number."""
 
     def __init__(self) -> None:
         self._steps: tuple[deque[Step], deque[Step]] = deque(), deque()
@@ -92,7 +100,10 @@ class Inbox:
 
 
 class Window:
-    """Counts the messages that were taken and are not settled. `changed` guards it and its feeds."""
+    """Counts the messages that were taken and are not settled yet, against the prefetch count.
+
+    The condition `changed` guards the window and the state of its feeds.
+    """
 
     def __init__(self) -> None:
         self.changed: Final = threading.Condition()
@@ -138,7 +149,7 @@ class Feed:
         return not self._thread.is_alive()
 
     def stop(self) -> None:
-        """Take no more messages, and give back those that wait. Those that kombu has can still be settled."""
+        """Take no more messages, and release those that kombu has not seen. The rest can still be settled."""
         with self._window.changed:
             self._is_stopped = True
             while self._waiting:
@@ -168,7 +179,8 @@ class Feed:
         except Exception as error:  # kombu's thread raises it, unless closing the source has caused it
             if not self._is_stopped:
                 self._report(error)
-        with self._window.changed:  # closing the source would give running tasks to other workers
+        # Wait until all messages are settled: closing the source would give running tasks to other workers.
+        with self._window.changed:
             self._window.changed.wait_for(lambda: self._is_closed or not self._held)
         self._close_source()
 
@@ -219,12 +231,14 @@ class Feed:
         return self._deliver(arrival._replace(settle=partial(self._counted, arrival.settle)))
 
     def _counted(self, settle: Settle, verdict: Verdict, reason: str) -> None:
+        """Settle a message, and free its place in the window."""
         settle(verdict, reason)
         window = self._window
         with window.changed:
             self._held -= 1
             window.held -= 1
-            if not self._held or window.room in (1, window.limit // 4):  # what the threads wait for
+            # Wake the feeds only at the values for which `_main` and `_wait_for_room` wait.
+            if not self._held or window.room in (1, window.limit // 4):
                 window.changed.notify_all()
 
 
@@ -278,7 +292,9 @@ def _settle(message: Message[Any, Any], verdict: Verdict, reason: str) -> None:
 
 
 class TapFeed(Feed):
-    """Takes what one exchange has for a temporary queue. A command overtakes the tasks that wait."""
+    """Takes the messages of one exchange for a temporary queue. They are urgent, so that a command overtakes
+    the tasks that wait in the inbox.
+    """
 
     is_urgent = True
 

@@ -1,4 +1,7 @@
-"""Celery's queues as work queues: a topic for each, and one group for all workers of a namespace."""
+"""Maps Celery's queues to work queues: each has a topic, and all workers of a namespace are one group.
+
+Called by `transport` and `exchanges`.
+"""
 
 from __future__ import annotations
 
@@ -25,15 +28,21 @@ Settle: TypeAlias = Callable[[Verdict, str], None]
 """Ends a delivery with a verdict and its reason. May be called in any thread."""
 
 RETRIES: Final = (0, 0, 1, 1, 1, 1, 1, 1, 1)
-"""The waits of a new queue. Only lost workers and requeued messages use them: a retry is a new message."""
+"""The seconds before each redelivery in a new queue. They apply only after a lost worker or a requeue, since
+Celery's own retry is a new message.
+"""
 RECEIVE_SECONDS: Final = 2.0
-"""How long `receive` waits for a message that is there. A new queue needs a moment to hand out its first."""
+"""How long `receive` waits for a message that is known to exist. A new queue needs a moment to deliver its
+first message.
+"""
 PAGE_MESSAGES: Final = 1000
 """How many scheduled messages `purge` lists at once."""
 
 
 class Arrival(NamedTuple):
-    """A message on its way to kombu. `value` is the JSON of kombu's dictionary, unless somebody erred."""
+    """A message on its way to kombu. `value` should be the JSON of kombu's dictionary, but is not checked
+    yet.
+    """
 
     queue: str
     value: bytes
@@ -50,8 +59,8 @@ def describe(session: CelerySession, queue: str) -> QueueDescription | None:
 
 
 def declare(session: CelerySession, queue: str) -> int:
-    """Create a queue unless it exists, and return how many messages are ready, as far as we may know."""
-    with suppress(Forbidden):  # a client that only sends need not have the right to look
+    """Create a queue unless it exists, and return how many messages are ready: 0 if we may not ask."""
+    with suppress(Forbidden):  # a client that only sends need not have the right to describe the queue
         if (found := describe(session, queue)) is not None:
             return found.ready
         _create(session, queue)
@@ -59,7 +68,7 @@ def declare(session: CelerySession, queue: str) -> int:
 
 
 def warn_of_stranded(session: CelerySession, queue: str) -> None:
-    """Say if tasks wait in the queue without the prefix, to which earlier releases send them."""
+    """Warn if tasks wait in the queue's topic without `global_keyprefix`. Older releases send them there."""
     if not session.address.prefix:
         return
     admin = session.client.admin
@@ -100,9 +109,9 @@ def _send(session: CelerySession, queue: str, message: dict[str, Any]) -> None:
     if not is_task(message):
         session.producer.send(topic, value, ttl=ttl_of(message), **options)
         return
-    if _is_in_task():  # it may use the reserve of a disk
+    if _is_in_task():  # a follow-up may use the reserve of a full disk
         value = as_follow_up(value)
-    # A task that has expired has to reach a worker, which stores that it was revoked. So it gets no ttl.
+    # An expired task must still reach a worker, which stores that it was revoked. So a task gets no ttl.
     options["key"] = str(headers.get("id")).encode(errors="replace")
     if (due := _due_time(headers.get("eta"))) is None:
         session.producer.send(topic, value, **options)
@@ -134,7 +143,11 @@ def ttl_of(message: dict[str, Any]) -> float | None:
 
 
 def _priority_of(message: dict[str, Any], most_urgent: int) -> str | None:
-    """Celery gives 0 to a task without a priority, so 0 is normal, and the others lie to one side of it."""
+    """Map Celery's priority to ours, or to None for normal.
+
+    Celery gives 0 to a task without a priority, so 0 is normal. Higher numbers are more urgent than that, or,
+    with `most_urgent=0`, less urgent.
+    """
     number = int(message["properties"].get("priority") or 0)
     if number <= 0:
         return None
@@ -151,7 +164,7 @@ def _due_time(eta: object) -> datetime | None:
 
 
 def receive(session: CelerySession, queue: str) -> Arrival | None:
-    """Take one message if there is one, for as long as the queue's `lease`."""
+    """Take one message if there is one. It is leased for the queue's `lease`."""
     counts = describe(session, queue)
     if counts is None or not counts.ready + counts.waiting:
         return None

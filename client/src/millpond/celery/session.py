@@ -1,4 +1,7 @@
-"""The client that all connections and backends of one process share. It is opened at its first use."""
+"""Opens the client that all kombu connections and result backends of one process share, at its first use.
+
+There is one session for each process and `Address`. `transport` and `backend` get theirs from `session_of`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ TEMPORARY_ERRORS: Final[tuple[type[errors.MillpondError], ...]] = (
     errors.DeliveryTimeout,
     *(error for error in errors.ERRORS.values() if error.retriable),
 )
-"""The errors of a cluster that is away, or cannot take a call now."""
+"""The errors of a cluster that is unreachable, or cannot take a call at the moment."""
 TABLE_PARTITIONS: Final = {"bindings": 1, "results": 3}
 CLOSE_SECONDS: Final = 3.0
 """How long a process that ends waits for its last events. Everything else is durable when it is sent."""
@@ -34,7 +37,7 @@ CLOSE_SECONDS: Final = 3.0
 log: Final = logging.getLogger("millpond.celery")
 
 _sessions: dict[tuple[int, Address], CelerySession] = {}
-"""By process id, so that a forked child neither uses nor closes those of its parent."""
+"""By process id and address, so that a forked child neither uses nor closes its parent's sessions."""
 _locals: dict[tuple[int, Address], LocalQueues] = {}
 
 
@@ -94,16 +97,17 @@ def session_of(address: Address) -> CelerySession:
     """Return this process's session for an address. Raises what `millpond.connect` raises."""
     key = os.getpid(), address
     if (session := _sessions.get(key)) is None:
-        opened = CelerySession(
-            address
-        )  # without a lock, behind which each thread would wait out an outage in turn
+        # Connect without a lock. With one, the threads would wait out an outage one after another.
+        opened = CelerySession(address)
         if (session := _sessions.setdefault(key, opened)) is not opened:
             opened.client.close()
     return session
 
 
 def reach(address: Address, timeout: float | None) -> None:
-    """Raise the reason unless the cluster answers within `timeout` seconds, which calls may exceed."""
+    """Check that the cluster answers within `timeout` seconds, and raise the error if it does not. The
+    timeout of ordinary calls may be longer.
+    """
     if (session := _sessions.get((os.getpid(), address))) is not None:
         session.client.admin.identify(timeout=timeout)
     else:
@@ -123,4 +127,5 @@ def disconnect() -> None:
             log.warning("some events were not delivered: %s", error)
 
 
-atexit.register(disconnect)  # after the SDK's own handler, so it runs before that
+# Registered after the SDK's own exit handler, so that it runs before that handler.
+atexit.register(disconnect)

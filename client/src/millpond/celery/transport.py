@@ -1,4 +1,8 @@
-"""The kombu transport: the calls of AMQP that Celery makes, on `queues`, `exchanges` and `feeds`."""
+"""Implements the kombu transport: the AMQP calls that Celery makes, built on `queues`, `exchanges` and
+`feeds`.
+
+kombu loads this module for a `broker_url` of `millpond://`.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +37,15 @@ from millpond.errors import Forbidden, InvalidConfig, RecordTooLarge, UnknownTop
 MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)
 """What kombu and Celery raise for a message that lacks a part, or has one of the wrong type."""
 UNADDRESSED: Final = re.compile(r".*\.pidbox|(celeryev|bcast)\..*")
-"""Celery's queues for commands, events and broadcasts. Nobody sends to them by name, which saves a feed."""
+"""Matches Celery's queues for commands, events and broadcasts. Nobody sends to them by name, so they need no
+feed for the default exchange.
+"""
 TLS_FILES: Final = {"ca_certs": "ca", "certfile": "certificate", "keyfile": "key"}
 """The keys of `broker_use_ssl`, which have `ssl_` before them for Redis, and our names for them."""
 
 
 class TaskMessage(virtual.Message):  # type: ignore[misc]  # its base has no types
-    """Celery acknowledges a message that it cannot decode. Here that makes it a dead letter instead."""
+    """A message that becomes a dead letter if it cannot be decoded. Celery would just acknowledge it."""
 
     _failure: Exception | None = None
 
@@ -70,7 +76,9 @@ class _Subscription(NamedTuple):
     no_ack: bool
     callback: Callable[[TaskMessage], object]
     feeds: dict[str, Feed | ReplyFeed] | None
-    """Those of a temporary queue, by exchange. None for a work queue, since those share one feed."""
+    """The feeds of a temporary queue, by exchange. None for a work queue, since all work queues share one
+    feed.
+    """
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
@@ -88,21 +96,24 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         self._declared: dict[str, bool] = {}
         """The queues that are not temporary, and for each whether it has `auto_delete` or is `exclusive`."""
         self._expendable: set[str] = set()
-        """Those with `auto_delete` that this channel has consumed from, unless they are for tasks."""
+        """The queues to delete at closing, if they are unused and empty: those with `auto_delete` that this
+        channel has consumed from, except queues for tasks.
+        """
         self._follows_fanout = False
         """Whether a fanout exchange was declared last. kombu declares a queue right after its exchange."""
         self._subscriptions: dict[str, _Subscription] = {}
         """By consumer tag."""
         self._feed: QueueFeed | None = None
         self._feeds: list[Feed] = []
-        """All feeds that have not ended. One that is stopped keeps the leases of the tasks that still run."""
+        """All feeds that have not ended. A stopped feed still keeps the leases of its tasks that are running.
+        """
         self._tags = itertools.count(1)
         self._unsettled: dict[int, Settle] = {}
         """By delivery tag."""
 
     @property
     def _session(self) -> CelerySession:
-        # Each time, since a forked child may send on its parent's channel.
+        # Looked up each time, since a forked child may send on its parent's channel.
         return session_of(for_caller(self._address))
 
     # --- queues and bindings ----------------------------------------------------------------------------
@@ -206,7 +217,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         queues.delete(session, queue)
 
     def after_reply_message_received(self, queue: str) -> None:
-        if self._declared.pop(queue, None) is not None:  # a temporary one has ended with its consumer
+        # A temporary queue has already ended with its consumer.
+        if self._declared.pop(queue, None) is not None:
             self.queue_delete(queue)
 
     # --- sending ----------------------------------------------------------------------------------------
@@ -224,7 +236,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
                 queues.send(self._session, routing_key, message)
             else:
                 exchanges.publish(self._session, exchange or DEFAULT, routing_key or "", message)
-        except RecordTooLarge as error:  # for this error, Celery fails the task whose successor it was
+        except RecordTooLarge as error:
+            # For an EncodeError, Celery fails the task that was sending this successor.
             raise EncodeError(str(error)) from error
 
     # --- receiving --------------------------------------------------------------------------------------
@@ -272,7 +285,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
                     self._keep(feed)
 
     def _replace_feed(self) -> None:
-        """Stop the feed of the work queues. The next one starts when kombu waits, and has named them all."""
+        """Stop the feed of the work queues. The next feed starts only when kombu waits for messages, by which
+        time it has subscribed to all its queues.
+        """
         if (feed := self._feed) is not None:
             self._feed = None
             feed.stop()
@@ -300,7 +315,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
             subscription.callback(message)
         except Exception as error:  # a callback may raise anything, and its message needs a verdict
             if not (isinstance(error, MALFORMED) and self.connection and self.connection.has_event_loop):
-                self.settle(message.delivery_tag, "nack", repr(error))  # lest it end every consumer in turn
+                # Count the attempt, or the message would end one consumer after another.
+                self.settle(message.delivery_tag, "nack", repr(error))
                 raise
             log.exception("Celery cannot read a message of the queue %r", arrival.queue)
             self.settle(message.delivery_tag, "reject", f"cannot be decoded: {error!r}")
@@ -316,7 +332,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
         return None
 
     def _message_of(self, arrival: Arrival, *, no_ack: bool) -> TaskMessage | None:
-        """Make kombu's message. Returns None for a record that is none, which becomes a dead letter."""
+        """Make kombu's message. A record that is no kombu message becomes a dead letter, and None is
+        returned.
+        """
         tag = next(self._tags)
         try:
             payload = json.loads(arrival.value)
@@ -347,7 +365,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
             self.settle(tag, "ack")
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
-        if requeue:  # it counts as an attempt, so a task that kills its process does not come for ever
+        # A requeue counts as an attempt, so a task that kills its process is not redelivered for ever.
+        if requeue:
             self.settle(delivery_tag, "nack", "requeued: its process was lost, or it asked for that")
         else:
             self.settle(delivery_tag, "reject", "rejected by the worker, whose log has the reason")
@@ -364,7 +383,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # its base has no types
                 self.basic_recover()
                 while self._feeds:
                     self._feeds.pop().close()
-                with suppress(Forbidden, *TEMPORARY_ERRORS):  # then it is left to the next consumer
+                # After such an error, deleting the queue is left to its next consumer.
+                with suppress(Forbidden, *TEMPORARY_ERRORS):
                     while self._expendable:
                         self.queue_delete(self._expendable.pop(), if_unused=True, if_empty=True)
         finally:
@@ -378,14 +398,15 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
     can_parse_url = True
     driver_type = driver_name = SCHEME
     implements = virtual.Transport.implements.extend(asynchronous=True, exchange_type=exchanges.KINDS)
-    # A topic that somebody has deleted is declared again after reconnecting.
+    # UnknownTopic is among them, so that kombu reconnects and declares a deleted topic again.
     connection_errors = (*virtual.Transport.connection_errors, *TEMPORARY_ERRORS, UnknownTopic)
     recoverable_connection_errors = connection_errors
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
         self.address: Final = _address_of(client)
-        # `celery inspect stats` shows all but the password. Alternates have become bootstrap addresses.
+        # `celery inspect stats` shows these fields, except the password. The alternate URLs are cleared,
+        # since they have become bootstrap addresses.
         client.hostname = replace(self.address, secret="").url()
         client.userid = self.address.user or None
         client.password = self.address.secret or None
@@ -442,14 +463,17 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # its base has no typ
         loop.add_reader(self.inbox.fileno(), self._take_step)
 
     def _take_step(self) -> None:
-        # One for each turn of the loop: the solo pool runs the task here, and its acknowledgement waits.
+        # One step for each turn of the loop: the solo pool runs the task inside the step, and sends the
+        # acknowledgement only when the loop gets its turn.
         if step := self.inbox.take(0):
             step()
 
 
 def _has_tasks(queue: str) -> bool:
-    """Whether an app of this process has a queue for its tasks. As on Redis, that is shared and stays."""
-    # Only what the apps have looked up already: asking them would fix their settings too early.
+    """Whether a Celery app of this process uses the queue for tasks. As on Redis, such a queue is shared and
+    is never temporary.
+    """
+    # Use only what the apps have computed already: asking them would freeze their settings too early.
     used = [vars(app).get("amqp") for app in list(_get_active_apps())]
     return any(queue in vars(amqp).get("queues", ()) for amqp in used if amqp is not None)
 
@@ -479,7 +503,9 @@ def _address_of(client: Any) -> Address:
 
 
 def _declare_rpc_queue(queue: Any, nowait: bool = False, passive: bool = False, channel: Any = None) -> Any:
-    """Tell our channels which queues are those of `rpc://`. To a transport they look like any other."""
+    """Declare a queue of `rpc://` by `declare_replies` if the channel is ours. Through `queue_declare`, a
+    transport could not tell it from any other queue.
+    """
     if declare := getattr(channel or queue.channel, "declare_replies", None):
         return declare(queue.name, queue.expires)
     return Queue.queue_declare(queue, nowait, passive, channel)
