@@ -1,8 +1,12 @@
-"""Carries the arguments of Django's tasks as their callers gave them.
+"""Stores the arguments of Django's tasks so that the function gets them as its caller gave them.
 
-Like those of any job they are stored by name, and a note says how many were given by position. A decorator
-may take other arguments than its function. A call that only the decorator fits is stored as its keywords, and
-the others under UNNAMED. Earlier workers know no such parameter, and leave the job alone.
+As for any job, arguments are stored by name. A note of the job says how many were given by position.
+
+A decorator may take other arguments than the function that it wraps. If a call fits only the decorator's
+signature, its keyword arguments are stored by name, and its positional arguments as a list under `UNNAMED`.
+Workers of earlier releases know no such parameter, and leave the job alone.
+
+Used by `_registry`, `bodies` and `results`.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ UNNAMED: Final = "*"
 
 
 def plain(value: object) -> Any:
-    """Return what Django accepts as it comes back from JSON. Raises TypeError and ValueError."""
+    """Return a value that Django accepts as it would come back from JSON. Raises TypeError and ValueError."""
     return json.loads(json.dumps(normalize_json(value), allow_nan=False), object_pairs_hook=_object_of)
 
 
@@ -45,7 +49,7 @@ def signature_of(task: Task[Any, Any], *, follow_wrapped: bool = True) -> inspec
 
 
 class DjangoSignature(Signature):
-    """The signature of `own`, which runs one of Django's tasks."""
+    """The signature of `own`, the app's task that runs the Django task `task`."""
 
     def __init__(self, own: tasks.Task[Any, Any], task: Task[Any, Any]) -> None:
         super().__init__(own.name, own.function)
@@ -101,7 +105,8 @@ def as_given(
 ) -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments of a job as its caller gave them, as far as today's parameters allow that.
 
-    is_shown: they are for a result, which takes only JSON. So no default fills a gap between positions.
+    With `is_shown`, the arguments are for a `TaskResult`, which takes only JSON. A gap between positional
+    arguments is then filled with None, not with the parameter's default.
     """
     kwargs = json.loads(bytes(call.arguments)) or {}
     if UNNAMED in kwargs:

@@ -1,8 +1,10 @@
-"""Makes tasks of the project's app from Django's tasks.
+"""Registers each of Django's tasks as a task of the project's app.
 
-A task has the OPTIONS of the backend that its decorator names. Workers know options by a task's name, so on a
-backend with other OPTIONS it is a further task, `name@alias`. Both count together for `unique`, `limit` and
-`rate`, where those are the same.
+A task gets the OPTIONS of the backend that its decorator names. Workers find a task's options by its name. So
+on another backend with other OPTIONS, the task is registered a second time, as `name@alias`. The two tasks
+are counted together for each of `unique`, `limit` and `rate` in which they agree.
+
+Called by `backend`, and by `project` when a worker starts.
 """
 
 from __future__ import annotations
@@ -35,7 +37,9 @@ TASK_OPTIONS: Final = tuple(
 )
 """The options of `@app.task` for which Django has none of its own."""
 _WITHOUT_RETRIES: Final = {"retries": 3, "fail_on": BaseException}
-"""Django retries no exception. The retries are for lost workers."""
+"""The options of a task without `retries`. Django never retries after an exception, so every exception is
+final, and the retries are only for lost workers.
+"""
 _SCHEDULE: Final = ("cron", "every", "timezone", "overlap")
 
 _log: Final = logging.getLogger("millpond")
@@ -49,7 +53,9 @@ class Registering(BaseTaskBackend):
     def own_task(self, task: Task[Any, Any], wanted: str = "") -> tasks.Task[Any, Any]:
         """Return the app's task that runs one of Django's on this backend. Raises InvalidTask.
 
-        wanted: the name in a job, which may be from a release in which the backend's OPTIONS differed.
+        `wanted` is the task name that a job has. If that is `name@alias`, this task is registered even if its
+        options are the usual ones, since the job may be from a release in which the backend's OPTIONS
+        differed.
         """
         name = task.module_path
         if not _is_known(name, task):
@@ -66,7 +72,11 @@ class Registering(BaseTaskBackend):
         return app.tasks[name]
 
     def _home_of(self, task: Task[Any, Any]) -> Registering:
-        """If the decorator names a backend of another kind, all processes have to choose the same of ours."""
+        """Return the backend whose OPTIONS the task has under its plain name.
+
+        That is normally this backend. If the task's decorator names a backend that is not millpond's, it is
+        the first of millpond's backends, since all processes have to choose the same one.
+        """
         declared = getattr(sys.modules.get(task.func.__module__), task.name, None)
         is_foreign = isinstance(declared, Task) and declared.func is task.func
         return next(_backends(), self) if is_foreign else self
@@ -79,7 +89,9 @@ def django_task(name: str) -> Task[Any, Any] | None:
 
 
 def counted_together(call: TaskCall, task: Task[Any, Any]) -> TaskCall:
-    """Give a call the unique key and the rate that it would have on the task's usual backend."""
+    """Give a call the unique key and the lane, and thereby the rate, that it would have on the task's usual
+    backend. Each is changed only if both tasks have the same option for it.
+    """
     own = app.tasks[call.task].info
     first = app.tasks[task.module_path].info
     if own is not first and own.unique and own.unique == first.unique:
@@ -89,7 +101,7 @@ def counted_together(call: TaskCall, task: Task[Any, Any]) -> TaskCall:
 
 
 def priority_of(number: int) -> Priority:
-    """Return the class of one of Django's priorities."""
+    """Map one of Django's numeric priorities to one of ours."""
     if number == 0:
         return "normal"
     if abs(number) < 50:
@@ -105,13 +117,13 @@ def register_all() -> None:
 
 def _register_everywhere(task: Task[Any, Any], wanted: str = "") -> None:
     for backend in _backends():
-        with suppress(InvalidTask):  # a caller gets this error, so there is no such job
+        with suppress(InvalidTask):  # whoever enqueues the task gets this error, so no such job exists
             backend.own_task(task, wanted)
 
 
 def _backends() -> Iterator[Registering]:
     for alias in task_backends:
-        with suppress(ImproperlyConfigured):  # whoever uses that backend is told
+        with suppress(ImproperlyConfigured):  # whoever uses that backend gets this error
             if isinstance(backend := task_backends[alias], Registering):
                 yield backend
 
@@ -139,7 +151,10 @@ def _register(name: str, task: Task[Any, Any], options: dict[str, Any], sender: 
 
 
 def _import_task(name: str) -> None:
-    """Look for a task outside the modules `tasks`. A job can make a worker import only the project's code."""
+    """Find and register a task that is not in a module named `tasks`, by importing its module.
+
+    The name comes from a job, so only modules of the project and its installed apps are newly imported.
+    """
     module, _, attribute = name.partition("@")[0].rpartition(".")
     packages = {project_package(), *(each.name.partition(".")[0] for each in apps.get_app_configs())}
     if module not in sys.modules and (module.partition(".")[0] not in packages or "__" in module):

@@ -1,4 +1,7 @@
-"""The backend for `django.tasks`. Each of Django's tasks becomes a task of the project's app."""
+"""The backend for `django.tasks`. Each of Django's tasks becomes a task of the project's app.
+
+`_registry` registers those tasks, `bodies` runs them, and `results` describes their jobs.
+"""
 
 from __future__ import annotations
 
@@ -75,14 +78,14 @@ class Backend(Registering):
         prepared = own.using(at=at, priority=priority, queue=str(task.queue_name)).prepare(*args, **kwargs)
         call = replace(counted_together(prepared.call, task), notes=notes_of(task, len(args)))
         job = own.using(**self._following).submit(call)
-        if not job.is_new:  # `unique=` has found another
+        if not job.is_new:  # `unique=` has found an existing job
             return self.get_result(job.id)
         result = result_of(task, Status(call))
 
         def announce() -> None:
             if job.is_new:
                 signals.task_enqueued.send(type(self), task_result=result)
-            else:  # it has found another at the commit
+            else:  # `unique=` has found an existing job, but only at the commit
                 app.session.call(partial(note_original, call, job.id))
 
         if (deferral := self._deferral()) is None:
@@ -104,7 +107,8 @@ class Backend(Registering):
 
         if not is_id(result_id):
             raise TaskResultDoesNotExist(result_id)
-        # A row leaves the outbox only after its job is known, so the outbox is asked first.
+        # Ask the outbox first: a row leaves it only after the job can be found, so no job is missed in
+        # between.
         stored = None if (deferral := self._deferral()) is None else deferral.find(result_id)
         try:
             status, start = (Status(stored.call), None) if stored else app.session.call(look, repeats=True)
@@ -131,5 +135,5 @@ class Backend(Registering):
 
 
 def _aware(time: datetime | None) -> datetime | None:
-    """Without USE_TZ, Django's times are those of TIME_ZONE."""
+    """Make a naive time aware. Without USE_TZ, Django's times are naive and in TIME_ZONE."""
     return time if time is None or timezone.is_aware(time) else timezone.make_aware(time)

@@ -1,4 +1,7 @@
-"""Runs a task of `django.tasks` as the body of a job: with its context, and between Django's signals."""
+"""Runs a task of `django.tasks` as the body of a job: with its context, and between Django's signals.
+
+`_registry` registers the result of `body_of` as the task's function.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ from millpond.wire.errors import MillpondError
 _STARTED: Final = "started:"
 """The prefix of the keys that say when the running attempt of a job began."""
 _START_MS: Final = 86_400_000
-"""How long such a key is kept if the task has no time limit."""
+"""How long a `started:` key is kept if the task has no time limit."""
 
 
 def body_of(task: Task[Any, Any], sender: type, name: str) -> Callable[..., Any]:
@@ -49,7 +52,8 @@ def body_of(task: Task[Any, Any], sender: type, name: str) -> Callable[..., Any]
         signals.task_started.send_robust(sender, task_result=result)
         try:
             value = attempt.checked(attempt.function())
-        except BaseException as error:  # Django's logger wants the signal inside the handler; re-raised
+        except BaseException as error:  # of the task's function; re-raised
+            # Send the signal inside the exception handler, where Django's logger can see the error.
             if attempt.fail(error):
                 signals.task_finished.send_robust(sender, task_result=result)
             raise
@@ -115,9 +119,13 @@ class _Attempt:
         return _system.monotonic() >= self._job.limit_at
 
     def checked(self, value: object) -> Any:
-        """Return what is stored of a result. After the time limit there is none, and the signal says so."""
+        """Return the function's value as plain JSON.
+
+        Raises TimeoutError after the time limit, when no result is stored, so that the signal reports a
+        failure too.
+        """
         if self._job.stepper is not None and self._job.stepper.stop is not None:
-            raise Suspended  # the body has swallowed it
+            raise Suspended  # the body has caught the `Suspended` of a step
         if self._is_late:
             raise TimeoutError("the job took longer than its time limit")
         return plain(value)
@@ -127,7 +135,9 @@ class _Attempt:
         return changed(self._result, status=done, finished_at=timezone.now(), _return_value=value)
 
     def fail(self, error: BaseException) -> bool:
-        """Returns whether the job has failed for good, and will not be tried again."""
+        """Return whether the job has failed for good, and will not be tried again. If so, mark the result as
+        failed.
+        """
         is_last = self._job.is_last_attempt or isinstance(error, (Fail, *self._settings.fail_on))
         if (steps := self._job.stepper) is not None:
             steps.leave(error)

@@ -1,4 +1,7 @@
-"""Gives each job database connections that work, and closes them as the end of a request does."""
+"""Gives each job database connections that work, and closes them as the end of a request does.
+
+`project` installs these hooks.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ def fresh_connections(app: App, job: Current) -> Manager:
 
 
 def fresh_connections_of_step() -> AbstractContextManager[None]:
-    """Surrounds a plain function that `astep` runs in a thread."""
+    """Give fresh connections to a plain function that `astep` runs in a thread."""
     return _in_thread() if session.in_tests is None else nullcontext()
 
 
@@ -42,7 +45,8 @@ def _close_old() -> None:
     reset_queries()
     for connection in connections.all(initialized_only=True):
         connection.close_if_unusable_or_obsolete()
-        if connection.in_atomic_block:  # a job has left it open, so it would never connect again
+        if connection.in_atomic_block:
+            # A job has left a transaction open. This connection object would never connect again.
             connection.close()
             del connections[connection.alias]
 

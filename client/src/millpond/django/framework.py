@@ -1,4 +1,7 @@
-"""Django's task framework: `django.tasks`, or before Django 6 the same interface in `django_tasks`."""
+"""Imports Django's task framework: `django.tasks`, or before Django 6 the same interface from `django_tasks`.
+
+The other modules of this package import these names from here.
+"""
 
 from typing import TYPE_CHECKING
 

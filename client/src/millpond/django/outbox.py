@@ -1,4 +1,7 @@
-"""The outbox in one of Django's databases."""
+"""Implements the outbox in one of Django's databases.
+
+`transactions` adds jobs to it, and a worker's relay (`tasks/outbox.py`) takes them out.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ T = TypeVar("T")
 
 
 class DjangoOutbox(Outbox):
-    """It uses the calling thread's connection, and so that connection's transaction."""
+    """An outbox that uses the calling thread's connection, and therefore that connection's transaction."""
 
     def __init__(self, app: App, alias: str) -> None:
         super().__init__(app, f"the database {alias!r}")
@@ -67,10 +70,11 @@ class DjangoOutbox(Outbox):
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        if not self._has_locks:  # SQLite fails a transaction that reads before it writes beside another
+        # SQLite fails a transaction that reads before it writes, if another one runs at the same time.
+        if not self._has_locks:
             yield
             return
-        is_own = connections[self.alias].get_autocommit()  # and not that of a test
+        is_own = connections[self.alias].get_autocommit()  # false inside a test's transaction
         with transaction.atomic(self.alias):
             if self._is_mysql and is_own:
                 with connections[self.alias].cursor() as cursor:

@@ -1,4 +1,4 @@
-"""The project's app, and what any app needs in order to run jobs in a Django project."""
+"""Creates the project's `app`, and equips any `App` for running jobs in a Django project."""
 
 from __future__ import annotations
 
@@ -42,8 +42,9 @@ def discover() -> list[App]:
         django.setup()
     autodiscover_modules("tasks")
     for backend in getattr(settings, "TASKS", {}).values():
-        import_string(backend["BACKEND"])  # ours then finds the tasks in other modules
-    if registry := sys.modules.get("millpond.django._registry"):  # it needs Django's framework for tasks
+        # Importing millpond's backend installs the finder for tasks in other modules.
+        import_string(backend["BACKEND"])
+    if registry := sys.modules.get("millpond.django._registry"):  # not imported here: it needs `django.tasks`
         registry.register_all()
     found = [attach(each) for each in apps if each.tasks or each.finders]
     return sorted(found, key=lambda each: each.name) or [app]

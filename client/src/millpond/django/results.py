@@ -1,4 +1,7 @@
-"""Describes a job as a `TaskResult` of `django.tasks`."""
+"""Describes a job as a `TaskResult` of `django.tasks`.
+
+Called by `backend` and `bodies`.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,13 @@ from millpond.django.framework import Task, TaskError, TaskResult, TaskResultSta
 from millpond.wire.errors import JobFailed
 
 _NO_EXCEPTION: Final = f"millpond.tasks.{JobFailed.__name__}"
-"""The class of an error that no exception has caused: a lost worker, or a job that was cancelled."""
+"""The exception class to report for a failure without an exception: a lost worker, or a cancelled job."""
 
 
 class Start(NamedTuple):
-    """An attempt that is running. A job's status has it only once it has ended."""
+    """The start of a running attempt. It is stored separately, since a job's status has an attempt only once
+    that has ended.
+    """
 
     attempt: int
     at_ms: int
@@ -28,7 +33,7 @@ class Start(NamedTuple):
 
 
 def notes_of(task: Task[Any, Any], positional: int) -> dict[str, Any]:
-    """Return what Django's result shows of a call, beyond what any job has."""
+    """Return the notes to store with a call: what Django's result shows beyond what every job has."""
     return {"backend": task.backend, "priority": task.priority, "positional": positional}
 
 
@@ -86,7 +91,10 @@ def changed(frozen: Any, **values: object) -> Any:
 
 
 def _as_enqueued(task: Task[Any, Any], call: TaskCall) -> Any:
-    """`task.using` would refuse a queue or a backend that the settings no longer have."""
+    """Return a copy of the task with the options with which the call was enqueued.
+
+    `task.using` would refuse a queue or a backend that the settings no longer have.
+    """
     fields = {name: getattr(task, name) for name in task.__dataclass_fields__}
     fields |= {name: call.notes[name] for name in call.notes.keys() & {"backend", "priority"}}
     run_after = None if call.due_ms is None else _time_of(call.due_ms)

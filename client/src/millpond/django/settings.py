@@ -1,4 +1,7 @@
-"""Reads and checks the setting MILLPOND."""
+"""Reads and checks the setting MILLPOND.
+
+Called by `project`, and by `apps` for the system check.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ _COMMON_NAME: Final = re.compile(
     r"api|app|application|backend|base|conf|config|configuration|core|django|main|project|server|settings"
     r"|src|web|website|django_project|my_?(app|project|site)"
 )
-"""What templates and tutorials call the package of the settings."""
+"""Matches the names that templates and tutorials give to the package of the settings."""
 
 
 def _given() -> dict[str, Any]:
@@ -40,7 +43,7 @@ def app_arguments() -> dict[str, Any]:
 
 
 def check_name(**_options: Any) -> list[checks.CheckMessage]:
-    """Warn if the app's name is left to a package that many projects have."""
+    """Warn if the app is named by default after a package name that many projects have."""
     if _given().keys() & {"NAME", "DIRECTORY"} or not _COMMON_NAME.fullmatch(name := app_arguments()["name"]):
         return []
     text = (

@@ -1,4 +1,7 @@
-"""The two kinds of `Deferral` for Django: after the commit, and in the outbox."""
+"""The two kinds of `Deferral` for Django: after the commit, and in the outbox.
+
+They implement `using(after_commit=…)` and `using(outbox=…)`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,9 @@ class _Sending:
     def __init__(self, jobs: Deferred) -> None:
         self.jobs = jobs
         self.has_run = False
-        """Tests run the hooks of a transaction that stays open."""
+        """Whether the hook has run. Django's tests can run the hooks of a transaction that stays open, and
+        the hook then stays in the connection's list.
+        """
 
     def __call__(self) -> None:
         self.has_run = True
@@ -81,7 +86,7 @@ class InOutbox:
 
 
 def _alias_of(connection: object, option: str) -> str:
-    """Only the alias counts, since each thread has connections of its own."""
+    """Return a connection's alias. Only the alias is kept, since each thread has connections of its own."""
     alias = connection if isinstance(connection, str) else getattr(connection, "alias", None)
     if not isinstance(alias, str) or alias not in connections.settings:
         raise InvalidConfig(key=option, reason=f"{connection!r} is not a connection or an alias of DATABASES")

@@ -35,7 +35,9 @@ def _parsed(parse: Callable[[str], object], text: str) -> object:
 
 
 def _with_own_connections(hook: Callable[[FailedAttempt], Any]) -> Callable[[FailedAttempt], Any]:
-    """Close the connections of a hook after each call. They might break before the next failure comes."""
+    """Wrap a failure hook so that its database connections are closed after each call. If kept, they might
+    break before the next failure.
+    """
 
     def plain(failure: FailedAttempt) -> Any:
         try:
@@ -57,9 +59,11 @@ class Command(BaseCommand):
     """Its options are those of `app.running`."""
 
     help = "Run the jobs of all installed apps and relay the outbox, until SIGTERM or Ctrl-C."
-    requires_system_checks = ()  # they run later, where a mistake in the code does not end --reload
+    # `_run` runs the checks instead, where a mistake in the code does not end --reload.
+    requires_system_checks = ()
 
-    _home: Path | None = None  # under `call_command`, the process belongs to the caller
+    # Stays None under `call_command`, where the process belongs to the caller.
+    _home: Path | None = None
 
     def run_from_argv(self, argv: list[str]) -> None:
         self._home = Path.cwd()
@@ -92,7 +96,8 @@ class Command(BaseCommand):
             return
         try:
             autoreload.run_with_reloader(self._run, options)
-        finally:  # Django would abandon the thread, and its jobs would count as lost
+        finally:
+            # Stop the workers here. Django would abandon their thread, and their jobs would count as lost.
             for worker in self._workers:
                 worker.is_interrupted = True
                 worker.stop()
@@ -123,7 +128,7 @@ class Command(BaseCommand):
             for worker in workers:
                 await stack.enter_async_context(worker)
             for app, worker in zip(apps, workers, strict=True):
-                stack.callback(worker.stop)  # all stop at once, and share the time of grace
+                stack.callback(worker.stop)  # all stop at once, so their grace periods overlap
                 if options["verbosity"]:
                     self.stderr.write(f"Working on app {app.name}: {len(app.tasks)} tasks", str)
             await asyncio.gather(*(worker.wait() for worker in workers))
