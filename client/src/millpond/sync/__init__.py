@@ -45,7 +45,9 @@ _AT_FIRST_USE = {
     "Worker": "millpond.sync.worker",
     "connect": "millpond.sync.client",
 }
-"""A process that imports this package and never connects does not load gRPC."""
+"""The module of each name. They are imported at first use, so that a process that imports this package and
+never connects does not load gRPC.
+"""
 
 
 def __dir__() -> list[str]:

@@ -167,7 +167,7 @@ class Client(Closing):
         """
         self._thread.check()
         if isinstance(options.get("producer"), Producer):
-            options["producer"] = options["producer"]._inner  # noqa: SLF001 - one producer with two surfaces
+            options["producer"] = options["producer"]._inner  # noqa: SLF001 - its asyncio counterpart
 
         def make() -> asyncio_consumer.Consumer[Any, Any]:
             return self._inner.consumer(*topics, **options)

@@ -1,4 +1,4 @@
-"""The synchronous consumer."""
+"""The synchronous consumer, which runs the calls of the asyncio consumer in the event loop's thread."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Consumer(Closing, Generic[K, V]):
         self._thread = thread
         self._owner = threading.get_ident()
         if isinstance(inner, GroupConsumer):
-            inner._reading_task.stay_with_thread()  # noqa: SLF001 - one consumer with two surfaces
+            inner._reading_task.stay_with_thread()  # noqa: SLF001 - its asyncio counterpart
             inner._callbacks.stay_with_thread()  # noqa: SLF001 - likewise
         thread.run(inner._opened)  # noqa: SLF001 - what awaiting it does
 
@@ -46,7 +46,9 @@ class Consumer(Closing, Generic[K, V]):
             raise InvalidRequest(reason="a consumer belongs to the thread that made it; make one in each")
 
     def _read_with_callbacks(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Ask for records. `on_assign` and `on_lost` are called here, where they can use the client."""
+        """Run a read in the loop's thread. If `on_assign` or `on_lost` is due, call it in this thread, where
+        it may use the client, and read again.
+        """
         while True:
             try:
                 return self._thread.run(work)
@@ -59,9 +61,10 @@ class Consumer(Closing, Generic[K, V]):
                 raise
 
     def _read_or_put_back(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """The same as `_read_with_callbacks`, for a call that returns records. If an interrupt comes too
-        late to cancel the call, the program never gets its records: they are put back, and a group must not
-        count them as finished.
+        """Like `_read_with_callbacks`, for a call that returns records.
+
+        If an interrupt comes too late to cancel the call, the program never gets the records that were read.
+        They are then put back, so that they are read again and a group does not count them as finished.
         """
         inner = self._inner
         taken: Any = None
@@ -72,7 +75,7 @@ class Consumer(Closing, Generic[K, V]):
             return found
 
         async def put_back() -> None:
-            if not taken or inner._closed:  # noqa: SLF001 - one consumer with two surfaces
+            if not taken or inner._closed:  # noqa: SLF001 - its asyncio counterpart
                 return
             if isinstance(inner, GroupConsumer):
                 inner._put_back()  # noqa: SLF001 - likewise
@@ -93,7 +96,7 @@ class Consumer(Closing, Generic[K, V]):
 
     def __next__(self) -> Record[K, V]:
         inner = self._inner
-        hand = inner._record_reader  # noqa: SLF001 - one consumer with two surfaces: records lie ready in a list
+        hand = inner._record_reader  # noqa: SLF001 - read its list of records directly
         at = hand.at
         is_ready = at < inner._until and not (inner._has_group and inner._is_fenced())  # noqa: SLF001 - likewise
         if not is_ready or threading.get_ident() != self._owner:
@@ -108,7 +111,7 @@ class Consumer(Closing, Generic[K, V]):
         """Iterate over columns, the fastest way to read: `for batch in consumer.batches()`."""
         while True:
             self._check()
-            batch = self._read_or_put_back(self._inner._next_batch)  # noqa: SLF001 - one consumer with two surfaces
+            batch = self._read_or_put_back(self._inner._next_batch)  # noqa: SLF001 - its asyncio counterpart
             if batch is None:
                 return
             yield batch
@@ -120,7 +123,7 @@ class Consumer(Closing, Generic[K, V]):
 
         async def keeping() -> ArrowRecords:
             # If an interrupt comes too late to cancel the call, the next call returns these records.
-            inner._collected = records = await inner.read_all()  # noqa: SLF001 - one consumer with two surfaces
+            inner._collected = records = await inner.read_all()  # noqa: SLF001 - its asyncio counterpart
             return records
 
         records = self._thread.run(keeping)
@@ -132,7 +135,7 @@ class Consumer(Closing, Generic[K, V]):
         seconds.
         """
         self._check()
-        connection = self._inner._connection  # noqa: SLF001 - one consumer with two surfaces
+        connection = self._inner._connection  # noqa: SLF001 - its asyncio counterpart
         deadline = cache(partial(connection.deadline, timeout))  # the poll begins again after each callback
         return self._read_or_put_back(lambda: self._inner.poll(max_records, connection.left_s(deadline())))
 

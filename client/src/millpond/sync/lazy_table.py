@@ -1,4 +1,8 @@
-"""The synchronous lazy table."""
+"""The synchronous lazy table.
+
+A small read or write of bytes may take the fast path (rule N6), in the caller's thread. All other calls run
+those of the asyncio table in the event loop's thread.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ class LazyTable(Closing, Generic[K, V]):
     def __init__(self, inner: asyncio_table.LazyTable[K, V], thread: LoopThread) -> None:
         self._inner: asyncio_table.LazyTable[K, V] = inner
         self._thread = thread
-        self._connection = inner._connection  # noqa: SLF001 - one table with two surfaces
+        self._connection = inner._connection  # noqa: SLF001 - its asyncio counterpart
         self._coding = inner._coding  # noqa: SLF001 - as above
         self._sockets = inner._streams.socket_pool  # noqa: SLF001 - as above
 
@@ -56,7 +60,7 @@ class LazyTable(Closing, Generic[K, V]):
             fast.run()
             if (result := fast.finish()) is not None:
                 return self._coding.entry(route.key, result, route.topic.partition_for)
-        read = self._inner._read  # noqa: SLF001 - one table with two surfaces
+        read = self._inner._read  # noqa: SLF001 - its asyncio counterpart
         return self._thread.run(lambda: read([key], unless_version, deadline))[0]
 
     def _check_out_route(self, key: object, value_bytes: int, deadline: Deadline) -> KeyRoute | None:
@@ -97,7 +101,8 @@ class LazyTable(Closing, Generic[K, V]):
         return self._write(write, deadline, lost)
 
     def _write(self, write: Write[K, V], deadline: Deadline, lost: LostRound | None) -> int:
-        write_one = self._inner._write_one  # noqa: SLF001 - one table with two surfaces
+        """Write on the normal path. `lost` is a write of the fast path whose outcome is unknown, if any."""
+        write_one = self._inner._write_one  # noqa: SLF001 - its asyncio counterpart
         try:
             return self._thread.run(lambda: write_one(write, deadline, lost))
         except ClientClosed as error:

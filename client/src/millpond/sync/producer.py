@@ -1,4 +1,9 @@
-"""The synchronous producer, and the `Delivery` objects that its sends return."""
+"""The synchronous producer, and the `Delivery` objects that its sends return.
+
+A sending thread adds its record to the asyncio producer's open batch itself, under the producer's lock. The
+event loop's thread sends the batches. A signal handler may raise between any two steps of a send, so the code
+restores the buffer's accounting after such an interrupt.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 RESTORES_MAX: Final = 1000
-"""Attempts to restore the buffer's accounting after an interrupt, each cut short by another interrupt."""
+"""How often restoring the buffer's accounting is tried if further interrupts keep cutting it short."""
 
 
 class _LockAndThread:
@@ -72,6 +77,7 @@ class Delivery:
         return self._result(timeout, 0.0)
 
     def _result(self, timeout: Duration | None, used_s: float) -> Ack:
+        """Return the acknowledgement like `result`. `used_s` seconds of the timeout have already passed."""
         batch = self._batch
         index = self._index
         if not batch.settled:
@@ -120,7 +126,7 @@ class Producer(Closing, Generic[K, V]):
     def __init__(self, inner: asyncio_producer.Producer[K, V], thread: LoopThread) -> None:
         self._inner: asyncio_producer.Producer[K, V] = inner
         self._thread = thread
-        self._pipeline = inner._pipeline  # noqa: SLF001 - one producer with two surfaces
+        self._pipeline = inner._pipeline  # noqa: SLF001 - its asyncio counterpart
         self._shared = _LockAndThread(thread, self._pipeline.lock)
         self._topics: dict[str, BoundTopic[K, V]] = {}
         thread.run(inner._opened)  # noqa: SLF001 - the equivalent of awaiting it
@@ -238,7 +244,7 @@ class Producer(Closing, Generic[K, V]):
     ) -> Value | None:
         """Send a message that a worker answers, and return its reply; see `millpond.Producer.request`."""
         read = reply_reader(reply_deserializer)
-        requests = self._inner._requests  # noqa: SLF001 - one producer with two surfaces
+        requests = self._inner._requests  # noqa: SLF001 - its asyncio counterpart
         request = self._thread.run(lambda: self._inner._begin_request(topic, headers, timeout))  # noqa: SLF001 - as above
         with request.timed():
             left_s = self._inner._connection.left_s(request.deadline)  # noqa: SLF001 - as above
@@ -300,7 +306,7 @@ class Producer(Closing, Generic[K, V]):
         `millpond.Producer.process`. For a consumer it is called in this thread.
         """
         if isinstance(source, Worker):
-            inner = source._inner  # noqa: SLF001 - one worker with two surfaces
+            inner = source._inner  # noqa: SLF001 - its asyncio counterpart
             source._run(lambda: self._inner.process(inner, handler, max_records=max_records))  # noqa: SLF001 - as above
             return
 
@@ -439,12 +445,15 @@ class BoundTopic(Generic[K, V]):
         return seconds
 
     def _enqueue(self, record: Record, partition: Where | None, timeout: float, began: float) -> Delivery:
+        """Add a record to the buffer. If there is no room, wait for it behind the earlier waiters."""
         inner = self._inner
         accumulator = self._inner.accumulator
         done = threading.Lock()
         done.acquire()
         writes = None
-        try:  # outside the lock: Python 3.12 would not release it after an interrupt at the end of `except`
+        # The `try` is outside of the `with`: after an interrupt at the end of an `except`, Python 3.12 would
+        # not release the lock.
+        try:
             with self._lock:
                 writes = inner.pipeline.check_writable()
                 inner.require()
@@ -493,7 +502,8 @@ class BoundTopic(Generic[K, V]):
         if fast is not None:
             try:
                 fast.run()
-            except BaseException:  # an interrupt: the record goes on, before any later one
+            except BaseException:  # an interrupt; re-raised
+                # If the record may have been sent, the normal path must finish it before any later record.
                 if fast.is_in_doubt:
                     with suppress(MillpondError):
                         self._hand_over(fast)
@@ -507,6 +517,7 @@ class BoundTopic(Generic[K, V]):
         return delivery._result(timeout, time.monotonic() - began)  # noqa: SLF001 - made in this module
 
     def _hand_over(self, fast: FastSend) -> Delivery:
+        """Pass a fast send whose outcome is unknown to the normal path, which completes it."""
         try:
             batch = self._thread.call(partial(self._inner.pipeline.adopt, fast))
         except ClientClosed:
@@ -529,7 +540,7 @@ class BoundTopic(Generic[K, V]):
         The call is not atomic. If only some records fail, it raises PartialDelivery, whose `result` describes
         the delivered records and whose `failed` maps the index of each other record to its error.
         """
-        # The caller's iterators may use this client; in the loop's thread they would wait for themselves.
+        # Consume the iterators here. They may use this client, and would then deadlock in the loop's thread.
         columns = partial(
             self._inner.send_many,
             list(values),

@@ -1,4 +1,4 @@
-"""The synchronous transaction."""
+"""The synchronous transaction, which runs the calls of the asyncio transaction in the event loop's thread."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Transaction:
 
     def __enter__(self) -> Self:
         steps = steps_of(self._inner)
-        steps.enter()  # this thread is inside
+        steps.enter()  # in the caller's thread, which is the one inside the transaction
         try:
             self._thread.run(steps.begin)
         except BaseException:  # also after an interrupt, the next transaction must get its turn
@@ -45,7 +45,7 @@ class Transaction:
 
     def commit_offsets(self, consumer: Consumer[Any, Any]) -> None:
         """Add a consumer's offsets to the transaction; see `millpond.Transaction.commit_offsets`."""
-        consumer._check()  # noqa: SLF001 - its other half
+        consumer._check()  # noqa: SLF001 - a part of the same client
         self._thread.run(lambda: self._inner.commit_offsets(consumer._inner))  # noqa: SLF001 - as above
 
     def ack(self, message: Message[Any, Any] | Received) -> None:

@@ -1,4 +1,4 @@
-"""The synchronous worker."""
+"""The synchronous worker, which runs the calls of the asyncio worker in the event loop's thread."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Worker(Closing, Generic[K, V]):
 
     def _stop_taking_messages(self) -> None:
         with suppress(ClientClosed, ForkedClient):
-            self._thread.call(self._inner._source.end)  # noqa: SLF001 - one worker with two surfaces
+            self._thread.call(self._inner._source.end)  # noqa: SLF001 - its asyncio counterpart
 
     @property
     def finished(self) -> bool:
@@ -61,7 +61,7 @@ class Worker(Closing, Generic[K, V]):
         return self
 
     def __next__(self) -> Message[K, V]:
-        message = self._thread.run(self._inner._source.next)  # noqa: SLF001 - one worker with two surfaces
+        message = self._thread.run(self._inner._source.next)  # noqa: SLF001 - its asyncio counterpart
         if message is None:
             raise StopIteration
         return message
@@ -76,4 +76,4 @@ class Worker(Closing, Generic[K, V]):
         """
         timeout = in_seconds(timeout)
         caller = threading.get_ident()
-        self._end(lambda: self._inner._close(timeout, caller))  # noqa: SLF001 - one worker with two surfaces
+        self._end(lambda: self._inner._close(timeout, caller))  # noqa: SLF001 - its asyncio counterpart

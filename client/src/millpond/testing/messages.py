@@ -26,8 +26,8 @@ def message(
     `message.outcome` is "ack", "nack", "reject", "release" or None, and `message.reason` and `message.delay`
     are the arguments that it passed.
 
-    `value` and `key` are as your deserializers return them. The outcome of a handler that returns or raises
-    without settling its message is up to the worker: None here.
+    `value` and `key` are as your deserializers return them. If a handler returns or raises without settling
+    its message, a real worker would settle it. Here `message.outcome` stays None.
     """
     made: Message[K | None, V] = Message(
         topic, 0, 0, TIMESTAMP, key, value, NO_HEADERS if headers is None else Headers(headers)

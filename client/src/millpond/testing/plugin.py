@@ -23,7 +23,7 @@ _NAME_CHARACTERS_MAX = 100
 
 
 def pytest_unconfigure() -> None:
-    """Do not report records that tests lost on purpose when the process exits."""
+    """Keep the process from reporting, at its exit, records that tests have lost on purpose."""
     if (at_exit := sys.modules.get("millpond._runtime.at_exit")) is not None:
         at_exit.forgive()
 

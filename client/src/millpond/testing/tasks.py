@@ -1,4 +1,7 @@
-"""Tasks in memory: what the fixture `millpond_tasks` gives a test."""
+"""Implements the fixture `millpond_tasks`, which keeps jobs in memory and runs them when the test says so.
+
+The rules of tasks are those that run on a cluster, with a `MemoryPort` as their backend. Used by `plugin`.
+"""
 
 from __future__ import annotations
 
@@ -48,16 +51,18 @@ from millpond.wire.errors import InvalidRequest, OperationTimeout
 T = TypeVar("T")
 
 SKIPS_MAX: Final = 10_000
-"""How often `result()` moves the clock for one job. A run cannot have more sleeps."""
+"""The most times that `result()` moves the clock for one job. A run cannot have more sleeps than this."""
 WAIT_SECONDS: Final = 3600.0
 """How far `result()` without a timeout moves the clock before it raises."""
 ATTEMPTS_MAX: Final = 1_000_000
-"""A drain ends with an error after this many attempts, since jobs then seem to make jobs for ever."""
+"""A drain ends with an error after this many attempts, since jobs then seem to enqueue jobs for ever."""
 
 _is_awaited: Final = ContextVar("millpond_is_awaited", default=False)
-"""Whether the rules run in a coroutine of the test, whose event loop then runs `async` tasks."""
+"""Whether the test has awaited this call. If so, `async` tasks run on the test's own event loop."""
 _spent: Final[WeakSet[App]] = WeakSet()
-"""The apps that earlier tests have defined. They may not have been collected yet."""
+"""The apps that were defined inside earlier tests, and may not have been garbage collected yet. Their
+periodic tasks must not run in later tests.
+"""
 
 
 @dataclass
@@ -169,6 +174,9 @@ class TasksInMemory:
         return drained
 
     async def _work(self, is_enough: Callable[[], bool]) -> list[tuple[_MemorySession, str]]:
+        """Run due jobs one by one until none is left or `is_enough()`. Return the session and id of each job
+        that has ended an attempt.
+        """
         ran: dict[tuple[_MemorySession, str], None] = {}
         async with AsyncExitStack() as lifespans:
             for _ in range(ATTEMPTS_MAX):
@@ -189,7 +197,9 @@ class TasksInMemory:
         return None
 
     async def _begin_lifespans(self, of: _MemorySession, of_this_call: AsyncExitStack) -> None:
-        """Lifespans last until the end of the test. On the test's event loop, they last for one call."""
+        """Enter an app's lifespans unless they are entered. They last until the end of the test, or, on the
+        test's event loop, until the end of this call.
+        """
         if of.is_alive:
             return
         of.is_alive = True
@@ -218,7 +228,9 @@ class TasksInMemory:
 
 
 class _BlockingLock:
-    """In memory, a work runs in its caller's thread and never suspends."""
+    """A thread lock for `async with`. Blocking is safe, since in memory the rules run in their caller's
+    thread and never suspend.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -231,7 +243,7 @@ class _BlockingLock:
 
 
 class _MemorySession(AppSession):
-    """The session of one app, and its worker."""
+    """The session of one app in memory. It also plays the app's worker."""
 
     has_real_time = False
 
@@ -264,6 +276,11 @@ class _MemorySession(AppSession):
         return WAIT_SECONDS if seconds is None else seconds
 
     async def skip_sleeps(self, jobs: Sequence[str]) -> int | None:
+        """Run the jobs, and move the clock from timer to timer, until they have ended or seem to be stuck.
+
+        Returns the time until which the caller may go on waiting: `WAIT_SECONDS` after the start, or after
+        the end of the latest sleep.
+        """
         patience_ms = round(1000 * WAIT_SECONDS)
         began_ms = self.now_ms()
         until_ms = began_ms + patience_ms
@@ -292,7 +309,7 @@ class _MemorySession(AppSession):
         return status is not None and status.is_final
 
     def _is_asleep(self, status: Status) -> bool:
-        """Whether a job, or a child if it waits for some, waits for a time."""
+        """Whether a job waits for a time. A job that waits for its children does so if any child does."""
         pause = status.call.pause if status.is_suspended else None
         if pause is None:  # the next run may have a delay
             return status.phase == "held" and status.call.is_resumed and status.call.due_ms is not None
@@ -315,7 +332,9 @@ class _MemorySession(AppSession):
         self._outboxes |= dict.fromkeys(outboxes)
 
     async def relay(self) -> None:
-        """Send the jobs in the outboxes that the test has used. An asynchronous one needs its event loop."""
+        """Send the jobs in the outboxes that the test has used. An asynchronous outbox is relayed only in an
+        awaited call, since it needs the test's event loop.
+        """
 
         async def called(outbox: Outbox, work: Callable[[], T]) -> T:
             return await outbox.acall(work) if _is_awaited.get() else work()
@@ -392,7 +411,7 @@ class _MemorySession(AppSession):
 
 
 def _driven(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that never waits."""
+    """Run a coroutine that never suspends to its end, in this thread and without an event loop."""
     token = _is_awaited.set(False)
     try:
         return driven(work)
@@ -401,6 +420,7 @@ def _driven(work: Coroutine[Any, Any, T]) -> T:
 
 
 async def _awaited(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on the test's event loop, and note that in `_is_awaited`."""
     token = _is_awaited.set(True)
     try:
         return await work
