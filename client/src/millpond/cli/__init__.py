@@ -79,7 +79,7 @@ COMMANDS: Final[Mapping[str, Command]] = MappingProxyType(
         "completion": Command("print the completion script for bash, zsh or fish"),
     }
 )
-"""Each command is the attribute `command` of a module in this package."""
+"""The subcommands. Each is the attribute `command` of the module of its name in `cli/commands/`."""
 SERVERS: Final = ("broker", "up", "gateway")
 """The commands that do not run on Windows."""
 
@@ -215,7 +215,7 @@ def _run(arguments: list[str]) -> int:
 
 def is_missing(extra: str) -> bool:
     """Whether the packages of an extra are not installed."""
-    # Check the dependencies, because the distribution always contains our own packages.
+    # Check the extra's dependencies. Our own packages prove nothing, since every installation has them.
     return any(find_spec(package) is None for package in EXTRAS[extra].packages)
 
 

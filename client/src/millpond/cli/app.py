@@ -1,6 +1,8 @@
 """Runs a command line, and turns every failure into one line and an exit status.
 
 Only this module prints errors; commands raise them.
+
+Called by the package's `main`. The modules in `commands/` use `Command` and `CommandGroup`.
 """
 
 from __future__ import annotations
@@ -110,11 +112,10 @@ def run(arguments: Sequence[str]) -> int:
         # grpc owns the sockets.
         where = "input or output failed" if error.filename is None else error.filename
         return _print_error(f"{where}: {error.strerror or error}", FAILED)
-    except (
-        UnicodeEncodeError
-    ) as error:  # an argument that is not UTF-8; keys and headers may contain any bytes
+    except UnicodeEncodeError as error:
+        # An argument is not UTF-8. Keys and headers may contain any bytes, but names and settings may not.
         return _print_error(f"{error.object!r} is not UTF-8, which names and settings must be", USAGE_ERROR)
-    except Exception as error:  # a defect is reported in one line too, with how to see more
+    except Exception as error:  # a bug is also reported in one line, which says how to see more
         if TRACEBACK_VARIABLE in os.environ:
             raise
         kind = type(error).__name__

@@ -1,4 +1,7 @@
-"""Converts the texts of an input to columns of records for `send_many`."""
+"""Converts the texts of an input to columns of records for `send_many`.
+
+A "text" is one unit of the input, as `inputs` splits it: usually a line. Used by `sending` and `scheduling`.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,9 @@ class Format:
     """The options that turn one text of the input, usually a line, into a record."""
 
     json: bool
-    """Whether the text is a JSON object with the parts of a record."""
+    """Whether each text is a JSON object that describes a whole record, with its key, value and so on."""
     is_document: bool = False
-    """Whether the text is a value in JSON."""
+    """Whether each text is a JSON document that becomes the record's value."""
     key_field: str | None = None
     key: bytes | None = None
     separator: bytes | None = None
@@ -95,7 +98,10 @@ class Columns:
         )
 
     def encoded(self, values: Mapping[int, bytes | Exception]) -> tuple[Columns, Refused | None]:
-        """Replace values by their index. Stops at the first that is an error, and returns the reason too."""
+        """Replace the values at the given indexes by their encoded forms.
+
+        If one of those is an error, return only the records before it, and the reason.
+        """
         column = list(self.values)
         for index, value in sorted(values.items()):
             if isinstance(value, Exception):

@@ -1,4 +1,7 @@
-"""Reads CSV as spreadsheets save it. Each row below the header becomes a JSON object of texts."""
+"""Reads CSV as spreadsheets save it. Each row below the header becomes a JSON object of strings.
+
+Used by `inputs`.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,9 @@ DELIMITERS: Final = ",;\t|"
 SAMPLE_LINES: Final = 50
 """The delimiter and the header are chosen once this many lines have been read."""
 _STATED_DELIMITER: Final = re.compile(r'"?sep=(.)"?\n')
-"""A first line by which Excel is told the delimiter."""
+"""A first line such as `sep=;`, which tells Excel the delimiter."""
 _NUMBER: Final = re.compile(r"[-+]?\d[\d.,:/ TZ+-]*")
-"""Dates and times count too."""
+"""Matches a cell that looks like a number, a date or a time, and so not like a column's name."""
 _NAME: Final = re.compile(r"[^\W\d][\w .()/%-]{0,40}")
 
 
@@ -34,7 +37,7 @@ def looks_like_csv(text: str) -> bool:
 
 
 class CsvRows:
-    """Splits pieces of UTF-8 with newlines as line ends into rows."""
+    """Splits CSV into rows, piece by piece. The pieces are UTF-8, with line feeds as line ends."""
 
     def __init__(self, row_bytes_max: int) -> None:
         self.wrong: str | None = None
@@ -192,10 +195,13 @@ def _guess_delimiter(text: str) -> str:
 
 
 def _count_title_rows(rows: list[list[str]]) -> int:
-    """Return how many rows stand above the header. A title begins in the first column, and fills few."""
+    """Return how many title rows stand above the header. A title row has text in its first column, and fills
+    at most half as many cells as the widest row.
+    """
     filled = [sum(bool(cell.strip()) for cell in row) for row in rows]
     width = max(filled, default=0)
     if sum(len(row) > 1 for row in rows) * 2 < min(len(rows), 4):  # one column, with a stray delimiter
         return 0
     count = next((at for at, row in enumerate(rows) if filled[at] * 2 > width or not row[0].strip()), 0)
-    return 0 if count and _NUMBER.fullmatch(rows[count][0].strip()) else count  # data under a narrow header
+    # If a number follows, the supposed title was a narrow header, and this row is data.
+    return 0 if count and _NUMBER.fullmatch(rows[count][0].strip()) else count

@@ -1,8 +1,8 @@
 """Finds the problems of a cluster from its status, and says what to do about them.
 
 These functions have no side effects. `millpond cluster status` prints the problems, and `hints` replaces
-`{b}` in their texts. Internal topics count. If the status is old, or brokers do not answer or are not ready,
-partitions are judged by the other brokers.
+`{b}` in their texts. Internal topics are checked too. A broker that does not answer or is not ready does not
+count as a leader, and in an old status not as in sync either.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ def refusals_of(figures: Figures) -> list[Problem]:
 
 
 def min_insync_of(topic: TopicDescription, partition: PartitionDescription) -> int:
-    """Return how many in-sync replicas a partition needs, which is never more than it has, as after a move to
-    fewer brokers.
+    """Return how many in-sync replicas a partition needs: the topic's `min_insync`, but no more than the
+    partition has replicas. It can have fewer after a move to fewer brokers.
     """
     return min(topic.min_insync, len(partition.replicas))
 
@@ -84,6 +84,7 @@ class _PartitionHealth:
     partition: PartitionDescription
     """The partition as this client sees it: see `seen_of`."""
     told_leader: int | None
+    """The leader according to the status, even if that broker does not answer."""
     running: frozenset[int]
 
     @property
@@ -233,7 +234,7 @@ def problems_of(status: ClusterStatus) -> list[Problem]:
 
 
 def _retired_brokers(status: ClusterStatus) -> list[BrokerDescription]:
-    """Return the brokers that were stopped for good: they do not vote and have no replicas."""
+    """Return the brokers that seem stopped for good: they are down, do not vote and have no replicas."""
     if not status.current:
         return []
     holding = {
@@ -262,7 +263,9 @@ def _retired_broker_problems(status: ClusterStatus) -> Iterable[Problem]:
 
 
 def _throttle_problems(status: ClusterStatus) -> Iterable[Problem]:
-    """Report topics with a limit set by `rebalance --throttle`, which removes it at its end unless killed."""
+    """Report topics that still have the limit of `rebalance --throttle`. That command removes the limit at
+    its end, unless it is killed.
+    """
     found = [topic.name for topic in status.topics if is_left(topic.config.get("catch_up_rate", "-1"))]
     if not found or not status.current:
         return
@@ -475,7 +478,7 @@ _HEALTH_PROBLEM_TEXTS: Final = {
         'delete what is not used, or raise the limit; see "What runs out or expires" in the runbook',
     ),
 }
-"""The health problems that brokers report about themselves, by kind: in words, and what to do."""
+"""For each kind of health problem that brokers report about themselves: its description, and the advice."""
 _DUPLICATE_KIND: Final = "too_few_in_sync"
 """A kind of health problem that is not printed, because it is also reported as `under_min_insync`."""
 _POSSIBLY_HARMLESS_KINDS: Final = (
@@ -489,11 +492,14 @@ _POSSIBLY_HARMLESS_KINDS: Final = (
     "client_certificate",
     "limit_near",
 )
-"""Clients may use another route than the broker itself, and a leader in doubt may have all records. The
-others announce what has not happened yet.
+"""The kinds that do not make the cluster unhealthy. For `address_unreachable`, clients may use another route
+than the broker itself does. For `election_in_doubt`, the leader may have all records. The others warn of
+something that has not happened yet.
 """
 _SAID_BY_THE_HEADING: Final = "the address given to clients does not lead to this broker: "
-"""Behind mapped ports every broker reports this, and only the rest differs."""
+"""A prefix that is cut from a broker's text, since the problem's heading says the same. Behind mapped ports
+every broker reports it, and only the rest of the text differs.
+"""
 
 
 def _problems_reported_by_brokers(status: ClusterStatus) -> Iterable[Problem]:

@@ -1,7 +1,9 @@
 """Says what to do about an error or a problem, with commands that can be copied.
 
-These commands reach the same cluster as the failed one: they repeat `-b` if it was given. `{b}` marks its
-place in a text.
+A suggested command reaches the same cluster as the failed command: it repeats `-b` and the TLS options if
+they were given. `{b}` marks their place in a text.
+
+`session` stores those options, and `app` prints errors with `described`.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ class HintContext(NamedTuple):
     encryption: str = ""
     """The options that encrypt connections, as they were given."""
     meant: str | None = None
-    """A name that exists, if the command has failed on a similar one."""
+    """If the command has failed on an unknown name: a similar name that exists."""
 
 
 def remember(bootstrap: str, options: Mapping[str, Any], encryption: Mapping[str, Any] | None = None) -> None:
@@ -49,7 +51,7 @@ def remember(bootstrap: str, options: Mapping[str, Any], encryption: Mapping[str
 
 
 def remember_meant(name: str) -> None:
-    """Store the name that is similar to the unknown one of the command's error."""
+    """Store an existing name that resembles the unknown name in the command's error."""
     click.get_current_context().meta[_KEY] = _current_hint_context()._replace(meant=name)
 
 
@@ -148,6 +150,7 @@ def _advice_for_unreachable(tried: Mapping[str, str]) -> str:
         )
     if any(isinstance(reason, NotTrusted) for reason in tried.values()):
         return "see the manual on security"
+    # How far these ports of a broker usually are above its port for clients.
     rows = {Unreached.PEER_PORT: 1, Unreached.HTTP_PORT: 2}
     for address, reason in tried.items():
         if isinstance(reason, Unreached) and (behind := rows.get(reason)) is not None:

@@ -1,4 +1,4 @@
-"""Imports what the user names as MODULE:NAME."""
+"""Imports the object that the user names as MODULE:NAME, for `millpond work` and `millpond tasks`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def import_named(module: str, name: str) -> Any:
         sys.path.insert(0, here)
     try:
         found: Any = import_module(module)
-    except (Exception, SystemExit) as error:  # the program's own
+    except (Exception, SystemExit) as error:  # anything that the user's module raises
         is_missing = isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
         if not is_missing:
             sys.stderr.writelines(traceback.format_exception(error))

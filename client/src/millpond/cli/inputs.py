@@ -2,6 +2,8 @@
 
 For `millpond produce`, it splits pieces of bytes into the texts of records: lines, JSON values, rows of CSV,
 or the whole input. An unexpected format, such as a compressed file, is refused before anything is sent.
+
+Used by `sending`, and by the commands `produce`, `check` and `schema`.
 """
 
 from __future__ import annotations
@@ -70,8 +72,9 @@ class Input:
 
     def __init__(self, form: str, *, is_chosen: bool = True) -> None:
         self.wrong: str | None = None
-        """Why the rest cannot be read, as a phrase that follows the name of a place. The input then ends
-        there."""
+        """Why the rest of the input cannot be read, as a phrase that continues `place`: "line 7 is not
+        UTF-8". The input then ends there.
+        """
         self.notice: str | None = None
         """Something about the input that the user may not expect."""
         self.is_exact: Final = form == "bytes"

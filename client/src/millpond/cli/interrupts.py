@@ -1,7 +1,9 @@
 """Handles Ctrl-C and similar signals for a command that must clean up. No signal is lost.
 
-The handlers of an event loop work only while it runs. An earlier signal would end the process without
-removing what it had created.
+The handlers of an event loop work only while it runs. A signal that came before the loop started would end
+the process, without removing what the command had created.
+
+Used by `commands/up.py`.
 """
 
 from __future__ import annotations
@@ -17,8 +19,9 @@ from typing import Any, Final, Self
 from millpond import _system
 
 NUMBERS: Final = tuple(filter(None, (signal.SIGINT, signal.SIGTERM, _system.HANG_UP)))
-"""The last one means that the terminal was closed. It counts only as the first signal, because it comes
-twice, from the shell and from the system, and closing a terminal must not interrupt a running clean-up.
+"""The signals that are caught. SIGHUP means that the terminal was closed, and is ignored after any other
+signal or a first SIGHUP. That is because it comes twice, from the shell and from the system, and closing a
+terminal must not interrupt a running clean-up.
 """
 
 
@@ -53,8 +56,8 @@ class Interrupts:
         """Let the running event loop call `call` once for each signal, including earlier ones."""
         loop = asyncio.get_running_loop()
         self._call = lambda: loop.call_soon_threadsafe(call)
-        # Handlers run in the main thread. Without this, a signal that another thread gets, or that comes when
-        # the loop is about to wait, would be handled with the next event only.
+        # Handlers run only in the main thread. Without a wake-up descriptor, a signal that another thread
+        # gets, or that comes just before the loop waits, would be handled only at the loop's next event.
         heard, wake = self._wakes = socket.socketpair()
         heard.setblocking(False)
         wake.setblocking(False)
@@ -66,16 +69,15 @@ class Interrupts:
             loop.call_soon(call)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        # This runs between any two instructions of the main thread, so it only records the signal and raises
-        # nothing.
+        # This runs between any two instructions of the main thread, so it only records the signal. It raises
+        # only for a second signal before `tell`.
         if number == _system.HANG_UP and self._is_asked:
             return
         self._is_asked = True
         if self._call is None:
             self._undelivered_signals += 1
-            if (
-                self._undelivered_signals > 1
-            ):  # the second signal ends the command at once; no event loop is running yet
+            if self._undelivered_signals > 1:
+                # No event loop is running yet, so the second signal ends the command at once.
                 raise KeyboardInterrupt
             return
         with contextlib.suppress(RuntimeError):  # the loop is closed, so everything has been stopped

@@ -1,4 +1,7 @@
-"""Reads JSON arrays, and objects that are written over several lines."""
+"""Splits JSON into values, piece by piece: arrays, and objects that are written over several lines.
+
+Used by `inputs`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,9 @@ from typing import Final
 
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
 _CUT_OFF_CHARACTERS: Final = 10
-"""An incomplete value fails at its end, or earlier by the length of a literal or an escape."""
+"""How far before the end of the text an incomplete value may fail: about the length of a literal or an
+escape.
+"""
 
 _LONG_CHARACTERS: Final = 1 << 16
 
@@ -80,7 +85,7 @@ class JsonValues:
             self._needs_comma = self._is_in_array
         self._lines += text.count("\n", 0, at)
         self._text = text[at:]
-        # A long value is not parsed again for each piece of it.
+        # Parse a long incomplete value again only once the text has doubled, and not for each piece.
         self._retry_at = 2 * len(self._text) if len(self._text) > _LONG_CHARACTERS else 0
         return found
 

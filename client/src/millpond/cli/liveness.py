@@ -1,4 +1,7 @@
-"""The HTTP health check and the metrics of `millpond work`, `millpond tasks run` and `millpond_work`."""
+"""Serves the HTTP health check and the metrics of `millpond work`, `millpond tasks run` and `millpond_work`.
+
+Called by `commands/work.py` and `supervising`.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,9 @@ Metrics = Callable[[], str]
 CONNECTION_SECONDS: Final = 10.0
 """How long a connection may take to send its request and to read the answer."""
 CONNECTIONS_MAX: Final = 64
-"""Each has a thread. One more ends the oldest, so that silent connections keep no health check out."""
+"""The most open connections, each of which has a thread. A further one ends the oldest, so that idle
+connections cannot lock out a health check.
+"""
 REQUEST_BYTES_MAX: Final = 32 << 10
 
 
@@ -48,7 +53,9 @@ class _Server(ThreadingHTTPServer):
         super().shutdown_request(request)
 
     def service_actions(self) -> None:
-        """End the connections beyond a limit. This is called after each new one, and ten times a second."""
+        """End the connections that are overdue or too many. The server calls this after each new connection,
+        and ten times a second.
+        """
         with self._lock:
             for connection, deadline in list(self._deadlines.items()):
                 if len(self._deadlines) > CONNECTIONS_MAX or deadline <= time.monotonic():

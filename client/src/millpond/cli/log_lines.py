@@ -1,4 +1,7 @@
-"""Converts a JSON log line of a broker to readable text: time, level, event and facts."""
+"""Converts a JSON log line of a broker to readable text: time, level, event and facts.
+
+Used by `screen`.
+"""
 
 from __future__ import annotations
 

@@ -50,7 +50,9 @@ def _cell_text(cell: object) -> str:
 
 
 def printable(text: str) -> str:
-    """Escape what would break a line or steer the terminal. Others choose some names, such as a group's."""
+    """Escape characters that would break a line or control the terminal. Some names, such as a group's, are
+    chosen by other people.
+    """
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 

@@ -1,4 +1,7 @@
-"""Shows a progress bar on standard error if it is a terminal."""
+"""Shows a progress bar on standard error if it is a terminal.
+
+Used by the commands `produce`, `backup`, `restore` and `cluster rebalance`.
+"""
 
 from __future__ import annotations
 

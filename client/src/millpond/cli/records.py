@@ -1,8 +1,8 @@
 """Converts records to and from JSON lines, YAML documents and fields separated by tabs.
 
 `produce --input json` reads what `consume -o json` writes: key, value, headers and timestamp are preserved.
-Topic, partition and offset are printed but not read, because the producer chooses where a record goes. Nor is
-`decoded`, the JSON of a value with a schema: `value` has its exact bytes.
+Topic, partition and offset are printed but not read, because the producer chooses where a record goes.
+`decoded`, the JSON form of a value with a schema, is not read either, since `value` has the exact bytes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     Batch = RecordBatch[bytes | None, bytes | None]
 
 Decoded = Sequence[bytes | None]
-"""The JSON of each value of a batch that has a schema. May be empty if none has."""
+"""For each value of a batch: its JSON form if it has a schema, else None. May be empty if no value has one.
+"""
 
 FIELDS: Final = ("topic", "partition", "offset", "timestamp", "key", "value", "headers")
 """The fields of a record, in the order of a JSON line."""
@@ -34,7 +35,7 @@ _LINE_BREAK: Final = re.compile(rb"[\r\n]\s*")
 _FIELDS: Final = frozenset((*FIELDS, "decoded"))
 
 _encode = json.JSONEncoder(check_circular=False).encode
-"""In ASCII, because JSON allows U+2028 in text, and some readers take it for a line end."""
+"""Encodes JSON in ASCII, because JSON allows U+2028 in text, and some readers take it for a line end."""
 
 
 class Parsed(NamedTuple):
@@ -243,9 +244,8 @@ def headers_of_json(value: object) -> tuple[tuple[str, bytes], ...]:
             raise ValueError('has "headers" with a name that is not text')  # noqa: TRY004 - of the input
         data = bytes_of(content, f"header {name!r}")
         bytes_of(name, f"header {name!r}")
-        headers.append(
-            (name, data or b"")
-        )  # headers always have a value here; in other systems they may have none
+        # A null becomes empty: our headers always have a value, unlike those of some other systems.
+        headers.append((name, data or b""))
     return tuple(headers)
 
 

@@ -1,6 +1,8 @@
 """Runs a command in a child process, and starts it again when a Python file changes.
 
 The files are polled, which works on every system and in mounted directories of containers.
+
+Used by `millpond tasks run --reload`.
 """
 
 from __future__ import annotations
@@ -39,7 +41,8 @@ def supervise(words: Sequence[str], grace_s: float) -> NoReturn:
         raise Terminated
 
     signal.signal(signal.SIGTERM, terminate)
-    # Python would take a file for unchanged that was saved twice within a second, with the same size.
+    # Write no bytecode: Python would use a stale one for a file that was saved twice within a second, with
+    # the same size.
     environment = {**os.environ, _CHILD: "1", "PYTHONDONTWRITEBYTECODE": "1"}
     while True:
         before = _modified_times()

@@ -1,4 +1,6 @@
-"""`millpond produce --delay`, `--at`, `--cron` and `--every`: the input becomes scheduled messages."""
+"""Implements `millpond produce --delay`, `--at`, `--cron` and `--every`, which turn the input into scheduled
+messages.
+"""
 
 from __future__ import annotations
 

@@ -93,7 +93,7 @@ class Screen:
         return has_read
 
     def _format_new_lines(self, tail: LogTail, prefix: str) -> list[tuple[str, str]]:
-        """Return each with its level."""
+        """Return the new lines of one log, each as its level and its text for the screen."""
         left_out, lines = tail.lines()
         shown = [("", f"{prefix} … {left_out:,} bytes left out here: {tail.path}")] if left_out else []
         for line in lines:

@@ -1,6 +1,7 @@
-"""Converts lines to records and sends them, one piece while the next is read.
+"""Converts the input of `millpond produce` to records, and sends each piece while the next one is read.
 
-`millpond produce` does this once it is connected. The number of running pieces bounds the memory.
+Only a limited number of pieces are being sent at a time, which bounds the memory. `millpond bench` uses
+`Sender` too.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from millpond.wire.companions import Priority
 
 SEND_RECORDS_MAX: Final = 50_000
-"""The records handed to the producer at once, which matters for pieces of many empty lines."""
+"""The most records that are handed to the producer at once. A piece of many empty lines could have more."""
 
 Encode = Callable[[Sequence[bytes | None]], Awaitable[Mapping[int, bytes | InvalidRecord]]]
 """`JsonConverter.from_json` for the topic."""
@@ -105,9 +106,9 @@ async def stream(
 class Sender:
     """Sends columns with a producer while the next ones are read.
 
-    `ahead` limits how many are sent at the same time. With 1, the next are sent after the earlier ones are
-    acknowledged, which keeps the order. They are large enough for the producer to work at full speed. After a
-    failure nothing more is sent; running sends are completed and counted.
+    `ahead` limits how many calls of `send_many` run at the same time. With 1, a call begins only after the
+    previous one is acknowledged, which keeps the order. Each call is large enough for the producer to work at
+    full speed. After a failure nothing more is sent; running sends are completed and counted.
     """
 
     def __init__(
@@ -213,8 +214,8 @@ class Sender:
         return BadInput(f"{first}{others} was refused: {error.failed[indexes[0]]}{rest}")
 
     def _undelivered_error(self, columns: Columns, error: PartialDelivery) -> MillpondError | BadInput:
-        """Return the error to report for other failures, with the place to resume, because no later columns
-        were sent.
+        """Return the error to report for other failures. It names the place in the input at which to resume,
+        which is possible because no later columns were sent.
         """
         if not columns.numbers:
             return error

@@ -1,4 +1,4 @@
-"""The common options of commands that connect to a cluster, and their client.
+"""Adds the common options to the commands that connect to a cluster, and runs their work with a client.
 
 grpc is imported only when a command runs, so help and completion do not wait for it.
 """
@@ -37,7 +37,7 @@ T = TypeVar("T")
 
 CLIENT_ID: Final = "millpond-cli"
 TIMEOUT_SECONDS: Final = 15.0
-"""Long enough for a broker to start, and short enough to wait for."""
+"""The default timeout: long enough for a broker to start, and short enough for a person to wait."""
 LONG_TIMEOUT_SECONDS: Final = 120.0
 """The timeout of each call in commands that ask brokers for much, or run at night on a busy machine."""
 TIMEOUT_SECONDS_MAX: Final = 86_400.0
@@ -107,7 +107,7 @@ ENCRYPTION: Final[Mapping[str, str]] = {
 """The options that encrypt connections or say who calls, and the environment variables that the SDK reads
 them from."""
 TOKEN_BYTES_MAX: Final = 4096
-"""Larger files are refused: they have no token."""
+"""The most bytes that are read of a token file that is not a regular file, such as a pipe."""
 
 
 @contextlib.contextmanager
@@ -137,8 +137,10 @@ def _variable_text(value: str | bool) -> str:
 
 
 def _token_variables(path: Path) -> dict[str, str]:
-    """Return the variables for the token in a file. Clients read a regular file themselves, and again when it
-    is renewed; a pipe can be read only once. A token is never an argument: other users can see those.
+    """Return the environment variables that give clients the token in a file.
+
+    Clients read a regular file themselves, and again when it is renewed. A pipe can be read only once, so its
+    token is passed in a variable. A token is never a command line argument, since other users can see those.
     """
     with path.open("rb") as file:
         if path.is_file():
@@ -213,12 +215,16 @@ def with_client(
     has_program: bool = False,
     reach: Callable[[float], contextlib.AbstractAsyncContextManager[Client]] | None = None,
 ) -> T:
-    """Connect, do the work, close, and return the result. Ctrl-C cancels the work and raises
-    KeyboardInterrupt; SIGTERM raises Terminated. Without --timeout, calls may take `call_timeout_s` once
-    there is a connection. `has_program`: the user's code runs here, and logging is set up beside it. `reach`,
-    if given, is called with the timeout and connects in place of the options' cluster.
+    """Connect, do the work, close, and return the result.
+
+    Ctrl-C cancels the work and raises KeyboardInterrupt; SIGTERM raises Terminated. Without --timeout, calls
+    may take `call_timeout_s` once there is a connection.
+
+    `has_program` means that the user's code runs in this process, and the caller sets up logging. `reach`, if
+    given, is called with the timeout, and connects in place of the cluster that the options name.
     """
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # our errors contain the same in one line
+    # Silence gRPC's own log: our errors say the same in one line.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     if not has_program:
         warn_on_stderr()
     from millpond.client import connect  # noqa: PLC0415 - grpc takes a quarter of a second
@@ -250,7 +256,8 @@ def with_client(
                     async with suggesting(client):
                         return await work(client)
         except Exception:  # a failure while a signal ends the work is a result of the signal
-            # Before Python 3.13, a task group in which a task fails leaves its caller `cancelling`, too.
+            # `cancelling()` alone does not prove a signal: before Python 3.13, a task group in which a task
+            # fails also leaves its caller in that state.
             if task.cancelling() and (is_terminated or interrupts):
                 raise asyncio.CancelledError from None
             raise
@@ -348,7 +355,9 @@ class _FallbackLogHandler(logging.Handler):
 
 
 class _HarmlessFormatter(logging.Formatter):
-    """Keeps a program's format and colours, and escapes what the client's records quote of jobs."""
+    """Wraps the formatter of the user's program. It keeps the format and colours, but escapes control
+    characters in millpond's log records, which may quote a job's data.
+    """
 
     def __init__(self, own: logging.Formatter | None) -> None:
         super().__init__()

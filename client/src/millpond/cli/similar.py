@@ -1,4 +1,7 @@
-"""Finds the name that a user probably meant, while the command is still connected."""
+"""Finds the name that a user probably meant, while the command is still connected.
+
+Called by `session`. `hints` adds the name to the error's line.
+"""
 
 from __future__ import annotations
 

@@ -89,7 +89,9 @@ class Source:
         self._ready = _ReadinessPoller(fd, for_writing=False)
         self._needs_thread = _needs_thread(fd)
         self._reading: Future[bytes] | None = None
-        """The read that a thread is making. If its caller is cancelled, the next one gets the bytes."""
+        """The read that a thread is making. If its caller is cancelled, the next call of `read` gets the
+        bytes.
+        """
 
     async def read(self) -> bytes:
         """Return the available bytes, up to READ_BYTES, and wait for the first. Empty at the end."""

@@ -1,7 +1,7 @@
-"""What `millpond tasks run` and Django's `millpond_work` do around their workers: they serve health and
-metrics, and replace a process in which a body is stuck.
+"""Supervises the workers of `millpond tasks run` and Django's `millpond_work`: serves their health and
+metrics, and replaces the process if a job's body is stuck.
 
-Threads of their own do both, since the stuck body may be a coroutine that blocks the event loop.
+Both happen in threads of their own, since the stuck body may be a coroutine that blocks the event loop.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from millpond.tasks.worker import Worker
 
 POLL_SECONDS: Final = 0.5
 END_SECONDS: Final = 10.0
-"""How long lifespans may take to end before the process is replaced, and then logs to be flushed."""
+"""How long the workers' lifespans may take to end before the process is replaced. Flushing the logs may then
+take as long again.
+"""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -32,7 +34,8 @@ _log: Final = logging.getLogger("millpond")
 def supervised(workers: Sequence[Worker], http: tuple[str, int] | None, home: Path | None) -> Iterator[None]:
     """Supervise the workers that run in the block. Raises OSError if the port is not free.
 
-    `home`: the directory in which the command began. None if the process is not the command's own.
+    `home` is the directory in which the command began. It is None if the command runs inside another
+    program's process, which is then never replaced.
     """
     for worker in workers:
         worker.waits_for_cluster = False
@@ -58,6 +61,12 @@ def supervised(workers: Sequence[Worker], http: tuple[str, int] | None, home: Pa
 
 
 def _watch(workers: Sequence[Worker], has_ended: threading.Event, home: Path) -> None:
+    """Wait until a job is stuck or a signal comes, and then stop the workers.
+
+    After a stuck job the process is replaced, unless the user has asked it to end. If it is to end and a job
+    keeps it from doing so, it exits without cleaning up.
+    """
+
     def has_signal() -> bool:
         return any(each.has_signal() for each in workers)
 
@@ -75,10 +84,8 @@ def _watch(workers: Sequence[Worker], has_ended: threading.Event, home: Path) ->
         worker.block_until_drained()
     if has_ended.wait(END_SECONDS) and is_interrupted():
         return
-    if not is_stuck and (
-        not has_signal() or all(each.is_interrupted for each in workers)
-    ):  # the loop is free
-        return
+    if not is_stuck and (not has_signal() or all(each.is_interrupted for each in workers)):
+        return  # the event loop is not blocked, so the command can end by itself
     if is_interrupted():
         _log.error("a job keeps the worker from ending, so its process exits without cleaning up")
     flushing = threading.Thread(target=_flush, name="millpond-flush", daemon=True)

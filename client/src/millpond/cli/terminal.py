@@ -1,7 +1,7 @@
-r"""Keeps others' text from steering a terminal. Pipes and files get every byte.
+r"""Keeps text that other people wrote from controlling a terminal. Pipes and files get every byte unchanged.
 
 Records, names and error messages can have control sequences that hide text, move the cursor or fill the
-clipboard. A terminal shows them as `\x1b[8m` instead.
+clipboard. On a terminal they are printed as escapes, such as `\x1b[8m`.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ _STEERING: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\
 
 
 def harmless(text: str) -> str:
-    """Return the text with escapes in place of what a terminal would obey."""
+    """Return the text with each character that a terminal would act on replaced by its escape."""
     return _STEERING.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 class _Guarded:
-    """A terminal that shows control characters as text."""
+    """Wraps a terminal's stream so that control characters are written as escapes."""
 
     def __init__(self, stream: TextIO) -> None:
         self.unguarded = stream
@@ -39,7 +39,7 @@ class _Guarded:
 
 
 def unguarded(stream: TextIO) -> TextIO:
-    """Return the stream for output that has to steer the terminal, such as a progress bar."""
+    """Return the stream without its guard, for output that must control the terminal, like a progress bar."""
     return getattr(stream, "unguarded", stream)
 
 
@@ -56,5 +56,5 @@ def guarding() -> Iterator[None]:
 
 
 def lift_guard() -> None:
-    """Let a user's program that runs in this process colour its own output."""
+    """Remove the guard, so that a user's program that runs in this process can colour its own output."""
     sys.stdout, sys.stderr = unguarded(sys.stdout), unguarded(sys.stderr)

@@ -1,4 +1,7 @@
-"""Parses what people type, without click, which Django's command does not have."""
+"""Parses times, durations, addresses and counts that people type.
+
+This module does not use click, so that Django's command can use it too. `values` adapts it for click.
+"""
 
 from __future__ import annotations
 

@@ -22,8 +22,9 @@ OFFSET_MAX: Final = (1 << 63) - 1
 T = TypeVar("T")
 
 MILLISECONDS: Final = re.compile(r"[1-9][0-9]{12}", re.ASCII)
-"""Milliseconds from 2001 to 2286, as `consume --print timestamp` prints them. No partition has that many
-records."""
+"""Matches a time in milliseconds from 2001 to 2286, as `consume --print timestamp` prints it. Such a number
+cannot be an offset, since no partition has that many records.
+"""
 
 TIMES: Final = (
     "TIME is ISO 8601, such as 2026-11-21T08:00:00Z or 2026-11-21 (local time without a zone); relative to"
@@ -169,7 +170,7 @@ def _parsed(parse: Callable[[str], T], text: str) -> T:
 
 
 def worker_options(*, without: Iterable[str] = (), **helps: str) -> Callable[[Any], Any]:
-    """Give a command the options of workers. `helps` has the texts of those that differ there."""
+    """Add the options of workers to a command. `helps` replaces the help texts of options, by their names."""
 
     def decorate(command: Any) -> Any:
         command = click.option(

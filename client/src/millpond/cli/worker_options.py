@@ -13,7 +13,7 @@ from millpond.cli.texts import address_in, count_in, seconds_in
 
 
 class Option(NamedTuple):
-    """An option, for click and for argparse. One without `parse` is a flag."""
+    """An option, for both click and argparse. An option without `parse` is a flag."""
 
     name: str
     help: str

@@ -1,4 +1,7 @@
-"""Writes objects as YAML documents in ASCII, limited to what JSON supports, so all readers agree on them."""
+"""Writes objects as YAML documents in ASCII, limited to what JSON supports, so all readers agree on them.
+
+Used by `output` and `records`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,9 @@ _NOT_TEXT: Final = frozenset({"true", "false", "yes", "no", "on", "off", "y", "n
 """Words that some version of YAML does not read as text."""
 _ESCAPED: Final = re.compile(r"\\\\|\\u(d[89ab][0-9a-f]{2})\\u(d[c-f][0-9a-f]{2})|\x7f")
 _KEY_CHARACTERS_MAX: Final = 900
-"""The limit for a simple key. Readers look for its colon only up to this length."""
+"""The longest key that is written in the simple form, `key: value`. YAML readers look only a limited distance
+ahead for the colon.
+"""
 
 
 def yaml_document(value: Mapping[str, object]) -> str:

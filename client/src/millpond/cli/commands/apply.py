@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from millpond.client import Client
 
 FILE_BYTES_MAX: Final = 16 << 20
-"""Several times what the most topics and rules of a cluster take."""
+"""Several times the size of a file for a cluster with the most topics and rules that it can have."""
 MISTAKES_SHOWN_MAX: Final = 50
 KEPT_SHOWN_MAX: Final = 20
 
@@ -118,7 +118,10 @@ def _print_plan(common: CommonOptions, changes: Sequence[Change], kept: Sequence
 
 
 def _check_retention(name: str, plan: Plan, *, dry_run: bool) -> None:
-    """Name each change that removes data sooner. A dry run goes on, since it is drift all the same."""
+    """Name each change that would remove data sooner, and refuse the plan if there is any.
+
+    A dry run is not refused, since it must still report that the cluster differs from the file.
+    """
     lowering = [(step.place, key) for step in plan.steps for each in step.changes for key in each.lowers]
     for place, key in lowering:
         say(

@@ -32,9 +32,10 @@ LATENCY_RECORDS: Final = 2_000
 LATENCY_RECORDS_MAX: Final = 10_000_000
 """The limit for latency measurements, because all of them are kept for the percentiles."""
 SEND_BYTES_MAX: Final = 1 << 20
+"""The most bytes of values in one send."""
 SENDS_AHEAD: Final = 4
-"""The most bytes handed to the producer at once, and how many such sends may be unacknowledged. The order
-does not matter here, and the producer must never run dry.
+"""How many sends may be unacknowledged at a time. Their order does not matter here, and the producer must
+never be idle.
 """
 WARM_UP_RECORDS: Final = 20
 """Records sent before latency is measured, to open connections and files and to get a producer id."""

@@ -1,6 +1,6 @@
 """`millpond broker`: the same as `python -m millpond_broker`, in this process.
 
-Only this module imports the server package, and only when the command runs.
+The server package is imported only when the command runs.
 """
 
 from __future__ import annotations

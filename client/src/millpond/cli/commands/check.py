@@ -15,7 +15,7 @@ from millpond.cli.output import print_table
 
 FAILED = 1
 FILE_MIB_MAX: Final = 64
-"""About half a million operations."""
+"""The default limit of a history's size. It holds about half a million operations."""
 _LINE: Final = re.compile(r"^.*$", re.MULTILINE)
 
 

@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from millpond.wire.record import TopicPartition
 
 MEASURE_SECONDS: Final = 2.0
-"""How long `status` waits to hear what brokers refuse: no longer than for their state."""
+"""How long `status` waits to learn which writes brokers refuse: no longer than it waits for their state."""
 WAIT_PAUSE_SECONDS: Final = 0.5
 """The time between two polls of `wait`."""
 POLL_TIMEOUT_SECONDS_MIN: Final = 1.0
-"""What a poll of `wait` may take even if less time is left, so that it can get an answer."""
+"""The least timeout of one poll of `wait`, even if less time is left, so that the poll can get an answer."""
 
 
 @click.group("cluster", cls=CommandGroup)

@@ -20,14 +20,15 @@ if TYPE_CHECKING:
     from millpond._local.machines import Written
 
 _PLAIN_PATH: Final = re.compile(r"/[A-Za-z0-9_./+-]+")
-"""What systemd and the shell both take as it stands."""
+"""Matches a path that needs no quoting, either in a systemd unit or in the shell."""
 _MACHINES_FOR_REPLICAS: Final = 3
-"""One for each replica that a partition has by default."""
+"""The fewest machines on which a partition's default number of replicas can be on different machines."""
 
 _HANDING_OUT = {
     "ca.crt": "Give it to all clients, and to /etc/millpond on each machine, before you use a new name.",
     "ca-browser.crt": "Have browsers trust it in place of the old one.",
 }
+"""For each CA certificate: what the administrator must do after it has changed."""
 
 
 def _checked_program(_context: click.Context, _parameter: click.Parameter, path: str) -> str:
@@ -132,7 +133,7 @@ def command(
     if install and not renew:
         raise click.UsageError("--install is only for --renew")
     if allowed and (add or (renew and hosts)):
-        # A certificate with the new name would be refused by all who still have the old ca.crt.
+        # A certificate with the new name would be refused by everyone who still has the old ca.crt.
         raise click.UsageError(
             f"first run by itself: millpond init --renew --allow {' --allow '.join(allowed)}"
         )

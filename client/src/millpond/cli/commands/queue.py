@@ -206,7 +206,7 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
 
 
 def _with_worker_overrides(settings: QueueSettings, members: Sequence[QueueWorker]) -> QueueSettings:
-    """The settings in effect: the queue's, overridden by those that all its workers have set alike."""
+    """Return the settings in effect: the queue's, overridden by those on which all its workers agree."""
     changed: dict[str, Any] = {}
     for name in ("order", "retries", "rate", *(() if settings.fair else ("fair",))):
         brought = {getattr(member, name) for member in members}

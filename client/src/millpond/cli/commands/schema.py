@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 KIND_BY_SUFFIX: Final[dict[str, Kind]] = {".avsc": "AVRO", ".proto": "PROTOBUF"}
 FILE_BYTES_MAX: Final = 8 << 20
-"""No larger file has a schema that brokers take, even in UTF-16."""
+"""A larger file cannot contain a schema that brokers accept, even if it is in UTF-16."""
 
 
 class SchemaGroup(CommandGroup):

@@ -93,7 +93,8 @@ def run(
 
 def _imported(common: CommonOptions, text: str) -> App:
     """Import an app. The command's `-b` and `--timeout` replace the app's own."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # our errors contain the same in one line
+    # Silence gRPC's own log: our errors say the same in one line.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     source = click.get_current_context().get_parameter_source("bootstrap")
     if not is_default_cluster():  # also for the processes of a pool, whose jobs may enqueue others
         os.environ["MILLPOND_BOOTSTRAP"] = common.bootstrap
@@ -328,13 +329,16 @@ def _job_or_filters(function: Callable[..., None]) -> Callable[..., None]:
 def _change(
     common: CommonOptions, action: Literal["retry", "cancel"], words: tuple[str, ...], options: dict[str, Any]
 ) -> str | None:
-    """Change one job and return its state, or else all that the filters choose."""
+    """Retry or cancel one job, and return its new state. With filters, change all jobs that match, and return
+    None.
+    """
     dry_run = options.pop("dry_run")
     step = options.pop("from_step", None)
     force = options.pop("force", False)
     filters = {name: value for name, value in options.items() if value is not None}
     for name in (name for name, value in filters.items() if isinstance(value, str) and not value.strip()):
-        raise click.UsageError(f"--{name} is empty")  # as from an unset variable; it would match all jobs
+        # An empty value, as from an unset variable, would match all jobs.
+        raise click.UsageError(f"--{name} is empty")
     if len(words) > (1 if filters else 2) or (not filters and (dry_run or not words)):
         raise click.UsageError(
             "give either the id of a job, or filters such as --task; --dry-run needs those"
@@ -392,7 +396,7 @@ def cancel(common: CommonOptions, words: tuple[str, ...], **options: Any) -> Non
         return
     if force:
         say("it was told to stop, and is cancelled when it has")
-    elif state == "running":  # its state does not tell which of the two it does
+    elif state == "running":  # the state does not tell whether the job is stopping or undoing its steps
         say("it is cancelled when it has stopped, or with graceful_cancel when it has undone its steps")
     else:
         say("it is still undoing its steps, and is cancelled after that; --force ends it at once")

@@ -148,7 +148,7 @@ def describe(common: CommonOptions, name: str) -> None:
 
 
 async def _warn_of_old_view(client: Client) -> None:
-    """Say how old the view of the broker that answers is, if it has lost touch with the controller."""
+    """If the broker that answers has lost touch with the controller, say how old its view is."""
     from millpond._transport.admin.topics import out_of_touch  # noqa: PLC0415 - `--help` does not load gRPC
 
     if (found := await out_of_touch(client.connection, client.connection.deadline(None))) is not None:

@@ -182,7 +182,9 @@ class _UpCommand:
         self._is_restarting = options.restart
         self._gateway: asyncio.Task[None] | None = None
         self._held: list[tuple[str, Mapping[str, Any]]] = []
-        """The event "ready" and the events that follow from it, while the gateway does not listen yet."""
+        """The event "ready" and the events that follow from it, which are held back until the gateway
+        listens.
+        """
         self._output = output
         self._port = options.port
         self._supervisor = Supervisor(options, self._on_event)
@@ -220,7 +222,7 @@ class _UpCommand:
         async with asyncio.TaskGroup() as self._tasks:
             try:
                 clean = await self._supervisor.run()
-            except Exception as error:  # the group would wrap it
+            except Exception as error:  # raised below, since the task group would wrap it
                 failure = error
             self._stop_gateway()
         if failure is not None:
@@ -234,7 +236,8 @@ class _UpCommand:
         elif self._port and is_taken(address):
             reason = f"there is no HTTP gateway, because {address} is taken"
         else:
-            # Without a token: callers show theirs, and one in the environment is of another cluster.
+            # The gateway gets no token: its callers present their own, and a token in the environment belongs
+            # to another cluster.
             encryption = {"MILLPOND_TLS": "0"} if ca is None else {"MILLPOND_CA": ca}
             environment = {**encryption, "MILLPOND_TOKEN": "", "MILLPOND_TOKEN_FILE": ""}
             keeping = supervise_gateway(

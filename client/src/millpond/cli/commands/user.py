@@ -24,7 +24,9 @@ class UserGroup(CommandGroup):
 
 
 LINE_BYTES_MAX: Final = 1 << 16
-"""Brokers refuse far shorter passwords, so none is cut unnoticed."""
+"""The most bytes that are read for a password. Brokers refuse far shorter ones, so no password is cut without
+an error.
+"""
 
 
 @click.group("user", cls=UserGroup)
@@ -128,7 +130,9 @@ def delete(common: CommonOptions, name: str, *, with_tokens: bool) -> None:
 
 
 def _read_new_password(name: str) -> str:
-    """Ask for a password, which is never an argument: other users of a machine can see those."""
+    """Ask for a password, or read it from standard input. It is never a command line argument, since other
+    users of the machine can see those.
+    """
     if sys.stdin is None or not sys.stdin.isatty():
         text = "" if sys.stdin is None else _first_line(sys.stdin.buffer)
         if not text:
@@ -139,10 +143,10 @@ def _read_new_password(name: str) -> str:
 
 
 def _first_line(file: BinaryIO) -> str:
-    """Return it without waiting for the end of a pipe."""
+    """Return the first line of the input, if possible without waiting for the end of a pipe."""
     line = file.readline(LINE_BYTES_MAX)
     encoding = BYTE_ORDER_MARKS.get(mark_of(line)) or guess_encoding(line)
-    if encoding != "utf-8":  # a byte 10 may be half of any character
+    if encoding != "utf-8":  # in UTF-16 or UTF-32, the byte of a line feed may be a part of another character
         line += file.read(LINE_BYTES_MAX)
     try:
         return text_of(line).partition("\n")[0]
