@@ -1,5 +1,7 @@
 """The ASGI application: it parses each request into its operation's types, runs it, and encodes the
 result.
+
+`millpond_gateway.process` makes it with `make_app`. A new module of `routes/` is added to `OPERATIONS`.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ OPERATIONS: Final = (
     *consuming.OPERATIONS,
     *streaming.OPERATIONS,
     *groups.OPERATIONS,
-    *work.OPERATIONS,  # before the queues, one of which may be called `settle`
+    *work.OPERATIONS,  # before `queues`, whose path /v1/queues/{topic} would also match /v1/queues/settle
     *queues.OPERATIONS,
     *queue_search.OPERATIONS,
     *browsing.OPERATIONS,
@@ -87,7 +89,7 @@ class _AnyTextConvertor(Convertor[str]):
 
 
 class _SegmentConvertor(_AnyTextConvertor):
-    """A path converter that decodes one segment of a path that was routed as it was sent."""
+    """A path converter for one segment of a path below `UNDECODED`: it undoes the percent-encoding."""
 
     regex = "[^/]+"
 
@@ -98,12 +100,16 @@ class _SegmentConvertor(_AnyTextConvertor):
 register_url_convertor("text", _AnyTextConvertor())
 register_url_convertor("segment", _SegmentConvertor())
 UNDECODED: Final = ("/v1/groups/", "/v1/apps/")
-"""Paths below these are routed before they are decoded: a group's name and a job's id may have slashes."""
+"""Paths below these prefixes are routed while they are still percent-encoded. A group's name and a job's id
+may contain slashes, which would split the segment once they are decoded.
+"""
 
 
 class _DeleteWithSlash(Route):
-    """Refuses a DELETE whose path has a slash too many, which Starlette would redirect. Clients turn
-    `/topics/a/scheduled/..` into `/topics/a/`, so the id of a message could delete its topic.
+    """Answers 404 to a DELETE whose path ends in a slash. Starlette would redirect it to the path without.
+
+    Clients normalize `/topics/a/scheduled/..` to `/topics/a/`. With the redirect, cancelling a scheduled
+    message whose id is `..` would delete the topic.
     """
 
     def __init__(self) -> None:
@@ -120,7 +126,7 @@ class _DirectDispatch:
     """
 
     def __init__(self, app: ASGIApp, endpoints: Mapping[tuple[str, str], Endpoint]) -> None:
-        """`endpoints`: by method and path."""
+        """`endpoints` are called directly, by method and path. `app` gets all other requests."""
         self._app = app
         self._endpoints = endpoints
 
@@ -134,14 +140,14 @@ class _DirectDispatch:
         request = Request(scope, receive, send)
         try:
             answer = await endpoint(request)
-        except Exception as error:  # a mistake of ours, which its caller must hear of
+        except Exception as error:  # a bug in the gateway; the caller still gets an answer
             await (await _internal_error_response(request, error))(scope, receive, send)
-            raise  # the server logs it, as it does for the framework
+            raise  # uvicorn logs the traceback, as it does when Starlette raises
         await answer(scope, receive, send)
 
 
 def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> ASGIApp:
-    """Return the application. It works for as long as the pool is open."""
+    """Return the application. It works for as long as the pool `gateways` is open."""
     by_path: dict[str, dict[str, Operation]] = {}
     for operation in OPERATIONS:
         by_path.setdefault(operation.path, {})[operation.method] = operation
@@ -182,7 +188,9 @@ def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> ASGIAp
 
 
 def _with_convertors(path: str) -> str:
-    """Return an operation's path as a route. Ids and names of groups may have slashes, and even lines."""
+    """Return an operation's path as a Starlette route whose ids and group names may contain slashes and
+    newlines.
+    """
     return (
         path.replace("}", ":segment}") if path.startswith(UNDECODED) else path.replace("/{id}", "/{id:text}")
     )
@@ -200,11 +208,13 @@ def _make_endpoint(
         try:
             callers.check(request)
             path = convert_parameters(request.path_params, paths[method]) if request.path_params else None
+            # The credential's connection and the body's memory stay reserved until the handler has returned.
             with await gateways.of_caller(callers, request) as gateway, Body(bodies) as source:
                 query, body = await parse_request(operation, request, source)
                 call = HttpCall(request, path, query, body)
                 if (parent := header_of(request, b"traceparent")) is None:
                     answer = await operation.run(gateway, call)
+                # Messages that the handler sends join the caller's trace.
                 else:
                     state = ",".join(request.headers.getlist("tracestate"))
                     with continuing(parent, state, ",".join(request.headers.getlist("baggage"))):
@@ -213,7 +223,7 @@ def _make_endpoint(
             return error_response(request, error)
         except (ValueError, OverflowError) as error:  # this is how the SDK refuses an argument
             return error_response(request, InvalidRequest(reason=str(error)))
-        except ClientDisconnect:  # half a body; there is nobody left to tell
+        except ClientDisconnect:  # the caller hung up while it sent the body, so nobody reads this
             return Response(status_code=400)
         if isinstance(answer, Response):
             return answer
@@ -225,6 +235,7 @@ def _make_endpoint(
 
 
 def _path_type(operation: Operation) -> type[Any]:
+    """Return the struct into which the parameters in an operation's path are converted."""
     if operation.path_types is not None:
         kind: type[Any] = operation.path_types
         return kind
@@ -247,6 +258,7 @@ def error_response(request: Request, error: MillpondError | Refusal) -> Response
 
 
 async def _no_route_response(request: Request, error: Exception) -> Response:
+    """Answer an unknown path or method with our JSON error, in place of Starlette's plain text."""
     assert isinstance(error, HTTPException), "it handles these"
     code = "METHOD_NOT_ALLOWED" if error.status_code == 405 else "UNKNOWN_ROUTE"
     what = f"{request.method} {request.url.path} is not a route; see /docs"

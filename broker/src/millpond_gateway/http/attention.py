@@ -1,4 +1,8 @@
-"""Decides from the cluster's figures what needs an operator's attention, and words it."""
+"""Decides from the cluster's figures what needs an operator's attention, and words it.
+
+Each such thing is a `Finding`. This module does no I/O. `routes.overview` gathers the status and the figures,
+and serves the findings as `/v1/attention`.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +26,11 @@ from millpond.tasks import app_in, app_of_queue
 from millpond_gateway.http.refused_jobs import RefusedJobs
 
 LATE_SECONDS: Final = 60.0
-"""How long a group may be behind, a scheduled message overdue, or a message without a worker."""
+"""A group that is behind, or a scheduled message that is overdue, becomes a finding after this long. A
+backlog without workers becomes critical after this long.
+"""
 SLOW_SECONDS: Final = 300.0
-"""How long a message may wait in a queue that has workers."""
+"""A queue that has workers is reported as slow once its oldest message has waited this long."""
 ALIKE_MAX: Final = 3
 """How many findings of one kind are listed one by one. More are folded into one."""
 _MILD_HEALTH_PROBLEMS: Final = (
@@ -37,6 +43,7 @@ _MILD_HEALTH_PROBLEMS: Final = (
     "client_certificate",
     "limit_near",
 )
+"""The health problems of brokers that are only warnings. All others are critical."""
 
 Severity = Literal["critical", "warning"]
 Kind = Literal[
@@ -59,14 +66,14 @@ Kind = Literal[
     "not_measured",
     "under_replicated",
 ]
-"""In the order in which findings of one severity are listed."""
+"""The kinds of findings, in the order in which findings of the same severity are listed."""
 
 _EFFECTS: Final[dict[Kind, str]] = {
     "partitions_offline": "without a leader",
     "under_min_insync": "refusing writes",
     "under_replicated": "with a copy missing",
 }
-"""What a broker that is down does to partitions."""
+"""The kinds of findings that a broker which is down can cause, each with the words for its partitions."""
 
 
 class Finding(msgspec.Struct):
@@ -105,27 +112,32 @@ def findings(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
 
 
 def finding_of_refused(refused: RefusedJobs) -> Finding:
-    """Word that the workers of an app leave the jobs of a task for another release."""
+    """Return the finding for jobs that the running workers of an app leave for another release."""
     app, topic, task, count, why = refused
     text = f"The workers of app {app} do not take jobs of the task {task}."
     return Finding("jobs_refused", "warning", text, why, count, topic=topic, group=topic, app=app)
 
 
 def rank_of(finding: Finding) -> tuple[str, int, str, str, str]:
-    """Return what sorts findings, the worst first."""
+    """Return the sort key of a finding: the worst comes first, since "critical" sorts before "warning"."""
     kind = get_args(Kind).index(finding.kind)
     return finding.severity, kind, finding.topic or "", finding.group or "", finding.text
 
 
 def folded(found: list[Finding], figures: Figures) -> list[Finding]:
-    """Move what brokers that are down explain into the `effects` of the first of them. Of the rest,
-    sum up those of which there are many alike.
+    """Shorten a list of findings, by nesting some of them in the `effects` of others.
+
+    A finding that follows from brokers being down moves into the finding of the broker with the lowest id
+    among them. Of the remaining findings, more than `ALIKE_MAX` of the same kind are summed up in one. The
+    findings of the brokers that are down are changed in place.
     """
     down = {each.broker: each for each in found if each.kind == "broker_down" and each.broker is not None}
     lacking = {topic.name: set(topic.lacking) for topic in figures.topics}
+    # For each topic with too few replicas in sync: the brokers that it lacks.
     short = [lacking[topic.name] for topic in figures.topics if topic.under_min_insync]
 
     def cause_of(finding: Finding) -> int | None:
+        """Return the id of a broker that is down and explains this finding, or None if there is none."""
         missed = lacking.get(finding.topic or "", set())
         if finding.trouble == "too_few_in_sync" and not all(each & down.keys() for each in short):
             return None
@@ -147,11 +159,12 @@ def folded(found: list[Finding], figures: Figures) -> list[Finding]:
 
 
 def _summed_up(found: list[Finding]) -> Iterator[Finding]:
+    """Replace each set of more than `ALIKE_MAX` similar findings by one that has them as its `effects`."""
     alike: dict[tuple[Kind, Severity, str | None], list[Finding]] = {}
     for finding in found:
         alike.setdefault((finding.kind, finding.severity, finding.trouble), []).append(finding)
     for (kind, severity, trouble), its in alike.items():
-        if len(its) <= ALIKE_MAX or kind == "broker_down":  # each of those has effects of its own
+        if len(its) <= ALIKE_MAX or kind == "broker_down":  # each broker that is down keeps its own `effects`
             yield from its
             continue
         text = f"{its[0].text} There are {len(its) - 1:,} more like this."
@@ -160,7 +173,10 @@ def _summed_up(found: list[Finding]) -> Iterator[Finding]:
 
 
 def _cost_of(broker: Finding, *, is_alone: bool) -> str:
-    """Sum up what a broker's absence does. `is_alone`: the rest of the cluster is there."""
+    """Return the `cause` for a broker that is down: why it is, what follows from that, and what to do.
+
+    `is_alone`: no other broker is down, and a controller answers.
+    """
     counts: Counter[Kind] = Counter()
     for effect in broker.effects:
         counts[effect.kind] += effect.count
@@ -181,6 +197,7 @@ def _of_brokers(status: ClusterStatus, figures: Figures) -> Iterator[Finding]:
     for broker in status.brokers:
         why = status.silent.get(broker.id) or status.not_ready.get(broker.id, "")
         held = figures.brokers[broker.id].replicas if broker.id in figures.brokers else 0
+        # A broker that has stopped is not missed if it has neither a vote nor replicas.
         if (why or broker.state != "running") and (broker.voter or held or broker.state == "running"):
             what = "does not answer" if broker.id in status.silent else "does not serve clients"
             yield Finding("broker_down", "critical", f"Broker {broker.id} {what}.", why, 1, broker=broker.id)
@@ -210,6 +227,7 @@ def _capital(text: str) -> str:
 
 
 def _subject_of(topic: TopicFigures) -> str:
+    """Like `_name_of`, but a companion topic of an app's queue gets the name of that queue."""
     if topic.owner == topic.name or app_of_queue(topic.owner) is None:
         return _name_of(topic.name)
     part = topic.name.removeprefix(f"{topic.owner}.").replace("dlq", "failed").replace(".", ", ")
@@ -239,6 +257,11 @@ def _of_topic(topic: TopicFigures) -> Iterator[Finding]:
 
 
 def _of_refusals(topic: TopicFigures, *, is_known_full: bool) -> Iterator[Finding]:
+    """Yield a finding for each error code with which a topic has lately refused writes.
+
+    `is_known_full`: a queue of the topic is at its depth. That has its own finding, so QUEUE_FULL is left
+    out.
+    """
     for code, count in topic.refused.items():
         if code != "QUEUE_FULL" or not is_known_full:
             text = f"{_capital(_subject_of(topic))} has just refused {_counted(count, 'write')} ({code})."
@@ -270,7 +293,7 @@ def _of_queue(queue: QueueFigures, *, is_complete: bool) -> Iterator[Finding]:
         yield finding("queue_full", "critical", text, cause, queue.waiting)
     if queue.paused:
         yield finding("queue_paused", "warning", f"{name} is paused.", age, backlog)
-    elif not (queue.workers or queue.leased):  # callers over HTTP hold messages without being workers
+    elif not (queue.workers or queue.leased):  # HTTP callers lease messages too, but do not count as workers
         if backlog or (queue.dead and is_complete):
             severity: Severity = "critical" if backlog and queue.oldest_seconds >= LATE_SECONDS else "warning"
             text = f"{name} has no worker" + (f" for {_counted(backlog, noun)}." if backlog else ".")

@@ -1,4 +1,9 @@
-"""Reads and decompresses request bodies, within limits for each body and for all of them together."""
+"""Reads and decompresses request bodies, within limits for each body and for all of them together.
+
+`millpond_gateway.process` makes one `BodyBudget`, which all requests share. `app` and `routes.schemas` make a
+`Body` for each request, which counts against that budget twice: with its bytes as they arrive, and with an
+estimate of its parsed objects before it is parsed as JSON.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +25,25 @@ from millpond_gateway.http.server import WHOLE
 BODY_BYTES_MAX: Final = 16 << 20
 """The limit for a body as it arrives, and again after decompression."""
 BODY_SECONDS: Final = 30.0
-"""How long a body may take to arrive, and how long it then waits for memory to be parsed in."""
+"""How long a body may take to arrive. It may then wait as long again for room in `PARSED_BYTES_MAX`."""
 BODIES_BYTES_MAX: Final = 128 << 20
 """The limit for the bodies of all unanswered requests together."""
 PARSED_BYTES_MAX: Final = 192 << 20
 """The limit for the estimated memory of all parsed bodies, and of what is made from them."""
 SHARE_BYTES_MAX: Final = 144 << 20
-"""No request counts for more than this, so small requests go on beside the largest."""
+"""The most that one request counts towards `PARSED_BYTES_MAX`. The difference leaves room for small requests
+while the largest is handled.
+"""
 BYTES_PER_BYTE: Final = 6
-"""A text takes up to four bytes for each character, and is encoded again."""
+"""The estimated memory for each byte of JSON: a `str` takes up to four bytes for each character, and is
+encoded again to be sent.
+"""
 BYTES_PER_ITEM: Final = 250
+"""The estimated memory for each name or value in JSON, besides its text."""
 GZIP_MEMBERS_MAX: Final = 10_000
 """How many gzip files may be joined in one body. Each takes time, even if it is empty."""
 GZIP_STEP_BYTES: Final = 4096
-"""This many bytes decompress to about 4 MiB at most."""
+"""How much gzip is decompressed between two checks of the limits. It yields about 4 MiB at most."""
 
 
 class BodyBudget:
@@ -41,8 +51,11 @@ class BodyBudget:
 
     def __init__(self) -> None:
         self.bytes = 0
+        """The size of all bodies so far; of compressed ones, the size after decompression."""
         self.parsed_bytes = 0
+        """The estimated memory of all bodies that are parsed as JSON."""
         self.freed: Final = asyncio.Event()
+        """Set when a request gives its memory back. It wakes the requests that wait to be parsed."""
 
 
 class Body(AbstractContextManager["Body"]):
@@ -80,6 +93,7 @@ class Body(AbstractContextManager["Body"]):
             self.data = self._decompress(self.data)
 
     async def _receive(self, request: Request) -> bytes:
+        # Most bodies have arrived with their headers, and need no timeout.
         if WHOLE in request.scope:
             message = await request.receive()
             if message["type"] != "http.request":
@@ -98,7 +112,8 @@ class Body(AbstractContextManager["Body"]):
         return bytes(found)
 
     def _decompress(self, packed: bytes) -> bytes:
-        self._bodies.bytes -= self._bytes  # the result takes its place
+        """Decompress one or more joined gzip files, in steps, so that the limits stop a gzip bomb early."""
+        self._bodies.bytes -= self._bytes  # the decompressed bytes count in place of the packed ones
         self._bytes = 0
         found = bytearray()
         position = 0
@@ -120,6 +135,7 @@ class Body(AbstractContextManager["Body"]):
         raise Refusal(413, "REQUEST_TOO_LARGE", f"the body joins more than {GZIP_MEMBERS_MAX:,} gzip files")
 
     def _count_bytes(self, piece: bytes) -> None:
+        """Count a piece of the body. Raises RecordTooLarge or Refusal if that exceeds a limit."""
         self._bytes += len(piece)
         self._bodies.bytes += len(piece)
         if self._bytes > BODY_BYTES_MAX:

@@ -1,4 +1,8 @@
-"""Decides which requests a gateway answers, since any web page can make its browser send requests to it."""
+"""Decides which requests a gateway answers, since any web page can make its browser send requests to it.
+
+It also reads a caller's credential from the request. `millpond_gateway.process` makes the `Callers`. `app`
+and `routes.schemas` call `check` before they act on a request, and `gateway` asks for the credential.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +29,11 @@ READING: Final = ("GET", "HEAD")
 class Callers:
     """Guards against cross-site request forgery and DNS rebinding, and reads a caller's credential.
 
-    Headers that browsers add reveal a write from another site's page. To read, such a page must first point
-    its own host name here. So a gateway on loopback answers only to `localhost`, to IP addresses, and to the
-    names that it was given.
+    A write from another site's page is recognised by the headers that browsers add, and is refused.
+
+    A read is harmless as long as the browser hides the answer from the page. To see it, the page would have
+    to point its own host name at this machine (DNS rebinding). So a gateway on loopback answers only requests
+    for `localhost`, for an IP address, or for a name that it was given.
     """
 
     def __init__(
@@ -38,8 +44,11 @@ class Callers:
         origins: Collection[str] = (),
         has_rights: bool = False,
     ) -> None:
-        """`origins`: other sites whose pages may call, or `*`. `has_rights`: the gateway has a credential of
-        its own, whose rights anonymous callers get. Raises InvalidConfig for what is not an origin.
+        """`is_local`: the gateway listens on loopback, so host names are checked. `names`: further host names
+        to accept. `origins`: other sites whose pages may call, or `*`. `has_rights`: the gateway has a
+        credential of its own, whose rights anonymous callers get.
+
+        Raises InvalidConfig for an entry of `origins` that is not an origin.
         """
         self._origins = frozenset(map(_normalize_origin, origins))
         self._is_local = is_local
@@ -55,11 +64,11 @@ class Callers:
                 what = f"the host name {name!r} is not known here; name it with --allow-host"
                 raise Refusal(403, "UNKNOWN_HOST", what)
             if len(self._known) < 1000:
-                self._known.add(host)  # the next check is quick
+                self._known.add(host)  # with its port, so that the next check is one lookup
         if request.method in READING:
             return
         site = header_of(request, b"sec-fetch-site")
-        if site is None:  # browsers send that header only to secure sites; others get the origin
+        if site is None:  # browsers send it only to secure sites; otherwise compare Origin and Host
             origin = header_of(request, b"origin")
             is_other = origin is not None and origin.partition("://")[2] != host
         else:
@@ -81,9 +90,10 @@ class Callers:
         )
 
     def credential_of(self, request: Request) -> Credential:
-        """Return a caller's credential: a bearer token, or what HTTP Basic carries. Any other Authorization
-        header is taken to be for a proxy, and ignored. It is refused if ignoring it would give the caller the
-        gateway's rights.
+        """Return a caller's credential: a bearer token, or the token or name and password of HTTP Basic.
+
+        Any other Authorization header is taken to be meant for a proxy, and the caller is anonymous. But if
+        anonymous callers get the gateway's own rights, such a header raises Refusal.
         """
         shown = header_of(request, b"authorization")
         if shown is None:
@@ -102,7 +112,9 @@ class Callers:
 
 
 def add_challenges(response: Response, request: Request) -> None:
-    """Say how to authenticate. Some clients send a password only after that, but a browser would open a
+    """Add the headers to a 401 that say how to authenticate.
+
+    Some clients send a password only after a Basic challenge. Browsers get none: they would open their login
     dialog over the console, which asks for a token itself.
     """
     response.headers.append("WWW-Authenticate", "Bearer")

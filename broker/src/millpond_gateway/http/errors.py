@@ -1,4 +1,8 @@
-"""Turns errors into HTTP statuses and JSON objects."""
+"""Turns errors into HTTP statuses and JSON objects.
+
+`app` uses it for a request that fails as a whole. Handlers use it for the errors of single messages, and
+raise `Refusal` for failures that the SDK has no error for.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,7 @@ def error_object(error: MillpondError | Refusal) -> dict[str, Any]:
         facts["outcome"] = str(error.outcome)
     is_retriable = error.retriable or status_of(error) == 503
     told = {"code": str(error.code), "message": str(error), "retriable": is_retriable}
-    return {**told, **facts, **told}  # in this order, and a fact hides none of them
+    return {**told, **facts, **told}  # these three fields come first, and no fact overwrites them
 
 
 def encode(value: object) -> bytes:

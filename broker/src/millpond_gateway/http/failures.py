@@ -1,4 +1,4 @@
-"""Counts failures by their kind."""
+"""Groups failures by their kind and counts them, for `routes.job_search` and `routes.queue_search`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Tally:
         self._groups: dict[str, FailureGroup] = {}
 
     def add(self, kind: FailureKind, message: str, at_ms: int, example: str) -> None:
-        """Count one failure."""
+        """Count one failure. The group shows the `message` and `example` of its latest failure by `at_ms`."""
         if (group := self._groups.get(kind.id)) is None:
             group = self._groups[kind.id] = FailureGroup(
                 failure=kind.id,

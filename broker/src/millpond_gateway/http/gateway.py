@@ -1,4 +1,9 @@
-"""The state that HTTP operations work with. Each credential has its own."""
+"""The state that HTTP operations work with. Each credential has its own `Gateway`.
+
+So brokers check each caller's own rights, and no caller reaches the consumers of another. `app` and
+`routes.schemas` take the caller's `Gateway` from the pool `Gateways`, and handlers get it as their first
+argument.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,9 @@ class Gateway:
         return bool(self.readers.open or self.members.count)
 
     async def run(self, admit: Admit) -> None:
-        """Stay connected and expire silent members, until `stop` or a refusal."""
+        """Keep the connection open and expire silent members, until `stop` or until the credential is
+        refused.
+        """
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.members.expire_silent(), name="gateway-members")
             await self.cluster.run(admit, self.members.close)
@@ -68,7 +75,7 @@ class Gateways(Pool[Gateway]):
             raise Refusal(503, "TOO_BUSY", "too many new credentials arrived at the same time") from None
 
     async def of_caller(self, callers: Callers, request: Request) -> AbstractContextManager[Gateway]:
-        """Return the gateway for a request, as `of` does.
+        """Return the gateway for a request's credential, as `of` does.
 
         A name and password that the cluster refuses may be meant for a proxy. Such a caller is anonymous, if
         the cluster allows that and the gateway has no rights of its own.

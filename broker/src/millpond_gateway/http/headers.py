@@ -1,4 +1,4 @@
-"""Fast lookup of request headers."""
+"""Fast lookup of request headers, for the code that every request passes."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ def header_of(request: Request, name: bytes) -> str | None:
     """
     known: dict[bytes, bytes] | None = request.scope.get("millpond")
     if known is None:
+        # Reversed, so that the first of several headers with the same name wins.
         known = request.scope["millpond"] = dict(reversed(request.scope["headers"]))
     value = known.get(name)
     return None if value is None else value.decode("latin-1")

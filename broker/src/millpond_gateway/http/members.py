@@ -5,6 +5,8 @@ processed them, with the `done` value that came with them.
 
 A member's id encodes its subscription, so another gateway can take over when this one is gone: it joins the
 group again and resumes at the committed offsets.
+
+Each `gateway.Gateway` has one `Members`, which the handlers in `routes.groups` call.
 """
 
 from __future__ import annotations
@@ -37,13 +39,17 @@ from millpond_gateway.shared.cluster import Cluster
 
 MEMBERS_MAX: Final = 1000
 SESSION_SECONDS: Final = 10.0
-"""The partitions of a gateway that is gone are reassigned after this long."""
+"""The longest session timeout of a member's consumer. If the gateway dies, the group reassigns its members'
+partitions after this long.
+"""
 SILENCE_SECONDS: Final = 60.0
-"""A member leaves its group after this long without a request."""
+"""By default, a member leaves its group after this long without a request."""
 POLL_SECONDS: Final = 0.5
 """How often a waiting request checks whether the gateway is stopping."""
 ASSIGNED_SECONDS: Final = 15.0
-"""How long a commit waits until the partitions are assigned again, after another gateway was lost."""
+"""How long a commit waits for its partitions to be assigned, when the member has moved here from a gateway
+that is gone.
+"""
 BUFFER_BYTES: Final = 4 << 20
 
 _log: Final = logging.getLogger("millpond")
@@ -57,6 +63,7 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
     silence_s: Annotated[float, msgspec.Meta(ge=1, le=1800)]
     start: str
     token: str
+    """A random text that tells members with the same subscription apart. It is no credential."""
 
 
 class Member:
@@ -70,6 +77,7 @@ class Member:
         """Records that the member has not confirmed: those of the last answer, and any that did not fit."""
         self.lock: Final = asyncio.Lock()
         self.heard_at = 0.0
+        """The event loop's time at which the member's latest request began or ended."""
 
 
 def done_token_of(polled: list[PolledRecord]) -> str:
@@ -78,14 +86,17 @@ def done_token_of(polled: list[PolledRecord]) -> str:
 
 
 class Members:
-    """The consumer group members of one token at this gateway."""
+    """The consumer group members of one credential at this gateway."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._members: dict[str, Member] = {}
         self._joining = 0
+        """How many members are joining and not yet in `_members`. They count towards `MEMBERS_MAX`."""
         self._opening: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """A lock for each member that is rejoining, so that other members do not wait for it."""
+        """A lock for each member id in use, so that concurrent requests of one member rejoin only once, and
+        other members do not wait for that.
+        """
 
     @property
     def count(self) -> int:
@@ -138,9 +149,10 @@ class Members:
     async def poll(
         self, member: Member, done: str, *, limit: int, wait: float, is_gone: IsGone
     ) -> list[PolledRecord]:
-        """Commit the `done` token and return the next records, or the previous ones if not committed.
+        """Commit the `done` token, if there is one, and return the member's next records.
 
-        Waits for some unless the caller is gone.
+        Records that were returned before and are not committed come again. If there are no records, this
+        waits up to `wait` seconds for some, or until `is_gone` says that the caller has hung up.
         """
         if done:
             await self.commit(member, done)
@@ -167,6 +179,7 @@ class Members:
         try:
             await member.consumer.commit(offsets)
         except CommitFenced:
+            # Commit the partitions one by one, to find out which of them have moved.
             for key, offset in offsets.items():
                 try:
                     await member.consumer.commit({key: offset})
@@ -176,20 +189,26 @@ class Members:
         member.in_hand = [
             each for each in member.in_hand if not positions.get(each.key, Position(0)).covers(each.after)
         ]
-        for key, offset in stored.items():  # skip what was done through another gateway
+        # A consumer that has just taken over from another gateway may be behind what the caller has
+        # processed. Move it there, so that those records do not come again.
+        for key, offset in stored.items():
             if key in member.consumer.assignment and member.consumer.position(*key) < offset:
                 await seek_with_epoch(member.consumer, key, *valid[key])
-                await member.consumer.commit({key: offset})  # only now it is stored with its leader epoch
+                # Commit again, because only now is the offset stored with its leader epoch.
+                await member.consumer.commit({key: offset})
         if fenced is not None:
             raise fenced
 
     async def _without_lost(self, member: Member, key: TopicPartition, position: Position) -> Position:
-        """Return a position, or the earlier one from which the log has lost its records."""
+        """Return the position to commit: the caller's, or an earlier one if the log has lost records before
+        it (rule 3).
+        """
         if position.epoch is None or key not in member.consumer.assignment:
             return position
         client = await self._cluster.client()
         latest = max(leader_epoch_of(client, key), position_epoch(member.consumer, key) or 0)
-        if position.epoch >= latest:  # a leader refuses an epoch that it has not reached
+        # No later epoch is known. Use `latest`, since a leader refuses an epoch that it has not reached.
+        if position.epoch >= latest:
             return Position(position.offset, latest)
         end = await epoch_end(client, key, position.epoch)
         if end < position.offset:
@@ -200,7 +219,11 @@ class Members:
         return Position(min(position.offset, end), position.epoch)
 
     async def _wait_for_assignment(self, member: Member, offsets: dict[TopicPartition, Position]) -> None:
-        """Wait for these partitions. Those of a lost gateway return only when its session has expired."""
+        """Wait until the member holds these partitions, for at most `ASSIGNED_SECONDS`.
+
+        After a gateway was lost, its partitions are assigned again only when its sessions have expired. A
+        member with records in hand has been reading here, and does not wait.
+        """
         if member.in_hand:
             return
         loop = asyncio.get_running_loop()
@@ -225,7 +248,7 @@ class Members:
         await member.consumer.close()
 
     async def close(self) -> None:
-        """Let all members leave at the same time. The client would close them one after another."""
+        """Let all members leave concurrently. Closing the SDK's client would close them one after another."""
         members = self._members.values()
         self._members = {}
         await asyncio.gather(*(each.consumer.close() for each in members), return_exceptions=True)
@@ -245,6 +268,7 @@ class Members:
 
 
 def _decode_member_id(group: str, text: str) -> Subscription:
+    """Return the subscription in a member's id. Raises UnknownMember if it is no id of this group."""
     try:
         found = decode_opaque(text, Subscription)
     except ValueError:

@@ -1,4 +1,7 @@
-"""Decides whether a body is one value, JSON or JSON Lines, from its content type and its first bytes."""
+"""Decides whether a body is one value, JSON or JSON Lines, from its content type and its first bytes.
+
+`routes.producing` calls it for `POST /v1/topics/{topic}/messages`.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +21,14 @@ LINES_TYPES: Final = tuple(
 )
 FORM_TYPE: Final = "application/x-www-form-urlencoded"
 DEFAULT_TYPES: Final = ("", "text/plain", FORM_TYPE)
-"""What clients send if their user names no type: Java's HttpClient none, fetch text, and curl a form."""
+"""The content types that clients send if their user names none: Java's HttpClient sends no type, `fetch`
+plain text, and curl a form. They say nothing about the body, so its first bytes decide.
+"""
 
 Meaning = Literal["messages", "value", "values"]
+"""The query parameter `as`: the body holds messages, is one value, or is a list of values."""
 Syntax = Literal["bytes", "json", "lines"]
+"""How a body is read: as the bytes of one value, as JSON, or as JSON Lines."""
 
 _FIRST_BYTE: Final = re.compile(rb"\S")
 _LINE: Final = re.compile(rb"\S[^\n]*")
@@ -48,7 +55,8 @@ def syntax_of(body: bytes, content_type: str, meaning: Meaning | None) -> Syntax
     first = b"" if found is None else found[0]
     if is_json or (content_type == FORM_TYPE and first in (b"{", b"[")):
         return "lines" if (first == b"{" or meaning == "values") and _has_lines(body) else "json"
-    # An object stays one value: {"value": 21.5} may be a sensor's own data.
+    # Without a JSON type, only a list is parsed. An object is stored as one value, even if it looks like a
+    # message: {"value": 21.5} may be a sensor's own data.
     return "json" if first == b"[" and (_is_list_of_messages(body) or is_valid(body)) else "bytes"
 
 
@@ -64,7 +72,7 @@ def is_valid(text: bytes | memoryview) -> bool:
 
 
 def _is_list_of_messages(body: bytes) -> bool:
-    """Whether a body looks like one, even if it is truncated or has a mistake."""
+    """Whether a body looks like a JSON list of messages, even if it is truncated or has a mistake."""
     return _LIST_OF_OBJECTS.match(body) is not None and b'"value"' in body
 
 

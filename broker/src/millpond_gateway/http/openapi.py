@@ -1,4 +1,8 @@
-"""Generates the OpenAPI 3.1 document from the operations and their types."""
+"""Generates the OpenAPI 3.1 document from the operations and their types.
+
+Its texts are the docstrings of the handlers and of their types. `app` calls `describe` once, and serves the
+result as `/openapi.json`.
+"""
 
 from __future__ import annotations
 
@@ -152,5 +156,6 @@ def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _tag_of(path: str) -> str:
+    """Return the section of the document for a path: the word after `/v1/`, or else "simplest"."""
     parts = path.split("/")
     return parts[2] if parts[1] == "v1" else "simplest"

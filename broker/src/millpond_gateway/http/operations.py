@@ -1,4 +1,8 @@
-"""`Operation` declares a route with its types, from which requests are parsed and OpenAPI is generated."""
+"""`Operation` declares a route with its types, from which requests are parsed and OpenAPI is generated.
+
+Each module in `routes/` lists its operations in `OPERATIONS`. `app` serves them, and `openapi` describes
+them. The types of parameters that many routes share are here too.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ Time = (
         str, msgspec.Meta(description="ISO 8601, with a time zone.", examples=["2025-01-31T09:00:00Z"])
     ]
 )
-"""`milliseconds_of` converts it."""
+"""A time in a request: milliseconds since 1970, or ISO 8601. `milliseconds_of` converts it."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 Priority = Literal["critical", "high", "normal", "low", "background"]
@@ -72,7 +76,9 @@ def _parse_iso_time(text: str, name: str) -> int:
 
 
 KEY_CHARACTERS_MAX: Final = 200
-"""The longest Idempotency-Key. The SDK takes some more characters, which tell parts of a request apart."""
+"""The longest Idempotency-Key. The SDK allows longer keys, which leaves room for the number that `sending`
+appends when one request needs several calls.
+"""
 
 
 class HttpCall(NamedTuple):
@@ -94,22 +100,26 @@ class HttpCall(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Operation:
-    """One method of one route. The docstring of `run` is its description.
-
-    `path_types` are the types of the parameters in the path that are not names of topics or groups.
-    """
+    """One method of one route. The docstring of `run` is its description in the OpenAPI document."""
 
     method: str
     path: str
     run: Callable[[Gateway, HttpCall], Awaitable[Any]]
+    """The handler. It returns a value that is encoded as JSON, or a finished `Response`."""
     answer: Any = None
+    """The type of the answer, for the OpenAPI document."""
     query: type[msgspec.Struct] | None = None
+    """The type of `HttpCall.query`."""
     body: Any = None
+    """The type of `HttpCall.body`."""
     is_body_optional: bool = False
     takes_bytes: bool = False
     """Whether a body need not be JSON. `run` then gets the `Body`, and parses it itself."""
     takes_key: bool = False
     """Whether a request may have the header Idempotency-Key."""
     status: int = 200
+    """The HTTP status of a success. With 204, the answer has no body."""
     answer_type: str = "application/json"
+    """The media type of the answer, for the OpenAPI document."""
     path_types: Any = None
+    """The struct for `HttpCall.path`. None: each parameter is a `str`, and `topic` is a `TopicName`."""

@@ -1,4 +1,9 @@
-"""Pagination. Each page has a cursor for the next one, an opaque text that callers send back."""
+"""Pagination. Each page has a cursor for the next one, an opaque text that callers send back.
+
+The gateway keeps nothing between pages, so any gateway can serve the next one. The handlers in `routes/` call
+`page_of` and `listing_of`. The same opaque encoding serves for the ids of members (`members`) and the cursors
+of scans (`steps`).
+"""
 
 from __future__ import annotations
 
@@ -59,9 +64,11 @@ def listing_of(
     items: Iterable[T], wanted: Page | Listing, key: Callable[[T], K], kind: type[K]
 ) -> tuple[list[T], str | None, int]:
     """Return one page of the items, sorted by `key`; the cursor of the next page, or None; and how many items
-    match. The search looks at the texts in the key.
+    match.
 
-    A cursor is the last key of a page, so that items may come and go between pages. Raises InvalidRequest.
+    `wanted.search` is looked for in the strings that an item's key consists of. A cursor is the last key of a
+    page, so that items may come and go between pages. `kind` is the type of the keys, into which a cursor is
+    decoded. Raises InvalidRequest.
     """
     if search := wanted.search.casefold():
         items = [item for item in items if search in _text_of(key(item)).casefold()]

@@ -1,11 +1,13 @@
-"""Positions that callers keep for the gateway, in the ids of events and in `done`.
+"""Encodes the read positions that callers keep and send back: the ids of server-sent events, for
+`routes.streaming`, and a group member's `done`, for `members`.
 
-Each offset has its leader epoch beside it, since a log that loses records gives their offsets to others
-(rule 3). Both formats name a partition twice: first with the epoch, then with the offset. Older gateways
-take the last, and write only that.
+Each offset has its leader epoch beside it, since a log that loses records gives their offsets to new ones
+(rule 3). Both formats name a partition twice: first with the epoch, then with the offset. That keeps them
+compatible with older gateways, which take the last number for each partition, and write only the offset.
 
 The id of an event also tells its topic from an earlier one of the same name. It begins by naming its first
-partition once more, with the topic's *mark*: `0:5312096274,0:2,0:17` is offset 17 in leader epoch 2.
+partition once more, with the topic's *mark*, a checksum of the topic's id. For example,
+`0:5312096274,0:2,0:17` is offset 17 of partition 0, in leader epoch 2.
 """
 
 from __future__ import annotations
@@ -38,8 +40,10 @@ class Position(NamedTuple):
     epoch: int | None = None
 
     def covers(self, other: Position) -> bool:
-        """Whether a reader at this position has certainly passed the other. A later epoch alone does not
-        show that, since a record gets the last epoch of its poll.
+        """Whether a reader at this position has certainly reached `other`.
+
+        Its offset must be at least as high, and its epoch not earlier. A later epoch alone proves nothing,
+        since every record of a poll gets the last epoch of that poll.
         """
         is_earlier = self.epoch is not None and other.epoch is not None and self.epoch < other.epoch
         return self.offset >= other.offset and not is_earlier
@@ -49,9 +53,9 @@ class EventId(NamedTuple):
     """Where a stream stands."""
 
     topic_mark: int | None
-    """None in the ids of older gateways."""
+    """The mark of the stream's topic. None in the ids of older gateways."""
     positions: dict[int, Position]
-    """By partition."""
+    """The position in each partition, by the partition's number."""
 
     def is_of_another_topic(self, topic_id: bytes) -> bool:
         """Whether its positions are certainly not in this topic, as after the topic was recreated."""
@@ -88,8 +92,12 @@ def with_positions(
     epochs_before: Mapping[TopicPartition, int | None],
     positions_after: Mapping[TopicPartition, Position],
 ) -> list[PolledRecord]:
-    """Add positions to the records of one poll. The consumer's last epoch vouches for a record unless the
-    offsets have gone back since. An earlier epoch at worst repeats records.
+    """Pair each record of one poll with the position after it.
+
+    Records do not carry their leader epochs, so each gets the consumer's epoch after the poll. The exception
+    is a record after which the offsets went back, because the log lost records. It gets the epoch from before
+    the poll, as do the partition's records before it. An epoch that is too early is safe: at worst, records
+    are read again.
     """
     following = dict(positions_after)
     found = []
@@ -158,6 +166,7 @@ def encode_done(positions: Mapping[TopicPartition, Position]) -> str:
             epochs.setdefault(topic, {})[partition] = epoch
     if not offsets:
         return ""
+    # One JSON object that names each topic twice: the epochs, then the offsets. Parsers keep the last.
     members = (msgspec.json.encode(each)[1:-1] for each in (epochs, offsets) if each)
     return base64.urlsafe_b64encode(b"{%s}" % b",".join(members)).decode("ascii").rstrip("=")
 
@@ -166,6 +175,7 @@ def decode_done(done: str) -> dict[TopicPartition, Position]:
     """Decode a `done`. Raises InvalidRequest."""
     try:
         offsets = flatten_offsets(decode_opaque(done, Offsets))
+        # Parse it again as a list of pairs, which keeps the topics' first entries, with the epochs.
         members = json.loads(base64.urlsafe_b64decode(done + "=" * (-len(done) % 4)), object_pairs_hook=list)
     except ValueError:
         raise InvalidRequest(reason="done: must be the text that came with the messages") from None

@@ -1,6 +1,10 @@
 """Reads partitions without a consumer group, for callers that give an offset with each request.
 
-Callers ask for one piece after another, so the consumer of the last piece is kept for the next one.
+Such a caller usually asks for one *piece* of a partition after another. So the consumer that has read a piece
+is kept, and is reused if a request begins exactly where that consumer stands.
+
+Each `gateway.Gateway` has one `Readers`. `routes.consuming` reads with it. Streams and searches only count
+towards its limit of concurrent reads, with `count_reader`.
 """
 
 from __future__ import annotations
@@ -26,11 +30,12 @@ BUFFER_BYTES: Final = 1 << 20
 READ_SECONDS: Final = 5.0
 """How long reading may take when the records already exist."""
 PIECE_BYTES_MAX: Final = 8 << 20
-"""No further records are added to an answer of this size."""
+"""An answer takes no further records once its records have this size. So it has at least one."""
 POLL_SECONDS: Final = 0.5
 """How often a waiting request checks whether the gateway is stopping, or its caller has gone."""
 
 IsGone = Callable[[], Awaitable[bool]]
+"""Tells whether the caller has hung up."""
 AnyRecord = Record[bytes | None, bytes | None]
 
 
@@ -86,10 +91,10 @@ class Readers:
         wait: float,
         is_gone: IsGone,
     ) -> Piece:
-        """Return records from an offset, a time or the beginning on. If there are none yet, wait for some,
-        unless the caller is gone.
+        """Return records from `start` on, which is an offset, a time, or None for the beginning.
 
-        Raises OffsetOutOfRange, and what else the SDK raises.
+        If there are none yet, wait up to `wait` seconds for some, unless the caller is gone. Raises
+        OffsetOutOfRange, and the other errors of the SDK.
         """
         admin = (await self._cluster.client()).admin
         end = (await admin.list_offsets(key.topic, at="end", partitions=[key.partition]))[key]
@@ -104,9 +109,14 @@ class Readers:
             return await self._read_piece(reader, end, limit, wait, is_gone)
 
     async def _read_piece(self, reader: _Reader, end: int, limit: int, wait: float, is_gone: IsGone) -> Piece:
+        """Poll until `limit`, the size limit, or the offset `end` at which the log ended before the read.
+
+        Records that exist get `READ_SECONDS` to arrive. New records are waited for `wait` seconds.
+        """
         loop = asyncio.get_running_loop()
         began = loop.time()
-        # An offset that is out of range is refused with the first answer.
+        # At or past the end, wait at least for the leader's first answer, which refuses an offset that is out
+        # of range.
         wait = wait if reader.position < end else max(wait, POLL_SECONDS)
         records: list[AnyRecord] = []
         size = 0
@@ -118,7 +128,7 @@ class Readers:
             size += sum(map(_size_of, found))
             if len(records) >= limit or size >= PIECE_BYTES_MAX:
                 break
-            if reader.position >= end:  # compaction may have removed whatever was there
+            if reader.position >= end:  # there may be no records before `end`, if compaction has removed them
                 if records or loop.time() >= began + wait:
                     break
             elif loop.time() >= began + READ_SECONDS:
@@ -144,6 +154,7 @@ class Readers:
 
     @asynccontextmanager
     async def _check_out_reader(self, key: TopicPartition, start: int) -> AsyncIterator[_Reader]:
+        """Yield a consumer that stands at `start`, and keep it for later requests unless the block raises."""
         with self.count_reader():
             reader = await self._reuse_or_open_reader(key, start)
             try:

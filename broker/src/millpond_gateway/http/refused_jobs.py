@@ -1,4 +1,10 @@
-"""Finds the jobs that the running workers leave for another release. No figure of a queue shows them."""
+"""Finds the jobs that the running workers leave for another release.
+
+A worker that cannot run a job, for instance because its release does not know the task, *puts the job off*:
+the message waits and comes again later. In a queue's figures that looks like any other wait, so this module
+samples the waiting messages and asks why they wait. `routes.overview` calls it, and `attention` words the
+result.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +20,21 @@ from millpond.errors import MillpondError, UnknownJob
 from millpond.tasks import TaskAdmin, app_of_queue
 
 QUEUES_MAX: Final = 20
+"""The most queues that are searched."""
 MESSAGES_EACH: Final = 50
-"""The search reads this many messages of each partition, in each of the first queues."""
+"""How many waiting messages of each partition are read."""
 TASKS_MAX: Final = 5
+"""In each queue, only this many tasks are examined: those with the most waiting jobs."""
 EXAMPLES_MAX: Final = 2
-"""In each queue, it asks why this many jobs wait, for each of the tasks with the most."""
+"""For each such task, the search asks of at most this many jobs why they wait."""
 SECONDS_MAX: Final = 3.0
 """How long the search may hold up the other findings."""
 
 
 class RefusedJobs(NamedTuple):
-    """Jobs of a task wait for another release. `jobs` counts those that the search has seen put off."""
+    """A task whose jobs wait for another release. `jobs` counts the task's waiting jobs in the sample, and
+    `why` is the reason of one of them.
+    """
 
     app: str
     topic: str
@@ -39,7 +49,9 @@ class _Message(msgspec.Struct):
 
 
 async def find_refused_jobs(client: Client, figures: Figures) -> list[RefusedJobs]:
-    """Search the queues that have put jobs off, as a worker does with those that it cannot run."""
+    """Search the queues of apps that have both workers and waiting messages. After `SECONDS_MAX`, return what
+    was found so far.
+    """
     queues = [
         (app, queue.topic)
         for queue in figures.queues
@@ -50,7 +62,7 @@ async def find_refused_jobs(client: Client, figures: Figures) -> list[RefusedJob
     with suppress(TimeoutError):
         async with asyncio.timeout(SECONDS_MAX):
             for app, topic in sorted(queues)[:QUEUES_MAX]:
-                with suppress(MillpondError):  # the caller may not read this app, or a broker is away
+                with suppress(MillpondError):  # the caller may not read this app, or a broker is down
                     found += await _search_queue(client, app, topic)
     return found
 
@@ -69,11 +81,14 @@ async def _search_queue(client: Client, app: str, topic: str) -> list[RefusedJob
 
 
 async def _put_off_jobs(client: Client, topic: str) -> dict[str, list[str]]:
-    """Return ids by task. A refusal counts no attempt, so the jobs with the fewest come first."""
+    """Return the ids of a sample of waiting jobs, by task.
+
+    Putting a job off counts no attempt, unlike a failure. So the jobs with the fewest attempts come first.
+    """
     step = await client.admin.scan_queue(topic, topic, state="waiting", each=MESSAGES_EACH)
     ids: dict[str, list[str]] = {}
     for message in sorted(step.items, key=lambda each: each.attempts):
-        with suppress(ValueError):  # it is no job
+        with suppress(ValueError):  # the message is not a job
             job = msgspec.json.decode(message.record.value or b"", type=_Message)
             ids.setdefault(job.task, []).append(job.id)
     return ids

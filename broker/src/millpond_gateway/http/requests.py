@@ -1,4 +1,9 @@
-"""Parses a request's JSON and query parameters into typed values. An option may stand in either."""
+"""Parses a request's JSON body and query parameters into typed values.
+
+A caller may give an option in either place, but not in both. A field that occurs twice in the JSON is refused
+too. `app` calls `parse_request` for each operation; `routes.producing` and `routes.schemas` parse their
+bodies themselves, with `parse_json`.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +27,13 @@ from millpond_gateway.http.operations import Operation
 T = TypeVar("T")
 
 LONG_BYTES: Final = 1 << 18
-"""A body of this size is checked for repeated fields in a thread, and not in the event loop."""
+"""From this size on, a body is checked for repeated fields in a thread, so that the event loop goes on."""
 
 _ESCAPED: Final = b"\\u00"
 _ESCAPED_LETTER: Final = re.compile(rb"\\u00[67]")
-"""A name may be written with escapes. Encoders do that with other characters only."""
+"""Finds escapes such as `\\u0076` for "v", with which a field's name would evade the count of its bytes. JSON
+encoders escape no letters, so this rarely matches.
+"""
 
 
 async def parse_request(operation: Operation, request: Request, body: Body) -> tuple[Any, Any]:
@@ -50,7 +57,10 @@ async def parse_request(operation: Operation, request: Request, body: Body) -> t
 
 
 async def _parse_together(operation: Operation, parameters: dict[str, str], text: bytes) -> tuple[Any, Any]:
-    """Pool the parameters and the fields of the body, and give each to the type that declares it."""
+    """Merge the query parameters and the fields of the body, and give each to the type that declares it.
+
+    Return the operation's query and body.
+    """
     of_query = _field_types(operation.query)
     types = {**_field_types(operation.body), **of_query}
     if unknown := [name for name in parameters if name not in types]:
@@ -92,7 +102,8 @@ def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
 
 
 async def parse_json(body: bytes, kind: Any, plain: Any = None) -> Any:
-    """Return the JSON of a body as that type, or as the narrower type `plain` if that is possible.
+    """Return the JSON of a body as the type `kind`. If it also fits the simpler type `plain`, which is faster
+    to decode, return it as that.
 
     `body` comes from `Body.as_json`, which checks its limits. Raises InvalidRequest, which names the field.
     """
@@ -100,7 +111,7 @@ async def parse_json(body: bytes, kind: Any, plain: Any = None) -> Any:
         try:
             value = _decoder(plain).decode(body)
         except ValueError:
-            pass  # what is wrong with it is found below
+            pass  # `kind` may still fit; otherwise its error is the one to report
         else:
             if _surely_repeats_no_field(body, value):
                 return value
@@ -174,7 +185,11 @@ def _readable_error(error: Exception) -> str:
 
 
 def _surely_repeats_no_field(body: bytes, value: Any) -> bool:
-    """Whether the messages certainly repeat no field. Counting shows that much faster than parsing."""
+    """Whether the messages in `value` certainly repeat no field in `body`. False means that it is not known.
+
+    This counts each field's quoted name in the bytes, which is much faster than parsing them again. No field
+    is repeated if its name occurs at most once, or exactly once for each message that has the field.
+    """
     messages = value if isinstance(value, list) else [value]
     if not messages or not hasattr(messages[0], "value"):
         return False
@@ -202,6 +217,7 @@ class _Repeated(NamedTuple):
 def _refuse_repeated_fields(body: bytes) -> None:
     """Raise InvalidRequest if the JSON repeats a field anywhere outside a message's value."""
     try:
+        # `len` stands in for parsing the numbers, whose values do not matter here.
         whole = json.loads(body, object_pairs_hook=_repeated_in_object, parse_int=len, parse_float=len)
     except ValueError as error:
         raise InvalidRequest(reason=f"the body is not JSON: {error}") from None
@@ -210,7 +226,9 @@ def _refuse_repeated_fields(body: bytes) -> None:
 
 
 def _repeated_in_object(pairs: list[tuple[str, Any]]) -> _Repeated | None:
-    """Replace an object while it is parsed, so that it takes no memory."""
+    """Reduce a JSON object, while it is parsed, to its first repeated field or None. So the parsed document
+    takes almost no memory.
+    """
     seen: set[str] = set()
     for name, part in pairs:
         if name in seen:

@@ -1,4 +1,9 @@
-"""Produces the messages of a request, and collects the result of each."""
+"""Produces the messages of a request, and collects the result of each.
+
+`routes.producing` calls `send_one` for a single message, and uses a `RequestSender` for a list. Messages that
+share a partition and priority (`SendOptions`) go into one call of the SDK's `send_many`, and the calls run
+concurrently. Each scheduled message takes a call of its own.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +57,7 @@ class Result(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 _PENDING: Final = Result()
+"""The placeholder in `RequestSender.results` for a message that has no result yet."""
 
 
 class Columns(NamedTuple):
@@ -68,7 +74,7 @@ class SendOptions(NamedTuple):
 
     partition: int | None = None
     priority: Priority | None = None
-    """None stands for normal, too."""
+    """Normal priority is always None here, so that all normal messages share their calls."""
 
 
 class RequestSender:
@@ -85,8 +91,10 @@ class RequestSender:
         self.error: MillpondError | None = None
 
     async def send_all(self, ways: dict[SendOptions, Sequence[int]], later: Mapping[int, Any]) -> None:
-        """Send the messages with the indexes in `ways`, and schedule those in `later`. Messages for the same
-        partition keep their order.
+        """Send or schedule all messages, and fill in `results`.
+
+        `ways` has the indexes of the messages to send now, by their options. `later` has the messages to
+        schedule, by index. Messages for the same partition keep their order.
         """
         try:
             unfit = await self._encode_values()
@@ -96,7 +104,9 @@ class RequestSender:
         except MillpondError as error:
             self._record_errors(dict.fromkeys(range(len(self.results)), error))
             return
-        if unfit:  # empty calls keep their numbers, which are part of the others' idempotency keys
+        # A call that becomes empty stays in `ways`. A call's position there is part of its idempotency key,
+        # so the later calls must keep theirs.
+        if unfit:
             self._record_errors(unfit)
             ways = {way: [at for at in indexes if at not in unfit] for way, indexes in ways.items()}
             later = {at: message for at, message in later.items() if at not in unfit}
@@ -106,9 +116,10 @@ class RequestSender:
         )
 
         async def make_calls() -> None:
+            """Make one call after another. Several tasks run this, and share the iterator `calls`."""
             for call in calls:
                 await call
-                if count > CALLS_MAX:  # a call that is refused at once gives other requests no turn
+                if count > CALLS_MAX:  # a call that is refused at once never yields to other requests
                     await asyncio.sleep(0)
 
         if (count := len(ways) + len(later)) == 1:
@@ -119,7 +130,10 @@ class RequestSender:
                 tasks.create_task(make_calls())
 
     async def _encode_values(self) -> dict[int, MillpondError]:
-        """Encode JSON for a topic of Avro or Protobuf. Return the errors of the values that do not fit."""
+        """If the topic has an Avro or Protobuf schema, replace the JSON values by their encoded form.
+
+        Return the errors of the values that do not match the schema, by index.
+        """
         values, _, headers, _ = self._columns
         unfit: dict[int, MillpondError] = {}
         converter = await self._gateway.converter()
@@ -136,14 +150,19 @@ class RequestSender:
         return unfit
 
     def _could_overtake(self, ways: Mapping[SendOptions, Sequence[int]], priority: Priority | None) -> bool:
-        """Whether messages that name no partition could reach one in different batches, out of order."""
+        """Whether messages of this priority that name no partition could be stored out of order.
+
+        That can happen if they reach one partition in different batches: because other messages name their
+        partition, and so are sent in another call, or because messages with and without a key are mixed.
+        """
         unplaced = ways.get(SendOptions(None, priority))
         keys = self._columns.keys
         if unplaced is None:
             return False
         if any(way.priority == priority and way.partition is not None for way in ways):
             return True
-        if keys is None or self._key is not None:  # the SDK then has one partition for those without a key
+        # In both of these cases, the SDK sends all messages without a key to one partition.
+        if keys is None or self._key is not None:
             return False
         return None in keys and 0 < sum(keys[index] is None for index in unplaced) < len(unplaced)
 
@@ -153,7 +172,8 @@ class RequestSender:
         """Move the messages that name no partition to the call for their partition."""
         topic = await find_topic(await self._gateway.cluster.client(), self._topic)
         keys = self._columns.keys
-        anywhere = topic.partition_for((self._key or uuid.uuid4().hex).encode())  # the same at a repeat
+        # The partition for the messages without a key. A repeated Idempotency-Key chooses the same again.
+        anywhere = topic.partition_for((self._key or uuid.uuid4().hex).encode())
         moved: dict[SendOptions, list[int]] = {}
         for index in ways.pop(SendOptions(None, priority)):
             key = None if keys is None else keys[index]
@@ -190,7 +210,10 @@ class RequestSender:
             self.results[index] = Result(topic=topic, id=made.id, at=round(1000 * made.at.timestamp()))
 
     async def _send(self, way: SendOptions, indexes: Sequence[int], number: int) -> None:
-        """Send the messages with these indexes. `number` tells several calls for one request apart."""
+        """Send the messages with these indexes in one call, and record their results.
+
+        `number` is the call's position in the request. It gives each call an idempotency key of its own.
+        """
 
         def select_rows(column: list[Any] | None) -> list[Any] | None:
             if column is None:
@@ -221,7 +244,8 @@ class RequestSender:
             sent = error.result
             self._record_errors({indexes[at]: reason for at, reason in error.failed.items()})
         except MillpondError as error:
-            # The SDK sends nothing if a record is too large. The others are not to blame.
+            # The SDK sends nothing if one record is too large. Fail only the large ones, and send the others
+            # again.
             large = (
                 self._indexes_larger_than(error.limit_bytes, indexes)
                 if isinstance(error, RecordTooLarge)
@@ -245,6 +269,7 @@ class RequestSender:
             self.results = found
             return
         for index, result, offset in zip(indexes, found, sent.offsets, strict=True):
+            # A message that was not written has a negative offset, and its error is recorded already.
             if offset >= 0:
                 self.results[index] = result
 
@@ -264,7 +289,8 @@ class RequestSender:
             if id(reason) not in shared:
                 shared[id(reason)] = Result(error=error_object(reason))
                 if self.error is None or (self.error.retriable and not reason.retriable):
-                    self.error = copy.copy(reason)  # its traceback would keep the whole request in memory
+                    # A copy has no traceback, which would keep the request in memory.
+                    self.error = copy.copy(reason)
             self.results[index] = shared[id(reason)]
 
 
@@ -303,7 +329,7 @@ async def send_one(
             delivery = producer.send_nowait(
                 topic, value, key=key, headers=headers, partition=partition, timestamp=timestamp
             )
-        except (BufferFull, UnknownTopic):  # `send` waits for both, but is slower
+        except (BufferFull, UnknownTopic):  # `send` is slower, but waits for room and for the topic
             pass
         else:
             return await delivery

@@ -1,4 +1,8 @@
-"""The HTTP server: uvicorn, with limits on a request's headers. It ignores offers to upgrade the protocol."""
+"""The HTTP server: uvicorn, with limits on a request's headers. It ignores offers to upgrade the protocol.
+
+`millpond_gateway.process` runs one `Server` for each HTTP port. The private classes hook into uvicorn's
+connection, for those limits and for speed, and so depend on its internals.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +21,23 @@ from millpond_gateway.shared.certificate import reloading_certificate, unusable_
 from millpond_gateway.shared.platforms import raise_descriptor_limit
 
 WHOLE: Final = "millpond.whole"
-"""A key in the scope of a request whose whole body has already arrived, as most do with their headers."""
+"""A key that is set in a request's ASGI scope once its whole body has arrived. Most bodies arrive together
+with their headers, and `bodies` then reads them without a timeout.
+"""
 GRACE_SECONDS: Final = 10
 """How long requests in progress may take when the server stops."""
 IDLE_SECONDS: Final = 75
-"""How long a connection may wait for its next request. Proxies and clients that keep connections for a minute
-would else send on one that is being closed."""
+"""How long a connection may wait for its next request. Proxies and clients often keep idle connections for a
+minute. With a shorter time here, they could send on a connection that the server is just closing.
+"""
 HEAD_SECONDS: Final = 10.0
 """How long the headers of a request may take after their first byte."""
 HEAD_BYTES_MAX: Final = 64 << 10
+"""The limit for a request's *head*: its URL and headers."""
 JOINED_BYTES_MAX: Final = 64 << 10
-"""A larger body is not copied behind its head."""
+"""The largest body of an answer that is joined with its head. A larger one is written separately, to save the
+copy.
+"""
 
 
 class _CoalescingTransport:
@@ -86,7 +96,10 @@ class _KeepAliveTimer:
         return getattr(self._loop, name)
 
     def call_later(self, seconds: float, handler: Callable[[], None]) -> Self:
-        """Call `handler` after this many seconds, unless cancelled. A call replaces the previous one."""
+        """Call `handler` after this many seconds, unless cancelled. A call replaces the previous one.
+
+        The real timer is not moved: when it fires too early, `_check_deadline` sets it again.
+        """
         self._handler, self._due = handler, self._loop.time() + seconds
         if self._timer is None:
             self._timer = self._loop.call_at(self._due, self._check_deadline)
@@ -138,12 +151,15 @@ class _Connection(HttpToolsProtocol):
 
     parser: _Parser
     _late: asyncio.TimerHandle | None = None
-    """Closes the connection, unless the headers are complete by then."""
+    """The timer that closes the connection if the first request does not begin in time, or if a request's
+    headers do not arrive in time. None while neither is awaited.
+    """
     _is_in_head = False
     """Whether the headers of a request have begun to arrive."""
     _bytes_without_body = 0
-    """Bytes since the last read that began a request or had a piece of its body. The parser keeps them as an
-    incomplete header, or as trailers."""
+    """The bytes received since a request began, its headers ended, or a piece of its body arrived. The parser
+    buffers such bytes as an incomplete header or as trailers, so they need a limit.
+    """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.parser = _Parser(self)
@@ -173,7 +189,7 @@ class _Connection(HttpToolsProtocol):
         method = self.parser.get_method()
         version = self.parser.get_http_version().encode()
         lines = [b"%s: %s\r\n" % header for header in self.headers if header[0] != b"upgrade"]
-        if len(lines) == len(self.headers):  # the method CONNECT needs no such header
+        if len(lines) == len(self.headers):  # a CONNECT request, which is an upgrade without that header
             self.send_400_response("This is not a proxy.")
             return
         self.parser = _Parser(self)
@@ -205,6 +221,7 @@ class _Connection(HttpToolsProtocol):
         if self._is_head_too_large():
             raise ValueError("the headers are too large")  # the parser stops, and uvicorn answers 400
         self._is_in_head = False
+        # A request that offers an upgrade is started only after `_parse_again_without_upgrade`.
         if not self.parser.should_upgrade():
             super().on_headers_complete()
 
@@ -218,7 +235,7 @@ class _Connection(HttpToolsProtocol):
             super().on_message_complete()
 
     def on_response_complete(self) -> None:
-        self._joining.flush()  # to HEAD there is no body
+        self._joining.flush()  # the answer to HEAD has no body that would send its head
         super().on_response_complete()
 
     def _cancel_header_timeout(self) -> None:

@@ -1,4 +1,4 @@
-"""The files of the console and of the API's documentation.
+"""Serves the files of the console and of the API's documentation, for `app`.
 
 They are read once, when the gateway starts. An upgrade replaces them on disk while the gateway runs, and the
 scripts of the next release would call routes that this process does not have.

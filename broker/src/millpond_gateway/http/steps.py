@@ -1,4 +1,10 @@
-"""Long work in steps: each request scans for a moment, and answers with a cursor for the next."""
+"""Splits a long search or bulk change over many requests: each scans for a moment, and answers with a cursor
+for the next.
+
+The gateway keeps nothing between these requests. A `Walk` takes the steps of one request. A `Reach` lets a
+bulk change affect only what its dry run has counted. The handlers in `routes.browsing`, `routes.job_search`,
+`routes.queue_search` and `routes.scheduled` use them.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +28,7 @@ R = TypeVar("R")
 WORK_SECONDS: Final = 0.5
 """After this long, a request begins no further step."""
 EACH_MAX: Final = 5000
+"""The most items that one step takes from a partition."""
 
 Scanned = Annotated[int, msgspec.Meta(description="How many messages this request has looked at.")]
 Needle = Annotated[str, msgspec.Meta(max_length=1000)]
@@ -42,8 +49,10 @@ Counted = Annotated[
 
 
 class Reach(msgspec.Struct, array_like=True):
-    """How far a count has come: the end offsets by topic and partition, and for what has no record, the
-    latest time. Both come from what was counted, so no clocks are compared.
+    """How far a dry run has counted. The change that follows leaves out everything beyond.
+
+    `ends` has the end offsets by topic and partition. `at_ms` is the latest time among the counted things
+    that have no record. Both come from the counted things themselves, so no two clocks are compared.
     """
 
     ends: dict[str, dict[int, int]] = {}
@@ -86,7 +95,7 @@ class Affected(msgspec.Struct, kw_only=True):
 
 
 async def verdicts(items: Iterable[T], matches: Callable[[T], bool]) -> list[bool]:
-    """Return whether each item matches. A thread finds that out, since a large value can take seconds."""
+    """Return whether each item matches. This runs in a thread, since a large value can take seconds."""
     return await asyncio.to_thread(lambda: [matches(item) for item in items])
 
 
@@ -96,8 +105,8 @@ class Walk(Generic[T]):
     def __init__(
         self, scan: Callable[[Cursor | None, int], Awaitable[Scan[T]]], after: Cursor | str | None
     ) -> None:
-        """`scan` takes a step from a cursor, with at most so many items of each partition. Raises
-        InvalidRequest for a text that is no cursor.
+        """`scan(cursor, each)` takes one step from a cursor, with at most `each` items of each partition.
+        `after` is where to begin. Raises InvalidRequest if it is a text that is no cursor.
         """
         self._scan = scan
         self.cursor = decode_cursor(after, Cursor) if isinstance(after, str) else after
@@ -106,7 +115,7 @@ class Walk(Generic[T]):
 
     @property
     def next(self) -> str | None:
-        """The cursor, as an answer has it."""
+        """The cursor as the opaque text for an answer's `next`, or None at the end."""
         return None if self.cursor is None else encode_opaque(self.cursor)
 
     async def _steps(self, each: int) -> AsyncGenerator[Scan[T], None]:
@@ -122,12 +131,12 @@ class Walk(Generic[T]):
             each = min(8 * each, EACH_MAX)
 
     def go_on_after(self, taken: int) -> None:
-        """Leave all but the first items of the current step to the next."""
+        """Move the cursor back to just after the first `taken` items of the current step."""
         self.cursor = self._step.rest(taken)
         self.scanned -= len(self._step.items) - taken
 
     async def all(self) -> AsyncIterator[list[T]]:
-        """Yield the items of each step."""
+        """Yield the items of each step, until the scan or this request's time is over."""
         async for step in self._steps(EACH_MAX):
             yield step.items
 

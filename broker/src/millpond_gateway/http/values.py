@@ -1,7 +1,8 @@
-"""Keys, values and headers of records as JSON, and back.
+"""Converts the keys, values and headers of records to JSON and back, for the handlers in `routes/`.
 
-Text is a string, JSON is itself, and other bytes are {"base64": "…"}. The record's header `content-type`
-says that a value is JSON, and not a text that looks like it.
+Text becomes a JSON string, JSON stays as it is, and other bytes become {"base64": "…"}. A stored value counts
+as JSON only if its record has the header `content-type: application/json`. So a text that merely looks like
+JSON comes back as a string.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from millpond_gateway.shared.headers import NOT_PASSED_ON
 CONTENT_TYPE: Final = "content-type"
 JSON: Final = b"application/json"
 BUILT_BYTES_MAX: Final = 2_000_000
-"""Larger JSON is checked without building its values, which take up to thirty times its size."""
+"""A larger JSON value is validated without building its objects, which take up to thirty times its size."""
 _JSON_HEADERS: Final = ((CONTENT_TYPE, JSON),)
 
 Text = Annotated[
@@ -89,7 +90,8 @@ def json_of(data: bytes | None) -> Any:
 
 
 def _json_or_text(data: bytes) -> Any:
-    try:  # the header is the producer's word, and its value would break the whole answer
+    """Return a value that is labelled as JSON for embedding in an answer, or as text if it is no JSON."""
+    try:  # a producer can set the header on anything, and invalid JSON would break the whole answer
         if len(data) > BUILT_BYTES_MAX:
             msgspec.json.decode(data.decode(), type=msgspec.Raw)
         else:
@@ -100,6 +102,7 @@ def _json_or_text(data: bytes) -> Any:
 
 
 def _headers_to_json(headers: Headers) -> dict[str, Any] | list[tuple[str, Any]]:
+    """Return the headers as an object, or as a list of pairs if a name occurs twice."""
     items = headers.multi_items()
     if not items:
         return {}

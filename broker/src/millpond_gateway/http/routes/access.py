@@ -13,6 +13,7 @@ from millpond_gateway.http.operations import HttpCall, Operation, to_millisecond
 from millpond_gateway.http.pages import Listing, Next, Total, listing_of
 
 EVERYTHING: Final = (("administer", "cluster"),)
+"""The rights that are reported for a caller if the brokers are too old to list them."""
 
 Subject = Annotated[str, msgspec.Meta(max_length=1000, examples=["role:support"])]
 Resource = Annotated[str, msgspec.Meta(max_length=1000, examples=["topic:orders"])]

@@ -58,12 +58,15 @@ class Browsed(msgspec.Struct, kw_only=True):
 
 
 class _Place(NamedTuple):
-    """Where a search is. Without spans `left`, it goes on with what was written after `ends`."""
+    """Where a search is. It is the content of the cursors `next` and `tail`."""
 
     ends: dict[Partition, Offset]
+    """The end offsets of the partitions when the search began."""
     left: dict[Partition, tuple[Offset, Offset]] | None = None
+    """The spans of offsets that are still to be read. None: go on with what was written after `ends`."""
     is_backward: bool = False
     total: int = 0
+    """The number of offsets that the whole search covers."""
 
 
 def _count(spans: dict[int, tuple[int, int]]) -> int:
@@ -77,6 +80,7 @@ async def _offsets(admin: Admin, call: HttpCall, at: int | Literal["beginning", 
 
 
 async def _first_place(admin: Admin, call: HttpCall) -> _Place:
+    """Return the place at which a search without a cursor begins."""
     wanted: Browse = call.query
     given = [name for name in ("start", "timestamp", "offset") if getattr(wanted, name) is not None]
     if len(given) > 1:
@@ -91,7 +95,9 @@ async def _first_place(admin: Admin, call: HttpCall) -> _Place:
 
 
 async def _later_place(gateway: Gateway, call: HttpCall, before: dict[int, int]) -> _Place:
-    """Return what was written after these offsets, and wait for something if the caller wants that."""
+    """Return the place that covers what was written after the offsets `before`. If nothing was, wait for up
+    to the request's `wait`.
+    """
     admin = await gateway.admin()
     loop = asyncio.get_running_loop()
     until = loop.time() + call.query.wait
@@ -99,7 +105,7 @@ async def _later_place(gateway: Gateway, call: HttpCall, before: dict[int, int])
         if gateway.cluster.stopping.is_set() or await call.request.is_disconnected():
             break
         await asyncio.sleep(POLL_SECONDS)
-    # An end that has gone back belongs to a topic that was made again.
+    # If a partition ends before our offset, its topic was recreated. It is then read from the start.
     spans = {number: (at if (at := before.get(number, 0)) <= end else 0, end) for number, end in ends.items()}
     return _Place(ends, spans, total=_count(spans))
 
@@ -150,6 +156,7 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
         walk = Walk(scan, cursor_of(spans))
         messages = await walk.page(wanted.limit, rows_of)
     left = walk.cursor.spans[topic] if walk.cursor is not None and walk.cursor.spans else {}
+    # A live search that stopped early continues its tail at the first offsets that it has not read.
     tail = place.ends | {number: start for number, (start, _) in left.items() if is_live}
     return Browsed(
         messages=messages,

@@ -18,7 +18,9 @@ from millpond_gateway.http.routes.queues import OfGroup, resolve_queue
 from millpond_gateway.http.routes.tasks import AppPath, tasks_of
 
 APP_SECONDS: Final = 4.0
-"""How long a scrape waits for an app's declared tasks. With the brokers' four, Prometheus's ten are kept."""
+"""How long a scrape waits for an app's declared tasks. Together with the four seconds that brokers get to
+answer, this stays below Prometheus's default timeout of ten.
+"""
 
 
 class ServedQueues(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -74,7 +76,7 @@ async def demand_metrics(gateway: Gateway, _call: HttpCall) -> Response:
     lines.append(family("task_demand", "gauge", "Jobs that run, plus those that could start now"))
 
     async def samples_of(app: str) -> list[str]:
-        with suppress(MillpondError, TimeoutError):  # the other apps do not depend on this one
+        with suppress(MillpondError, TimeoutError):  # leave this app out, and still report the others
             async with asyncio.timeout(APP_SECONDS):
                 found = await TaskAdmin(client, app, producer=producer).demand(measured)
             counted = [queue for queue, count in found.jobs.items() if count is not None]

@@ -218,7 +218,7 @@ async def reset_offsets(gateway: Gateway, call: HttpCall) -> Offsets:
     admin = await gateway.admin()
     group = call.path.group
     topic = wanted.topic
-    # All is read first, so that no error follows a change.
+    # Everything is read before the reset, so that a request that has changed offsets cannot fail later.
     starts = await admin.list_offsets(topic)
     ends = await admin.list_offsets(topic, at="end")
     described = await admin.describe_group(group)

@@ -35,14 +35,17 @@ from millpond_gateway.http.steps import (
 READ_EACH: Final = 1000
 """The most jobs of one partition in a step."""
 CHANGE_MAX: Final = 25
-"""The most jobs that a step changes with calls of their own. Dead letters are changed all at once."""
+"""The most jobs that a step changes if each needs a call of its own. Dead letters are changed all at once,
+and have no such limit.
+"""
 CANCEL_MAX: Final = 1500
-"""The most waiting jobs that a step cancels. They share their calls."""
+"""The most waiting jobs that a step cancels. It is higher, because one call cancels many of them."""
 APPLIES_TO: Final = {
     "retry": ("failed", "cancelled", "expired"),
     "cancel": ("scheduled", "queued", "running", "retrying"),
     "purge": ("failed",),
 }
+"""The states of the jobs on which each action works."""
 
 
 class JobFilter(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -142,13 +145,15 @@ def _state_of(wanted: JobFilter) -> State | None:
 
 
 def _place(job: ScannedJob) -> Record[Any, Any] | int:
-    """Return what tells a job from those that came later: its record, or else the time of its last change."""
+    """Return a job's place for a `Reach`: its record, or if it has none, the time of its last change."""
     return to_milliseconds(job.info.finished_at or job.info.enqueued_at) if job.record is None else job.record
 
 
 def _walk(
     tasks: TaskAdmin, wanted: JobFilter, state: State | None, each_max: int = READ_EACH
 ) -> Walk[ScannedJob | None]:
+    """Return the walk over the jobs in a state. With an `id` in the filter, it finds only that job."""
+
     async def scan(cursor: Cursor | None, each: int) -> Scan[ScannedJob | None]:
         if wanted.id is not None:
             return Scan([await tasks.locate(wanted.id)], lambda _: None)
@@ -209,11 +214,13 @@ async def change_jobs(gateway: Gateway, call: HttpCall) -> Affected:
     reach = Reach.of(wanted.counted)
 
     def is_chosen(job: ScannedJob) -> bool:
+        """Whether the action applies to a job. After a dry run, it applies only to what that has counted."""
         if job.info.state not in states or (wanted.action == "purge" and job.record is None):
             return False
         return _matches(wanted, job) and (wanted.dry_run or wanted.counted is None or reach.has(_place(job)))
 
     with gateway.readers.count_reader():
+        # Counting, and changing dead letters, cost little for each job. Other changes take smaller steps.
         is_quick = wanted.dry_run or wanted.state == "failed"
         are_waiting = wanted.action == "cancel" and wanted.state != "running"
         most, each = (CANCEL_MAX, READ_EACH // 2) if are_waiting else (CHANGE_MAX, 4 * CHANGE_MAX)
@@ -238,6 +245,7 @@ async def change_jobs(gateway: Gateway, call: HttpCall) -> Affected:
 
 def _percentiles(spans: list[timedelta]) -> Percentiles | None:
     ordered = sorted(max(0, round(1000 * span.total_seconds())) for span in spans)
+    # The nearest rank, rounded up.
     ranks = (-(-len(ordered) * percent // 100) for percent in (50, 95, 99))
     return Percentiles(*(ordered[rank - 1] for rank in ranks)) if ordered else None
 

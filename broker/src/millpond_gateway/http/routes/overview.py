@@ -120,7 +120,7 @@ async def list_brokers(gateway: Gateway, call: HttpCall) -> BrokerSummaries:
             troubles=[BrokerTrouble(**problem._asdict()) for problem in status.troubles.get(each.id, ())],
         )
         for each in page
-        if (its := figures.get(each.id)) is not None  # otherwise it was forgotten meanwhile
+        if (its := figures.get(each.id)) is not None  # else the broker was removed between the two calls
     ]
     return BrokerSummaries(brokers=brokers, current=status.current, total=total, next=after)
 

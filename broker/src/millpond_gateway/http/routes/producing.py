@@ -1,4 +1,8 @@
-"""`POST /produce`, and `POST /v1/topics/{topic}/messages` for one or many messages."""
+"""Routes that write messages: `POST /produce` for one, and `POST /v1/topics/{topic}/messages` for one or
+many.
+
+This module parses and checks the messages, and `sending` passes them to the SDK.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +103,9 @@ class NewMessage(MessageOptions, kw_only=True, forbid_unknown_fields=True):
 
 
 class TextMessage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """What most messages are: a text, perhaps with a key. It is read and checked several times as fast."""
+    """A message with only a text and perhaps a key, as most are. It is decoded and checked several times as
+    fast as a `NewMessage`.
+    """
 
     value: str
     key: str | None = None
@@ -122,6 +128,7 @@ class ForAll(MessageOptions, kw_only=True, forbid_unknown_fields=True):
 
 
 _FOR_ALL: Final = ("key", *MessageOptions.__struct_fields__)
+"""The query parameters that apply to every message of the body."""
 _MESSAGES: Final = NewMessage | Annotated[list[NewMessage], msgspec.Meta(min_length=1)]
 _TEXT_MESSAGES: Final = Annotated[list[TextMessage], msgspec.Meta(min_length=1)]
 _VALUES: Final = Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1)]
@@ -179,7 +186,7 @@ async def produce_many(gateway: Gateway, call: HttpCall) -> Results | Response:
 
 def _whole_value(call: HttpCall) -> tuple[bytes, dict[str, str]]:
     """Return the body as the value of a message, and the headers that keep its content type."""
-    if media_type(call.request) == JSON_TYPE:  # without a charset, since readers compare it
+    if media_type(call.request) == JSON_TYPE:  # drop the charset: readers compare the header exactly
         return call.body.data.removeprefix(BOM_UTF8), {CONTENT_TYPE: JSON_TYPE}
     kind = header_of(call.request, b"content-type")
     return call.body.data, {} if kind is None else {CONTENT_TYPE: kind}
@@ -200,6 +207,7 @@ async def _parse_messages(call: HttpCall, text: bytes, for_all: dict[str, Any]) 
             hint = "to store JSON that is not a message, add ?as=value, or ?as=values for each item of a list"
             raise InvalidRequest(reason=f"{error.reason}; {hint}") from None
         messages = found if isinstance(found, list) else [found]
+    # Each parameter is copied into every message, so a small request could otherwise grow without bound.
     repeated_bytes = len(messages) * sum(len(given) for given in for_all.values() if isinstance(given, str))
     check_count(repeated_bytes, BODY_BYTES_MAX, "characters of parameters, counted once for each message")
     for name, given in for_all.items():
@@ -234,7 +242,7 @@ async def _send_messages(
             message.at = milliseconds_of(message.at, "at")
             later[index] = message
         else:
-            if message.ttl is not None:  # as a header, since an SDK call has one for all of its messages
+            if message.ttl is not None:  # as a header, since `send_many` takes one `ttl` for all messages
                 pairs = expiring(pairs, message.ttl).multi_items()
             priority = None if message.priority == "normal" else message.priority
             ways.setdefault(SendOptions(message.partition, priority), []).append(index)
@@ -252,6 +260,7 @@ async def _send_messages(
 
 
 def _check_scheduled(messages: Sequence[NewMessage], idempotency_key: str | None) -> None:
+    """Raise InvalidRequest if scheduled messages come with an Idempotency-Key, or share an id."""
     if messages and idempotency_key is not None:
         what = "an Idempotency-Key is for messages that are sent at once; the others can have an id"
         raise InvalidRequest(reason=what)
@@ -292,6 +301,7 @@ def is_scheduled(message: NewMessage) -> bool:
 
 
 async def _produce_bytes(gateway: Gateway, call: HttpCall, value: bytes, headers: dict[str, str]) -> Results:
+    """Send a body that is the value of one message, with no options but key, partition and timestamp."""
     options: ForAll = call.query
     ack = await send_one(
         gateway,

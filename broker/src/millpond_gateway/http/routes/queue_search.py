@@ -73,10 +73,12 @@ class FoundMessages(msgspec.Struct, kw_only=True):
 
 
 def _ref_of(message: QueueMessage) -> str:
+    """Return the name of a message's own record. For a dead letter it differs from the message's `id`."""
     return f"{message.record.topic}-{message.record.partition}-{message.record.offset}"
 
 
 def _failure_of(message: QueueMessage) -> str | None:
+    """Return the id of the kind of a message's latest failure, or None if it has not failed."""
     has_failed = message.attempts or message.reason or message.state == "dead"
     return kind_of_reason(message.reason)[0].id if has_failed else None
 
@@ -100,7 +102,9 @@ async def _matching(
 
 
 async def _walk(gateway: Gateway, call: HttpCall, default: State | None) -> tuple[Walk[QueueMessage], str]:
-    """Return the scan that a request asks for, and the queue's group."""
+    """Return the scan that a request asks for, and the queue's group. `default` is the state to scan if the
+    request names none; None stands for all states.
+    """
     admin, topic, group = await resolve_queue(gateway, call)
     wanted: MessageFilter = call.query
     state = wanted.state or default
@@ -156,7 +160,10 @@ async def queue_failures(gateway: Gateway, call: HttpCall) -> FailureGroups:
 
 
 async def _count_all(gateway: Gateway, topic: str, group: str, state: State) -> Affected:
-    """Count the messages in a state without reading them. A scan's first cursor says where they end."""
+    """Count all messages in a state from the queue's counts, without reading them.
+
+    The `Reach` of the count comes from the first cursor of a scan, which has the end of each partition.
+    """
     admin = await gateway.admin()
     reach = Reach()
     cursor = (await admin.scan_queue(topic, group, state=state, each=1)).rest(0)

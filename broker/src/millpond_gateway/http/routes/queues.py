@@ -1,4 +1,4 @@
-"""The administration of work queues."""
+"""Routes that administer work queues. Those that receive and settle messages are in `work`."""
 
 from __future__ import annotations
 
@@ -36,10 +36,12 @@ from millpond_gateway.http.values import Message, messages_of
 from millpond_gateway.shared.queue_settings import JSON_TYPES
 
 PEEK_STEP: Final = 100
-"""How many messages are read at a time, since their sizes are not known before."""
+"""How many messages `peek` reads at a time. Their sizes are not known beforehand, and an answer's size is
+limited.
+"""
 
 
-if TYPE_CHECKING:  # they get their fields from the SDK's declaration
+if TYPE_CHECKING:  # at run time, these two get a field for each queue setting of the SDK
     _Changes = msgspec.Struct
     _Values = msgspec.Struct
 else:
@@ -273,7 +275,8 @@ async def peek(gateway: Gateway, call: HttpCall) -> QueuedMessages:
             limit=asked,
             after=flatten_offsets(before),
         )
-        step.sort(key=lambda each: each.record.offset)  # the cursor must not pass what does not fit
+        # By offset, so that the cursor does not move past a message that no longer fits into the answer.
+        step.sort(key=lambda each: each.record.offset)
         fitting = count_fitting([each.record for each in (*found, *step)]) - len(found)
         for each in step[:fitting]:
             found.append(each)

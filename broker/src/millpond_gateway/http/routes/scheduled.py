@@ -90,6 +90,7 @@ async def list_scheduled(gateway: Gateway, call: HttpCall) -> Scheduled:
     admin = (await gateway.cluster.client()).admin
     wanted: List = call.query
     last = _Cursor(0, "", 0) if wanted.after is None else decode_cursor(wanted.after, _Cursor)
+    # This call has no cursor. So each page lists from the beginning, and drops what earlier pages had.
     limit = min(last.seen + wanted.limit, LIST_MAX)
     found = [
         (to_milliseconds(each.at), each) for each in await admin.list_scheduled(call.path.topic, limit=limit)

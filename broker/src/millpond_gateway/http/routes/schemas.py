@@ -1,6 +1,10 @@
 """The schema registry with the paths, answers and error codes of Confluent's, so that its clients work.
 
-Below `/schemas`, its paths `schemas/ids/…` can be shortened to `ids/…`.
+Confluent's paths `schemas/ids/…` and `schemas/types` also work without their first segment. So
+`/schemas/ids/1` is the same as `/schemas/schemas/ids/1`.
+
+It has no `Operation`s, and is not in the OpenAPI document. `app` serves it below `/schemas`, and
+`millpond_gateway.process` can also serve it alone on a port of its own.
 """
 
 from __future__ import annotations
@@ -41,7 +45,9 @@ LEVELS: Final = "BACKWARD BACKWARD_TRANSITIVE FORWARD FORWARD_TRANSITIVE FULL FU
 MODES: Final = "READWRITE READONLY IMPORT".split()
 ID_MAX: Final = (1 << 31) - 1
 ALL_MAX: Final = 1000
-"""Versions in one answer with their schemas, as in Confluent's registry. Others come with `offset`."""
+"""The most versions that one answer lists with their schemas, as in Confluent's registry. Callers get further
+ones with `offset`.
+"""
 PARAMETERS: Final = frozenset(
     "deleted deletedOnly defaultToGlobal force format latestOnly limit normalize offset permanent subject"
     " subjectPrefix verbose".split()
@@ -50,11 +56,16 @@ WITHOUT_EFFECT: Final = frozenset(
     "aliases contextPrefix fetchMaxId findTags lookupDeletedSchema lookupDeletedSubject recursive"
     " referenceFormat".split()
 )
-"""Parameters that Confluent's clients send by themselves. They concern what this registry does not have."""
+"""Parameters that are accepted and ignored. Confluent's clients send them by themselves, for features that
+this registry does not have.
+"""
 SCHEMA_FIELDS: Final = frozenset("schema schemaType references id version subject guid ts deleted".split())
-"""Clients also send back the last four, from a version that they have read."""
+"""The fields that a body with a schema may have. The last four are accepted because clients send back a
+version as they have read it.
+"""
 
 _MISSING: Final = {"subject": 40401, "version": 40402, "schema": 40403}
+"""Confluent's error code for an UnknownSchema, by what is missing."""
 _PROTECTED: Final = {
     "subject_deleted": 40404,
     "subject_not_deleted": 40405,
@@ -63,6 +74,7 @@ _PROTECTED: Final = {
     "mode": 42205,
     "reference": 42206,
 }
+"""Confluent's error code for a SchemaProtected, by its reason."""
 _WORDS: Final = {
     409: "Schema being registered is incompatible with an earlier schema",
     40401: "Subject not found",
@@ -96,14 +108,14 @@ class SchemaRoutes:
 
     async def answer(self, request: Request) -> Response:
         """Answer one request of the registry's API."""
-        # Not the decoded path: subjects may have slashes.
+        # Split the path before it is decoded, since a subject may contain slashes.
         path = request.scope["raw_path"].decode("ascii").partition("?")[0].removeprefix(self._prefix)
         parts = tuple(unquote(part) for part in path.split("/") if part)
         if parts[:1] in (("ids",), ("types",)):
             parts = ("schemas", *parts)
         try:
             self._callers.check(request)
-            if parts[:1] == ("associations",):  # serializers ask for these, and go on without them after 404
+            if parts[:1] == ("associations",):  # Confluent's serializers ask for these, and go on after a 404
                 raise Refused(404, "there is no such path")
             with (
                 await self._gateways.of_caller(self._callers, request) as gateway,

@@ -2,6 +2,8 @@
 
 The id of an event has the position in every partition. So a browser that connects again, and sends the
 last id, continues where it was. If the topic was recreated since, it gets the new one from its beginning.
+
+`positions` has the format of the ids.
 """
 
 from __future__ import annotations
@@ -37,8 +39,9 @@ from millpond_gateway.http.values import messages_of
 POLL_SECONDS: Final = 0.5
 """How often an idle stream checks whether the gateway is stopping."""
 KEEP_ALIVE_POLLS: Final = 30
-"""An idle stream sends a comment after this many checks, so that no proxy closes it."""
+"""An idle stream sends a comment after this many empty polls, so that no proxy closes it."""
 PIECE: Final = 500
+"""The most records that one poll takes."""
 MEDIA_TYPE: Final = "text/event-stream"
 
 
@@ -89,6 +92,7 @@ async def stream(gateway: Gateway, call: HttpCall) -> Response:
         positions = {key.partition: position_of(consumer, key) for key in consumer.assignment}
         _check_not_deleted(client, topic)
         events = _generate_events(gateway, client, topic, consumer, positions)
+        # From here on, the response owns the consumer and the stream's place among the readers.
         return _EventStream(events, stack.pop_all())
 
 
@@ -99,19 +103,23 @@ async def _resume(
     end: int,
     leader_epoch: int,
 ) -> None:
-    """Continue at a position of an earlier stream, or where the log has lost records since."""
+    """Seek to the position at which an earlier stream stopped.
+
+    If the log has lost records before that position, the consumer goes back to where the loss begins
+    (rule 3).
+    """
     offset, epoch = position
     if epoch is not None and epoch < leader_epoch:
         await seek_with_epoch(consumer, key, offset, epoch)
-    elif offset <= end:  # a leader refuses an epoch that it has not reached
+    elif offset <= end:  # use the known epoch: a leader refuses one that it has not reached
         await seek_with_epoch(consumer, key, offset, None if epoch is None else leader_epoch)
-    else:  # as when the topic was recreated, and the id has no mark to show that
+    else:  # past the end: the topic was probably recreated, and the id has no mark to show that
         await consumer.seek(*key, to="beginning")
 
 
 def _check_not_deleted(client: Client, topic: TopicView) -> None:
-    """Raise UnknownTopic, also if the topic was created again. The consumer would go on in the new one, and
-    the ids would mix positions in both.
+    """Raise UnknownTopic if the topic was deleted, even if one with its name exists again. The consumer would
+    go on in the new topic, and the ids of events would mix positions in both.
     """
     current = view_of(client).topics.get(topic.name)
     if current is None or current.topic_id != topic.topic_id:
@@ -125,7 +133,9 @@ async def _generate_events(
     consumer: Consumer[bytes | None, bytes | None],
     positions: dict[int, Position],
 ) -> AsyncIterator[bytes]:
+    """Yield the stream's events until the gateway stops. An error ends it with an event `failure`."""
     event_id = EventId(topic_mark_of(topic.topic_id), positions)
+    # An id before the first message, so that a client that reconnects early still continues from here.
     yield b"retry: 2000\nid: %s\n\n" % encode_event_id(event_id)
     empty_polls = 0
     try:
@@ -140,7 +150,7 @@ async def _generate_events(
             events = []
             for (record, after), message in zip(polled, await messages_of(gateway, records), strict=True):
                 event_id.positions[record.partition] = after
-                # JSON may have been written over several lines, of which each needs its own field.
+                # A stored JSON value may span several lines, and each line needs its own `data:` field.
                 data = b"\ndata: ".join(encode(message).splitlines())
                 events.append(b"id: %s\ndata: %s\n\n" % (encode_event_id(event_id), data))
             if events:

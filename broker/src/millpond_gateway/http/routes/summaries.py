@@ -153,7 +153,11 @@ async def summarize_queues(gateway: Gateway, call: HttpCall) -> QueueSummaries:
 
 
 def _count_workers(queues: list[QueueFigures]) -> int:
-    """Workers of earlier releases do not name their process, so each queue may have the same ones."""
+    """Count the worker processes of an app's queues. A process that serves several queues counts once.
+
+    Workers of earlier releases do not name their process, and may be the same in every queue. So of them,
+    only the highest number in any one queue counts.
+    """
     named = {name for queue in queues for name in queue.processes}
     return len(named) + max((max(0, queue.workers - len(queue.processes)) for queue in queues), default=0)
 

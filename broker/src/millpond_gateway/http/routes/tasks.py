@@ -355,7 +355,7 @@ async def enqueue(gateway: Gateway, call: HttpCall) -> EnqueuedJob:
             id=call.key if new.id is None else new.id,
             debounce=new.debounce,
         )
-    except TypeError as error:  # options that exclude each other
+    except TypeError as error:  # the SDK's error for options that exclude each other
         if isinstance(error, MillpondError):
             raise
         raise InvalidRequest(reason=str(error)) from None
@@ -391,6 +391,7 @@ async def list_members(gateway: Gateway, call: HttpCall) -> Members:
 
 
 def _fitting_a_page(infos: Iterable[JobInfo]) -> list[Job]:
+    """Convert jobs to their responses, up to and including the one that exceeds `PAGE_BYTES_MAX`."""
     jobs = list[Job]()
     size_bytes = 0
     for info in infos:
@@ -410,7 +411,7 @@ async def count_jobs(gateway: Gateway, call: HttpCall) -> JobCounts:
     return JobCounts(
         counts={str(state): count for state, count in counts.items()},
         complete=complete,
-        waiting=min(waiting, counts["scheduled"]),  # the two are not of one instant
+        waiting=min(waiting, counts["scheduled"]),  # they were counted at different moments
     )
 
 
@@ -431,6 +432,7 @@ async def show_job(gateway: Gateway, call: HttpCall) -> Job:
             lacks_reason = info.state != "running"
             break
     lacks_results = all_results and any(step.result_bytes is not None for step in info.steps)
+    # What `wait` returns lacks the reason why the job waits, and large results of steps.
     if lacks_reason or lacks_results:
         info = await tasks.info(call.path.job, all_results=all_results)
     return job_of(info)

@@ -93,7 +93,8 @@ async def receive(gateway: Gateway, call: HttpCall) -> Work:
         )
         is_gone = await call.request.is_disconnected()
         count = 0 if is_gone else count_fitting(found)
-        if count < len(found):  # others get the rest at once, and not when the leases end
+        # Release what is not returned, so that others need not wait for the leases to end.
+        if count < len(found):
             await receipts.settle(Outcome(each.receipt, "release") for each in found[count:])
             del found[count:]
         if found or not left or is_gone or gateway.cluster.stopping.is_set():
@@ -139,7 +140,10 @@ async def extend(gateway: Gateway, call: HttpCall) -> Settled | Response:
 async def _apply_to_receipts(
     receipts: list[str], change: Callable[[list[int]], Awaitable[list[MillpondError | None]]]
 ) -> Settled | Response:
-    """Apply a change to each receipt. An invalid one does not keep the others from being settled."""
+    """Call `change` with the indexes of the well-formed receipts, and answer with a result for each receipt.
+
+    A malformed receipt gets its own error, and does not keep the others from being changed.
+    """
     numbers = [number for number, receipt in enumerate(receipts) if is_receipt(receipt)]
     errors: list[MillpondError | None] = [InvalidRequest(reason="this is not a receipt")] * len(receipts)
     for number, error in zip(numbers, await change(numbers), strict=True):
@@ -148,6 +152,9 @@ async def _apply_to_receipts(
 
 
 def _settle_response(errors: list[MillpondError | None]) -> Settled | Response:
+    """Answer with the result of each message. If any has failed, the status is that of the first error that
+    is not retriable, or else of the first error.
+    """
     results = [Result() if each is None else Result(error=error_object(each)) for each in errors]
     failed = [each for each in errors if each is not None]
     if not failed:
