@@ -1,6 +1,9 @@
 """The admin client, `client.admin`: it describes and changes topics, brokers and offsets.
 
 Descriptions are frozen dataclasses; `as_dict()` returns the object that the command line prints as JSON.
+
+`Admin` has the methods for topics and brokers itself, and inherits the others from the modules of this
+package. The calls to brokers are in `millpond._transport.admin`.
 """
 
 from __future__ import annotations
@@ -61,7 +64,9 @@ class PartitionDescription:
     leader_epoch: int
     replicas: tuple[int, ...]
     isr: tuple[int, ...]
+    """The replicas that are in sync."""
     elr: tuple[int, ...]
+    """The eligible leader replicas: no longer in sync, but with all committed records."""
     log_start: int | None = None
     high_watermark: int | None = None
     log_end: int | None = None
@@ -265,12 +270,14 @@ class Admin(
 
         Adding partitions changes the partition of many keys, and the records of a key are ordered only within
         a partition. Raises UnknownTopic, InvalidConfig, and InvalidRequest for fewer partitions than the
-        topic has, or for more while a queue with an order has messages to settle. The change also applies to
-        the topic's companions, such as its priority topics. Every running broker has it on return.
+        topic has, or for more while an ordered queue has unsettled messages. The change also applies to the
+        topic's companion topics, such as its priority topics. Every running broker has the change when this
+        returns.
         """
         if isinstance(unset, str):
             raise TypeError(f"unset must be a list of names, not a str: unset=[{unset!r}]")
         deadline = self._connection.deadline(timeout)
+        # Older brokers do not check ordered queues, so the client does.
         if partitions is not None and self._connection.view.feature_level < _GROWTH_LEVEL:
             await self._check_order_allows(name, partitions, deadline)
         topic = await calls.alter_topic(
@@ -315,8 +322,8 @@ class Admin(
         """Give up the batches that stop a partition because they are damaged in every replica.
 
         Later records stay at their offsets, and consumers treat the lost ones as `on_gap` says. Returns the
-        lost offsets; none if no damage stops the partition. Raises InvalidRequest if a replica that may have
-        them cannot be asked.
+        lost offsets, which is an empty list if no damage stops the partition. Raises InvalidRequest if a
+        replica that may have the batches cannot be asked.
         """
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)
@@ -335,9 +342,9 @@ class Admin(
         """Compact a topic now, in one partition or in all, and return what was removed from each.
 
         Topics with `cleanup_policy=compact` or `both` are compacted by themselves once enough was written.
-        With `dry_run`, nothing changes, and the result is what the leaders would remove. Every replica in
-        sync has been compacted when this returns; any other that was not is named in a warning of the log.
-        Raises InvalidRequest if the topic is not compacted.
+        With `dry_run`, nothing changes, and the result is what the leaders would remove. When this returns,
+        every replica that is in sync has been compacted. A warning is logged for each other replica that was
+        not. Raises InvalidRequest if the topic is not compacted.
         """
         deadline = self._connection.deadline(timeout)
         topic = await self._connection.topic(name, deadline)
@@ -432,8 +439,8 @@ class Admin(
         """Remove a broker that has stopped for good and has neither replicas nor a vote. Its id can be
         reused.
 
-        With `lose_records`, give up the data directory of any stopped broker, with the records that only it
-        had: the broker can then come back with an empty one. Raises InvalidRequest.
+        With `lose_records`, give up the data directory of any stopped broker, and with it the records that no
+        other broker has. The broker can then come back with an empty directory. Raises InvalidRequest.
         """
         await calls.forget_broker(
             self._connection, broker, self._connection.deadline(timeout), lose_records=lose_records
@@ -487,8 +494,8 @@ class Admin(
     ) -> dict[TopicPartition, int]:
         """Return the offset of each partition at its beginning, its end, or a time (ms UTC or a datetime).
 
-        The end is the high watermark, up to which records can be read. It is also the result for a time after
-        the last record.
+        The end is the offset up to which records can be read: the high watermark, or the start of the first
+        open transaction. It is also the result for a time after the last record.
         """
         deadline = self._connection.deadline(timeout)
         view = await self._connection.topic(topic, deadline)

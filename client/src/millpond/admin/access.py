@@ -97,8 +97,7 @@ class AccessAdmin:
         keep only a hash.
 
         It expires in `expires_in` seconds, or never. A name can have several tokens, so that one can replace
-        another. Raises InvalidRequest for a name that is not 1 to 100 of the characters a-z A-Z 0-9 @ . _ +
-        -.
+        another. Raises InvalidRequest unless the name has 1 to 100 of the characters `a-z A-Z 0-9 @ . _ + -`.
         """
         expires_in = in_seconds(expires_in)
         if expires_in is not None and not 0 < expires_in <= LIFETIME_SECONDS_MAX:

@@ -1,4 +1,8 @@
-"""The methods of `client.admin` for overviews: the figures of everything at once, and of the last hour."""
+"""The methods of `client.admin` for overviews: the figures of everything at once, and of the last hour.
+
+Each broker reports its *share*, the figures of the partitions that it leads, and this module adds the shares
+up. The console and the command line's health check show the result.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,13 @@ from millpond.wire.errors import MillpondError
 from millpond.wire.names import is_reserved_name
 
 _SUMMED: Final = ("records_in", "bytes_in", "bytes_out", "settled", "failed", "backlog", "dead", "lag")
+"""The series of a `History` that are the sums of the brokers' shares."""
 _MEANS: Final = {"write_ms": "writes", "wait_ms": "waits"}
 """Series that are means, each with the series that counts what it is a mean of."""
 _PERCENTILES: Final = {
     f"{what}_p{rank}_ms": (f"{what}_ms", rank / 100) for what in ("write", "wait") for rank in (50, 99)
 }
+"""The series that are percentiles, each with the name of its histogram and its quantile."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,8 +63,8 @@ class TopicFigures:
 
 @dataclass(frozen=True, kw_only=True)
 class QueueFigures:
-    """A queue, with the counts of `QueueDescription`. `reason` is that of most failures so far.
-    `processes` names the workers of tasks, each of which may serve several queues.
+    """A queue, with the counts of `QueueDescription`. `reason` is the most frequent reason of failures so
+    far. `processes` names the worker processes of tasks, each of which may serve several queues.
     """
 
     topic: str
@@ -100,7 +106,9 @@ class GroupFigures:
 
 @dataclass(frozen=True, kw_only=True)
 class BrokerFigures:
-    """The partitions that a broker leads and holds. Its sizes need the right to read the cluster."""
+    """How many partitions a broker leads, and how many replicas it holds. The sizes are None if the caller
+    has no right to read the cluster, or if the broker did not answer.
+    """
 
     leaders: int
     replicas: int
@@ -110,7 +118,9 @@ class BrokerFigures:
 
 @dataclass(frozen=True, kw_only=True)
 class Figures:
-    """The figures of what the caller may see. Unless they are `complete`, a broker's share is missing."""
+    """The figures of everything that the caller may see. If `complete` is false, some broker did not report
+    its part, and sums may be too low.
+    """
 
     topics: tuple[TopicFigures, ...]
     queues: tuple[QueueFigures, ...]
@@ -178,7 +188,7 @@ class ActivityAdmin(GroupAdmin, QueueAdmin):
                 consumers = await self.list_groups(
                     timeout=min(calls.BROKER_SECONDS, connection.left_s(deadline))
                 )
-        except MillpondError as error:  # a coordinator is away
+        except MillpondError as error:  # a group coordinator is unavailable
             if not (error.retriable or isinstance(error, TimeoutError)):
                 raise
             is_complete = False
@@ -214,6 +224,7 @@ def duration_in_words(seconds: float) -> str:
 def _history_of(answers: Sequence[Any], *, is_complete: bool) -> History:
     """Add up the shares of the brokers."""
     sums: dict[int, defaultdict[str, float]] = {}
+    # For each step of time: how many brokers have reported it, and how many shares make up the whole.
     given: Counter[int] = Counter()
     needed: defaultdict[int, float] = defaultdict(float)
     for answer in answers:
@@ -226,7 +237,7 @@ def _history_of(answers: Sequence[Any], *, is_complete: bool) -> History:
                     sums.setdefault(step, defaultdict(float))[name] += value
     for step in given:
         sums.setdefault(step, defaultdict(float))
-    # A step that only some brokers have begun would look like a dip.
+    # End with the last step that all brokers have begun. A later one would look like a dip.
     last = min((answer.steps[-1] for answer in answers if answer.steps), default=None)
     steps = range(0) if last is None else range(last - STEPS + 1, last + 1)
     return History(
@@ -237,12 +248,13 @@ def _history_of(answers: Sequence[Any], *, is_complete: bool) -> History:
             for name in (*_SUMMED, *_MEANS, *_PERCENTILES)
         },
         complete=is_complete,
-        # A broker that was there at the end of the step before has had a part in this one.
+        # A step also needs the share of each broker that was there at the end of the step before it.
         partial=[0 < given[step] < max(needed[step - 1], needed[step]) for step in steps],
     )
 
 
 def _value(name: str, sums: Mapping[str, float] | None) -> float | None:
+    """Return the value of one series in one step, from the sums of that step. None if there is no data."""
     if sums is None:
         return None
     if name in _PERCENTILES:
@@ -282,6 +294,7 @@ def _queue_figures(queue: QueueListing, shares: Sequence[Any]) -> QueueFigures:
     for each in shares:
         reasons.update(each.reasons)
     dead = sum(each.dead for each in shares)
+    # `dead` still counts dead letters that were deleted from their topic, but `dead_max` does not.
     if any(each.has_deleted_letters for each in shares) and all(each.HasField("dead_max") for each in shares):
         dead = min(dead, sum(each.dead_max for each in shares))
     return QueueFigures(

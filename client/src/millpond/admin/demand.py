@@ -17,9 +17,11 @@ from millpond.wire.demand import DemandShare
 
 @dataclass(frozen=True, kw_only=True)
 class QueueDemand:
-    """A queue's `demand`: the messages that workers have, plus those that could start now. While the queue is
-    paused, only the former count. It is None if a partition could not be counted, because its leader is away
-    or of an earlier release. `running` is the part that workers have.
+    """The demand of one queue.
+
+    `demand` counts the messages that workers have, plus those that could start now; while the queue is
+    paused, only those that workers have. It is None if a partition could not be counted, because its leader
+    is unavailable or runs an earlier release. `running` counts the messages that workers have.
     """
 
     topic: str
@@ -57,5 +59,6 @@ class DemandAdmin(QueueAdmin):
 
 
 def _count_partitions(topic: str, known: Mapping[str, TopicView]) -> int:
+    """Count the partitions of a queue, including those of its priority and dead-letter topics."""
     names = (*tiers(topic, known), *dead_letters(topic, known))
     return sum(len(known[name].partitions) for name in names if name in known)

@@ -56,8 +56,8 @@ class HeldUp:
     """The open transaction that blocks the readers of a partition. It begins at `offset`, and has been open
     for at least `seconds`.
 
-    `transactional_id` is None if it is another principal's and the caller may not read the cluster. It and
-    `seconds` are also None if the broker that knows them does not answer.
+    `transactional_id` is None if the transaction is another principal's and the caller may not read the
+    cluster. Both `transactional_id` and `seconds` are None if the broker that knows them does not answer.
     """
 
     offset: int
@@ -69,9 +69,10 @@ class HeldUp:
 class GroupOffset:
     """A group's offset and lag in one partition. `committed` is the next offset to read, or None.
 
-    `lag_records` counts the records that it has not committed, and `lag_seconds` is the age of the first of
-    them, by its timestamp; 0 if there are none. It is None if a broker of an earlier version leads the
-    partition. `held_up` is set while an open transaction keeps the group from reading to the end.
+    `lag_records` counts the records that the group has not committed, and `lag_seconds` is the age of the
+    first of them, by its timestamp; 0 if there are none. `lag_seconds` is None if a broker of an earlier
+    version leads the partition. `held_up` is set while an open transaction keeps the group from reading to
+    the end.
     """
 
     topic: str
@@ -229,6 +230,7 @@ class GroupAdmin:
         ]
         ends = await list_offsets(self._connection, questions, deadline)
         committed = {key: _resumed_at(stored[key], end) for key, end in ends.items()}
+        # The partitions in which an open transaction lies between the group's offset and the end.
         stops = {
             key: end.last_stable
             for key, end in ends.items()
@@ -254,8 +256,10 @@ class GroupAdmin:
         stops: Mapping[TopicPartition, int],
         deadline: Deadline,
     ) -> dict[TopicPartition, HeldUp]:
-        """Return the open transactions that begin at the offsets in `stops`. Brokers are asked once and may
-        refuse: the lag is useful even without the transactional ids.
+        """Return the open transactions that begin at the offsets in `stops`.
+
+        Brokers are asked only once, and their errors are ignored: the lag is useful even without the
+        transactional ids.
         """
         answers, _ = await transactions.list_once(self._connection, Retry(self._connection, deadline))
         ids = {
@@ -274,12 +278,13 @@ class GroupAdmin:
             if (first := begun.get((topics[key].topic_id, key.partition, offset))) is not None:
                 name = ids.get(first.transaction.producer_id)
                 found[key] = HeldUp(offset=offset, transactional_id=name, seconds=first.open_ms / 1000)
-            elif leader is None or leader.id not in answers:  # else it has ended meanwhile
+            elif leader is None or leader.id not in answers:  # otherwise it has ended meanwhile
                 found[key] = HeldUp(offset=offset)
         return found
 
 
 def _asked_from(question: OffsetQuestion, position: Position | None) -> OffsetQuestion:
+    """Return the question as a reader at this stored position would ask it."""
     if position is None:
         return question
     return question._replace(next_offset=position.next_offset, leader_epoch=position.leader_epoch)
@@ -293,6 +298,7 @@ def _resumed_at(position: Position | None, answer: OffsetAnswer) -> int | None:
 
 
 def _lag_in_records(end: OffsetAnswer, next_offset: int) -> int:
+    """Return the leader's count of unread records, or for an older leader the difference of the offsets."""
     if end.waiting_records is not None:
         return end.waiting_records
     return max(0, end.high_watermark - max(end.log_start, next_offset))
@@ -301,6 +307,7 @@ def _lag_in_records(end: OffsetAnswer, next_offset: int) -> int:
 def _reset_target_offset(
     answer: OffsetAnswer, to: object, shift: int | None, committed: Position | None
 ) -> int:
+    """Return where a reset moves a group in one partition, clamped to the offsets that the log has."""
     if shift is not None and answer.offset is not None:
         wanted = answer.offset
     elif shift is not None:  # a broker of an earlier version, which does not count records

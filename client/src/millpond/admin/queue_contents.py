@@ -1,4 +1,9 @@
-"""The methods of `client.admin` for what is in a work queue: counts, single messages, and changes to them."""
+"""The methods of `client.admin` for what is in a work queue: counts, single messages, and changes to them.
+
+A queue's messages are spread over its *tiers*, which are the topic itself and its priority topics, and over
+the dead-letter topic of each tier. A redrive copies nothing: it reopens the dead letter in the dead-letter
+topic. So a record there can be in any state, and every search includes those topics.
+"""
 
 from __future__ import annotations
 
@@ -168,13 +173,14 @@ class QueueContents(QueueAdmin):
         for key, answer in found.items():
             for name in ("ready", "leased", "waiting", "expired"):
                 counts[name] += getattr(answer, name)
-            # Those that were opened again are counted as what they are now.
+            # Dead letters that were redriven count in their present state, and no longer as dead.
             counts["dead"] += -answer.settled - _unsettled_count(answer) if key.topic in dead else answer.dead
             counts["dead_max"] += answer.dead_here - (_unsettled_count(answer) if key.topic in dead else 0)
             reasons.update(answer.reasons)
         has_deleted = any(answer.trimmed for key, answer in found.items() if key.topic in dead)
         if has_deleted and all(answer.HasField("dead_here") for answer in found.values()):
-            counts["dead"] = min(counts["dead"], counts["dead_max"])  # the totals include deleted letters
+            # "dead" still counts deleted dead letters.
+            counts["dead"] = min(counts["dead"], counts["dead_max"])
         members = _merge_workers(found.values())
         return QueueDescription(
             topic=topic,
@@ -247,10 +253,11 @@ class QueueContents(QueueAdmin):
         self, topic: str, group: str, *, key: bytes, timeout: Duration | None = None
     ) -> MessageStatus | None:
         """Return the message with this key and its state, in any priority or among the dead letters; None if
-        there is none. Of several, it is the newest of its partition, and an unsettled one if any is.
+        there is none. If several messages have the key, each partition offers its newest, and an unsettled
+        one is preferred.
 
-        It finds every message that was acknowledged before the call, however many wait, and also before the
-        group's first worker. Raises UnknownTopic.
+        It finds every message whose send was acknowledged before the call, however long the queue is, and
+        even if the group has had no worker yet. Raises UnknownTopic.
         """
         check_group_name(group)
         deadline = self._connection.deadline(timeout)
@@ -261,10 +268,10 @@ class QueueContents(QueueAdmin):
     ) -> Cancellation | None:
         """Cancel the message that `find_message` returns, for this group; None if there is none.
 
-        A message that has not begun never does. If it is in work, `message.is_cancelled` becomes true, an
-        `async` handler is cancelled, and a process of a pool is killed. The call waits up to `wait` seconds
-        for the handler to end. Just after a fail-over, it may take ten seconds to learn whether a worker has
-        the message. Raises UnknownTopic.
+        If no handler has begun the message, none ever will. If a handler is running, `message.is_cancelled`
+        becomes true, an `async` handler is cancelled, and a process of a pool is killed. The call waits up to
+        `wait` seconds for the handler to end. Just after a fail-over, it may take ten seconds to learn
+        whether a worker has the message. Raises UnknownTopic.
         """
         check_group_name(group)
         deadline = self._connection.deadline(timeout)
@@ -287,8 +294,9 @@ class QueueContents(QueueAdmin):
     ) -> int:
         """Redeliver dead letters to the group's workers: all, or those dead-lettered `since` a time, with
         this text in their `reason`, or with this `id`. Other groups do not receive them, and nothing is
-        copied. A message that fails for good again is a dead letter as before. `key` takes the message that
-        `find_message` returns, without reading the other dead letters, and goes with no other filter.
+        copied. A message that fails for good again is a dead letter as before. `key` redrives the message
+        that `find_message` returns, without reading the other dead letters. It cannot be combined with
+        another filter.
 
         Returns the number of messages; with `dry_run` nothing is changed. Raises UnknownTopic and
         UnknownGroup.
@@ -340,6 +348,7 @@ class QueueContents(QueueAdmin):
         if queue.settings.filter:
             await calls.wait_for_filter(self._connection, group, keys, deadline)
         starts = await self._start_offsets(keys, wanted)
+        # Redriven dead letters are listed one by one, since all groups share the dead-letter topic.
         redriven = await self._find_messages(topic, STATES[:-1], wanted, letters_only=True)
         count = await self._settle_or_redrive(redriven, wanted, reopen=False, dry_run=dry_run)
         if not dry_run:
@@ -365,8 +374,11 @@ class QueueContents(QueueAdmin):
         )
 
     async def _check_order_allows(self, topic: str, partitions: int, deadline: Deadline) -> None:
-        """Raise InvalidRequest if messages in new partitions could overtake earlier ones of the same key
+        """Raise InvalidRequest if growing the topic to `partitions` could break the order of a queue
         (rule Q7).
+
+        Messages in new partitions could overtake unsettled messages of the same key. This is the client's
+        check for clusters whose brokers are too old to make it.
         """
         connection = self._connection
         await catch_up(connection, deadline)
@@ -440,7 +452,11 @@ class QueueContents(QueueAdmin):
     async def _find_messages(
         self, topic: str, states: Sequence[State], wanted: _MessageFilter, *, letters_only: bool = False
     ) -> list[_FoundMessage]:
-        """Return the messages that match the filter. Partitions alternate, so that they share a limit."""
+        """Return the messages in these states that match the filter.
+
+        The result takes one message from each partition in turn, so that the partitions share the limit.
+        `letters_only`: search only the dead-letter topics.
+        """
         await self._require_queue(topic, wanted.group, wanted.deadline)
         known = self._connection.view.topics
         found = []
@@ -448,7 +464,7 @@ class QueueContents(QueueAdmin):
             keys = [] if state == "dead" or letters_only else self._partitions_of(tiers(topic, known))
             if wanted.id is not None:
                 keys = [key for key in keys if key == _parse_message_id(wanted.id)[0]]
-            # Those that were redriven have any state.
+            # The dead-letter topics are always searched: a redriven dead letter can be in any state.
             letters = self._partitions_of(dead_letters(topic, known))
             starts = await self._start_offsets([*keys, *letters], wanted)
             for key, start in starts.items():
@@ -460,6 +476,9 @@ class QueueContents(QueueAdmin):
     async def _find_in_partition(
         self, key: TopicPartition, state: State, start: int, wanted: _MessageFilter, *, has_letters: bool
     ) -> list[_FoundMessage]:
+        """Return the matching messages of one partition from `start` on. `has_letters`: the partition belongs
+        to a dead-letter topic.
+        """
         found: list[_FoundMessage] = []
         size = PAGE
         is_dead = state == "dead"
@@ -478,6 +497,7 @@ class QueueContents(QueueAdmin):
                 state=state,
                 start=start,
                 limit=size,
+                # The reason of a dead letter is in its record's headers, so the broker cannot filter by it.
                 reason="" if is_dead else wanted.reason or "",
                 deadline=wanted.deadline,
             )
@@ -528,7 +548,7 @@ class QueueContents(QueueAdmin):
             key.topic,
             partitions=(key.partition,),
             start=offsets[0],
-            stop=OFFSET_MAX,  # the end, without a search for one between transactions
+            stop=OFFSET_MAX,  # stops at the end; "end" would also adjust it to transactions
             buffer_bytes=BUFFER_BYTES,
             isolation=isolation,
             trouble_timeout=max(0.001, self._connection.left_s(deadline)),

@@ -1,4 +1,7 @@
-"""The methods of `client.admin` for work queues: their settings, what is in them, and their workers."""
+"""The methods of `client.admin` that list work queues and change their settings.
+
+Those for a queue's messages and workers are in `queue_contents`.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ class QueueAdmin:
         return [
             _to_listing(queue)
             for queue in found.queues
-            # A group whose dead letters were opened again is entered with them, too.
+            # A redrive also registers the group on the dead-letter topic. That is not a queue of its own.
             if topic in (None, queue.topic) and (_main_topic_of(queue.topic), queue.group) not in known
         ]
 
@@ -81,8 +84,9 @@ class QueueAdmin:
         sender: `new_webhook_secret` makes one. Raises UnknownTopic, InvalidConfig, which names the setting,
         and InvalidRequest if the name belongs to a group of consumers.
 
-        `fallbacks` are further settings, such as a library's own defaults. They yield to any value other
-        than the usual default that the queue has, or that `set_queue_defaults` has chosen for its topic.
+        `fallbacks` are further settings, such as a library's own defaults. A fallback is ignored if the queue
+        already has a value other than the usual default, or if `set_queue_defaults` has chosen one for its
+        topic.
         """
         check_group_name(group)
         config, unset = encode_settings(settings)

@@ -1,4 +1,8 @@
-"""The methods of `client.admin` that move replicas when a cluster grows, shrinks, or loses a broker."""
+"""The methods of `client.admin` that move replicas when a cluster grows, shrinks, or loses a broker.
+
+`rebalance` runs in the client: it plans the moves, starts a few reassignments at a time, and watches the
+metadata until they are done. `balance` only configures the controller, which then does such work by itself.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ from millpond.wire.record import TopicPartition
 POLL_SECONDS: Final = 1.0
 """The interval between two checks of the new replicas' progress."""
 STUCK_SECONDS: Final = 60.0
+"""After this long without progress, a rebalance is reported as stuck."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,9 +84,10 @@ class RebalanceAdmin:
     ) -> Balancing:
         """Turn automatic balancing on or off, and return its state. What is not given stays as it is.
 
-        While it is on, the controller gives new brokers their share of the replicas. Those of a broker that
-        has been away for `replace_after` seconds are made anew elsewhere. `throttle` limits the bytes a
-        second that are copied. Moves that have begun go on when it is turned off. Raises InvalidConfig.
+        While it is on, the controller gives new brokers their share of the replicas. If a broker has been
+        down for `replace_after` seconds, its replicas are rebuilt on other brokers. `throttle` limits the
+        bytes a second that are copied. Moves that have begun go on when balancing is turned off. Raises
+        InvalidConfig.
         """
         seconds = in_seconds(replace_after)
         for key, value in ("replace_after", seconds), ("throttle", throttle):
@@ -116,11 +122,12 @@ class RebalanceAdmin:
     ) -> list[Move]:
         """Spread the replicas of all partitions evenly over the running brokers, and return the moves.
 
-        The brokers in `without` get none, and lose those that they have: they can be stopped for good
-        afterwards. They are leaving until the next rebalance, so new topics get no replicas there. With
-        `replicas`, each partition gets that many, as do new ones, and a majority has to be in sync.
-        `throttle` limits the bytes a second that are copied, except in topics that have a `catch_up_rate` of
-        their own; `at_once` partitions move at the same time. Producers and consumers are not interrupted.
+        The brokers in `without` lose all their replicas, so they can be stopped for good afterwards. They
+        stay marked as leaving until the next rebalance, and new topics get no replicas there. With
+        `replicas`, every partition gets that many, as do partitions that are added later, and `min_insync`
+        becomes a majority of them. `throttle` limits the bytes a second that are copied, except in topics
+        that have a `catch_up_rate` of their own; `at_once` partitions move at the same time. Producers and
+        consumers are not interrupted.
 
         If this call is interrupted, the moves that have started continue, and another call does the rest;
         `cancel_moves` undoes them. With `dry_run`, nothing is changed. Raises OperationTimeout, and
@@ -151,7 +158,8 @@ class RebalanceAdmin:
             await self._set_leaving({*without} & view.brokers.keys())
             lost = _partitions_without_source(topics, {*without} - _running_broker_ids(view))
             moves = [move for move in moves if (move.topic, move.partition) not in lost]
-            await self._set_throttle(topics, None)  # an earlier call may have been killed
+            # A rebalance that was killed may have left its throttle behind.
+            await self._set_throttle(topics, None)
             moved = {name: topics[name] for name in {move.topic: None for move in moves if move.is_copy}}
             try:
                 if throttle is not None:
@@ -187,8 +195,10 @@ class RebalanceAdmin:
         return found
 
     async def _set_throttle(self, topics: Mapping[str, TopicView], rate: int | None) -> None:
-        """Set how fast the partitions of these topics are copied; None restores the previous rate. A rate
-        that rebalancing did not set is kept. Internal topics are small, and take no settings.
+        """Set the `catch_up_rate` of these topics for a rebalance, or with None remove it again.
+
+        A rate that a user has set is left alone; `is_left` recognises the rates that a rebalance has set.
+        Internal topics are skipped: they are small, and take no settings.
         """
         for name, topic in topics.items():
             set_before = topic.config.get("catch_up_rate", "-1")
@@ -213,6 +223,9 @@ class RebalanceAdmin:
         on_progress: Callable[[RebalanceProgress], None] | None,
         deadline: Deadline,
     ) -> None:
+        """Run the moves, `at_once` at a time, until all are complete. Raises OperationTimeout and
+        InvalidRequest.
+        """
         waiting = [*moves]
         done = 0
         furthest = (0, 0.0)
@@ -265,8 +278,10 @@ class RebalanceAdmin:
         return topic is not None and topic.partitions[key.partition].is_moving
 
     def _check_move_completed(self, move: Move) -> None:
-        """Raise InvalidRequest if a move has ended with other replicas than planned. A cancelled move ends
-        too, and its broker must not be considered empty.
+        """Raise InvalidRequest if a move has ended with other replicas than planned.
+
+        A move that somebody has cancelled ends too. The caller must not then believe that the broker which it
+        wanted to empty can be stopped.
         """
         topic = self._connection.view.topics.get(move.topic)
         if topic is not None and {*topic.partitions[move.partition].replicas} != {*move.after}:
@@ -286,7 +301,7 @@ class RebalanceAdmin:
         wanted = there = 0
         try:
             answers = await list_offsets(self._connection, questions, self._connection.deadline(POLL_SECONDS))
-        except MillpondError:  # a leader is away, and it is asked again
+        except MillpondError:  # a leader is unavailable; the next report of progress asks again
             return 0.0
         for key, answer in answers.items():
             for broker in {*moving[key].after} - {*moving[key].before}:
@@ -333,8 +348,10 @@ class RebalanceAdmin:
 
 
 def _check_replica_brokers_running(topics: Mapping[str, TopicView], expected: set[int]) -> None:
-    """Raise InvalidRequest if a broker outside `expected` has replicas. If it is only restarting, it would
-    lose them, and perhaps no other broker could take them.
+    """Raise InvalidRequest if a broker outside `expected` has replicas.
+
+    Such a broker may only be restarting. The plan would take its replicas away, and perhaps no other broker
+    could take them.
     """
     holders = {broker for topic in topics.values() for each in topic.partitions for broker in each.target}
     if absent := sorted(holders - expected):
@@ -361,6 +378,7 @@ def _partitions_without_source(topics: Mapping[str, TopicView], gone: set[int]) 
 
 
 def _raise_for_unmovable(lost: Mapping[TopicPartition, bool]) -> None:
+    """Raise InvalidRequest, with advice, if `_partitions_without_source` has found any."""
     if not lost:
         return
     topic, partition = first = min(lost)

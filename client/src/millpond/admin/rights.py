@@ -121,11 +121,11 @@ class RightsAdmin:
         await calls.change_members(self._connection, party, deadline, added=principals)
 
     async def remove_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
-        """Remove principals from a role or tenant, which ends with its last member. What a tenant has stored
-        stays. A principal that leaves a tenant loses its own rules and its roles.
+        """Remove principals from a role or tenant, which ceases to exist with its last member. What a tenant
+        has stored stays. A principal that leaves a tenant loses its own rules and its roles.
 
-        Raises InvalidRequest, also if the principal has a token or a password, and a rule for `*` would open
-        tenants to it once it is outside of its own.
+        Raises InvalidRequest. That includes a removal that would widen a principal's reach: it has a token or
+        a password, and once it is outside of its tenant, a rule for `*` would give it access to tenants.
         """
         deadline = self._connection.deadline(timeout)
         await calls.change_members(self._connection, party, deadline, removed=principals)
@@ -175,6 +175,7 @@ class RightsAdmin:
         """Return the usage of every quota, by subject."""
         answers = await calls.describe_quotas(self._connection, self._connection.deadline(timeout))
         newest = max((answer.version for answer in answers), default=0)
+        # The newest answers say which quotas exist. The usage comes from all answers.
         known = {
             (each.subject, each.limit): each.maximum
             for answer in answers

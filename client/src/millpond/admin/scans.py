@@ -1,4 +1,8 @@
-"""The methods of `client.admin` that go through topics and queues of any size, in bounded steps."""
+"""The methods of `client.admin` that go through topics and queues of any size, in bounded steps.
+
+A step returns a `Scan`, whose cursor holds the *span* of offsets that is left in each partition. Nothing is
+kept between steps. The HTTP gateway's searches are built on these methods.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,9 @@ T = TypeVar("T")
 STEP_MESSAGES: Final = 5000
 STEP_BYTES: Final = 8 << 20
 STEP_SECONDS: Final = 0.5
-"""The partitions share these bounds of a step, but each one yields at least one message."""
+"""These three bound one step. The partitions share its messages and bytes, but each may yield at least one
+message.
+"""
 BUFFER_BYTES: Final = 1 << 20
 AT_ONCE: Final = 16
 """How many partitions are read at the same time."""
@@ -63,7 +69,8 @@ class ScanAdmin(QueueContents):
                     return records, (reached, end)
                 if reached == last:
                     return records, (start, first)
-                count = max(1, min(count // 2, reached - first))  # the newest did not fit
+                # The newest records did not fit, so try a shorter span.
+                count = max(1, min(count // 2, reached - first))
 
         return merged(spans, await _of_each(spans, each, read), lambda record: record, backward=backward)
 
@@ -82,15 +89,16 @@ class ScanAdmin(QueueContents):
         """Read the next messages of a queue in one state, or in all in turn. Dead letters come newest first,
         others oldest first. What is written after a state's first step is left out, so every scan ends.
 
-        `id` narrows the scan to where that message can be, which may include other dead letters. The id of a
-        dead letter's own record, such as `emails.dlq-0-3`, narrows it to that record. Raises UnknownTopic and
-        UnknownGroup.
+        `id` narrows the scan to the places where that message can be. These include the dead-letter topics,
+        so the result may have other dead letters too. The id of a dead letter's own record, such as
+        `emails.dlq-0-3`, narrows it to that record. Raises UnknownTopic and UnknownGroup.
         """
         if state is not None and state not in STATES:
             raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
         wanted = self._make_filter(group, since, None, id, limit=None, timeout=in_seconds(timeout))
         if after is None:
-            await catch_up(self._connection, wanted.deadline)  # the first dead letter creates a topic
+            # The first dead letter may have just created its topic.
+            await catch_up(self._connection, wanted.deadline)
         await self._require_queue(topic, group, wanted.deadline)
         known = self._connection.view.topics
         letters = self._partitions_of(dead_letters(topic, known))
@@ -142,6 +150,7 @@ class ScanAdmin(QueueContents):
     async def _spans_from(
         self, starts: Mapping[TopicPartition, int], deadline: Deadline
     ) -> dict[TopicPartition, Span]:
+        """Return the span from each of these offsets to the present end of its log."""
         known = self._connection.view.topics
         questions = [OffsetQuestion(known[key.topic], key.partition, uncommitted=True) for key in starts]
         logs = await list_offsets(self._connection, questions, deadline)
@@ -150,19 +159,22 @@ class ScanAdmin(QueueContents):
         }
 
     async def _read_queue(self, reading: _Reading, span: Span, count: int) -> tuple[list[QueueMessage], Span]:
-        """Read the first messages of a span, or the last dead letters. Also return what is left of it."""
+        """Read the first messages of a span, or for dead letters the last ones. Also return the span that is
+        left.
+        """
         start, end = span
         if reading.state != "dead":
             messages, reached = await self._read_listed(reading, span, count)
             return messages, (reached, end)
-        oldest = await self._list(reading, start, 1)  # the offsets before it need no steps
+        oldest = await self._list(reading, start, 1)  # skip the offsets before the oldest dead letter
         start = oldest[0].offset if oldest else end
         while start < end:
             first = max(start, end - count)
             messages, reached = await self._read_listed(reading, (first, end), count + 1)
             if reached == end:
                 return messages, (start, first)
-            count = max(1, min(count // 2, reached - first))  # the newest did not fit
+            # The newest dead letters did not fit, so try a shorter span.
+            count = max(1, min(count // 2, reached - first))
         return [], (end, end)
 
     async def _list(self, reading: _Reading, start: int, limit: int) -> list[calls.Listed]:
@@ -178,7 +190,7 @@ class ScanAdmin(QueueContents):
         )
 
     async def _read_listed(self, reading: _Reading, span: Span, count: int) -> tuple[list[QueueMessage], int]:
-        """Return the first messages of a span that are in the state, and the offset at which to go on."""
+        """Return the first messages of a span that are in `reading.state`, and the offset to go on at."""
         (start, end), key, state = span, reading.key, reading.state
         page = await self._list(reading, start, count)
         if not (listed := {each.offset: each for each in page if each.offset < end}):
@@ -221,8 +233,10 @@ class ScanAdmin(QueueContents):
         partitions: int,
         deadline: Deadline,
     ) -> tuple[list[Stored], int]:
-        """Read the records of a span, or `only` some, within one partition's share of a step. Also return the
-        offset that was reached.
+        """Read the records of a span, or `only` those at certain offsets. Also return the offset that was
+        reached.
+
+        Reading stops early when this partition, which is one of `partitions`, has used its share of the step.
         """
         start, end = span
         found: list[Stored] = []
@@ -233,7 +247,7 @@ class ScanAdmin(QueueContents):
             key.topic,
             partitions=(key.partition,),
             start=start,
-            stop=OFFSET_MAX,  # the end, without a search for one between transactions
+            stop=OFFSET_MAX,  # stops at the end; "end" would also adjust it to transactions
             buffer_bytes=BUFFER_BYTES,
             trouble_timeout=max(0.001, self._connection.left_s(deadline)),
         ) as consumer:
@@ -242,7 +256,8 @@ class ScanAdmin(QueueContents):
                     found.append(with_epoch(record, consumer._position_epoch(key)))  # noqa: SLF001 - applications need no epochs
                     room -= len(record.value or b"") + len(record.key or b"")
                     room -= sum(len(value) for _, value in record.headers.multi_items())
-                elif record.offset < end and time.monotonic() > until:  # a long gap
+                elif record.offset < end and time.monotonic() > until:
+                    # Unwanted records have used up the time.
                     return found, record.offset
                 if record.offset + 1 >= end:
                     break
@@ -252,13 +267,15 @@ class ScanAdmin(QueueContents):
 
 
 class _Reading(NamedTuple):
-    """What a step reads in one of several `partitions` of a queue."""
+    """What a step reads in one partition of a queue."""
 
     group: str
     key: TopicPartition
     state: State
     has_letters: bool
+    """Whether the partition belongs to a dead-letter topic."""
     partitions: int
+    """How many partitions share the step."""
     deadline: Deadline
 
 

@@ -87,9 +87,9 @@ class SchemaAdmin:
         """Add a schema as the next version of a subject, and return that version. If the subject already has
         the schema, nothing changes.
 
-        Another spelling of a schema is the same schema. `normalize` stores a new one with sorted keys. `id`
-        and `version` can be chosen in mode IMPORT. Raises InvalidSchema, IncompatibleSchema and
-        SchemaProtected.
+        Two texts that only spell a schema differently count as the same schema. With `normalize`, a new
+        schema is stored with sorted keys. `id` and `version` can be chosen in mode IMPORT. Raises
+        InvalidSchema, IncompatibleSchema and SchemaProtected.
         """
         request = {
             "subject": subject,
@@ -187,14 +187,15 @@ class SchemaAdmin:
         time, with `permanent`, removes it for good. Raises UnknownSchema, and SchemaProtected if another
         schema uses it.
         """
-        if version == 0:  # which would be another one if the call had to be repeated
+        if version == 0:  # resolve "latest" first, or a retry would delete the next version too
             version = (await self.get_schema(subject, timeout=timeout)).version
         request = {"subject": subject, "version": version, "permanent": permanent}
         try:
             answer = await self._ask_registry("Delete", request, timeout)
         except (SchemaProtected, UnknownSchema) as error:
             is_done = isinstance(error, UnknownSchema) or error.by.endswith("_deleted")
-            if error.outcome is Outcome.UNKNOWN and is_done:  # by an attempt whose answer was lost
+            # An attempt whose answer was lost has deleted it.
+            if error.outcome is Outcome.UNKNOWN and is_done:
                 return () if version is None else (version,)
             raise
         return tuple(answer.versions)

@@ -45,6 +45,7 @@ FIRST_SEARCH_RECORDS: Final = 10_000
 times as far.
 """
 SEARCH_RECORDS_MAX: Final = 1_000_000
+"""The most records that one step of that search reads."""
 CLOCKS_APART_MS: Final = 60_000
 """How far the clock of a producer may be ahead of that of a broker."""
 NOT_READABLE: Final = "it cannot be read yet"
@@ -212,11 +213,13 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
                 log_start=log.log_start,
                 log_end=log.log_end,
             )
+        # From here on, `place.log.high_watermark` is where readers stop: before any open transaction.
         readable = log.high_watermark if log.last_stable is None else log.last_stable
         place = _MessageLocation(key, offset, view, log._replace(high_watermark=readable))
         record = None
         if log.log_start <= offset < readable:
             record = next(iter(await self._read_records(key, [offset], deadline)), None)
+            # A record that only a reader of uncommitted records sees belongs to an aborted transaction.
             if record is None and await self._read_records(key, [offset], deadline, isolation="uncommitted"):
                 return MessageTrace(
                     id=place.id,
@@ -265,7 +268,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         left_s = self._connection.left_s(deadline)
         listed = await self.list_scheduled(topic, limit=SCHEDULED_MAX, timeout=left_s)
         if len(listed) == SCHEDULED_MAX and all(each.id != message_id for each in listed):
-            # Only now, since older brokers lack this call.
+            # Only if the list was cut off, since older brokers lack this call.
             found = await self.find_scheduled(topic, message_id, timeout=self._connection.left_s(deadline))
             listed = [] if found is None else [found]
         for each in listed:
@@ -282,7 +285,8 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         known = self._connection.view.topics
         names = tiers(topic, known)
         own = [TopicPartition(name, known[name].partition_for(key)) for name in names]
-        # It may have been sent to another partition, or before there were as many.
+        # If the key is not where it hashes to, its producer may have chosen the partition, or the topic has
+        # grown since.
         others = [each for each in self._partitions_of(names) if each not in own]
         for partitions in (own, others):
             questions = [OffsetQuestion(known[each.topic], each.partition) for each in partitions]
@@ -317,14 +321,14 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
             partition.topic,
             partitions=(partition.partition,),
             start=start,
-            stop=OFFSET_MAX,  # the end, without a search for one between transactions
+            stop=OFFSET_MAX,  # stops at the end; "end" would also adjust it to transactions
             buffer_bytes=BUFFER_BYTES,
             trouble_timeout=max(0.001, self._connection.left_s(deadline)),
         ) as consumer:
             async for batch in consumer.batches():
                 if deadline.expired(self._connection.loop.time()):
                     raise OperationTimeout(what="searching for the key", timeout=deadline.timeout)
-                count = bisect_left(batch.offsets, end)  # later ones were looked at before
+                count = bisect_left(batch.offsets, end)  # later offsets were searched by the step before
                 keys = batch.keys[:count]
                 if key in keys:
                     at = count - 1 - keys[::-1].index(key)
@@ -378,9 +382,12 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
     async def _state_in_queue(
         self, group: str, key: TopicPartition, offset: int, deadline: Deadline
     ) -> tuple[State | None, Listed, Any]:
-        """Return a message's state (None if settled), its listing, and the group's counts before it."""
+        """Return a message's state (None if it is settled), its listing, and the group's counts of the
+        messages before it.
+        """
         known = (await calls.describe(self._connection, group, {key: offset}, deadline))[key]
-        for state in _STATES_IN_ORDER * 2:  # it may have gone from the last one to the first meanwhile
+        # Go through the states twice, since the message may move back to one that was already asked for.
+        for state in _STATES_IN_ORDER * 2:
             page = await calls.list_page(
                 self._connection,
                 group,
@@ -404,6 +411,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         owner = owner_of(place.key.topic, known)
         if name not in dead_letters(owner, known):
             return QueueTrace(group=queue.group, state="settled")
+        # A dead letter is younger than its message, so the search begins at the message's time.
         written = 0 if record is None else record.timestamp
         since = max(0, min(written, _now_ms()) - CLOCKS_APART_MS)
         question = OffsetQuestion(known[name], 0, since)
@@ -419,7 +427,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
             return QueueTrace(
                 group=queue.group, state="settled", attempts=attempts, reason=reason, dead_letter=dead
             )
-        if state != "dead":  # it was opened again
+        if state != "dead":  # the dead letter was redriven
             return queue_trace(queue, state, listed._replace(failures=attempts), described, dead)
         return queue_trace(queue, state, Listed(offset, attempts, reason, 0, ""), described, dead)
 

@@ -1,4 +1,7 @@
-"""Calls that read and change who may use the cluster: tokens and users."""
+"""Calls that read and change who may use the cluster: tokens and users.
+
+`millpond.admin.access` and restores of backups call them.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +34,10 @@ async def _call_read_only(connection: Connection, method: str, request: Any, dea
 async def _apply_change(
     connection: Connection, method: str, request: Any, deadline: Deadline, *, ends: bool = False
 ) -> None:
-    """Make a change, retrying if necessary. `ends` marks a removal: after a lost answer, a refused retry
-    counts as success.
+    """Make a change, and wait until the client's view includes it.
+
+    `ends` marks a removal. If an attempt got no answer and the next one is refused, the first has probably
+    removed the thing already, so that counts as success.
     """
     unanswered: list[str] = []
     try:

@@ -1,4 +1,7 @@
-"""Calls that ask every running broker for its share of the cluster's figures."""
+"""Calls that ask every broker that is not fenced for its share of the cluster's figures.
+
+`millpond.admin.activity` and `millpond.admin.demand` add the shares up.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ async def measure(
 async def measure_demand(
     connection: Connection, prefix: str, deadline: Deadline
 ) -> list[tuple[str, str, DemandShare]]:
-    """Return each broker's share of each queue, after the queue's topic and group."""
+    """Return a (topic, group, share) for each queue from each broker. Only topics with this prefix count."""
     request = pb.MeasureRequest(with_queues=True, with_demand=True, topic_prefix=prefix)
     answers, _ = await _ask_all(connection, "Measure", request, deadline)
     queues = (queue for answer in answers.values() for queue in answer.of_queues if queue.HasField("demand"))
@@ -52,7 +55,11 @@ async def read_history(
 async def _ask_all(
     connection: Connection, method: str, request: Any, deadline: Deadline
 ) -> tuple[dict[int, Any], bool]:
-    """Brokers that do not answer, or are too old, are left out: figures matter most during an outage."""
+    """Ask all brokers that are not fenced. Return the answers by broker id, and whether they are complete.
+
+    A broker that does not answer, or is too old, is left out and fails nothing: figures matter most during an
+    outage.
+    """
     brokers = [broker for broker in connection.view.brokers.values() if broker.state != "fenced"]
     seconds = min(BROKER_SECONDS, connection.left_s(deadline))
     answers = await asyncio.gather(

@@ -1,7 +1,8 @@
 """Finds "the end" of partitions, for consumers, workers, tables and backups (rule 24).
 
-The last stable offset is not enough: an open transaction may block one half of a committed one, whose other
-half is readable in another partition.
+The end lies behind everything that was committed when the search began. The last stable offset is not enough
+for that. A committed transaction may have one half readable in one partition, while its other half waits
+behind an open transaction in another partition. So `find_ends` waits for open transactions.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ from millpond.wire.errors import OperationTimeout
 from millpond.wire.record import TopicPartition
 
 OPEN_SECONDS: Final = 5.0
-"""How long to wait for an open transaction that blocks only its own records, and may be the caller's. A
-committed one has its markers by then.
+"""How long to wait for an open transaction that blocks only its own records. The wait is short, because the
+transaction may be the caller's own. It is long enough for a transaction that is committed, and only lacks its
+markers, to get them.
 """
 POLL_SECONDS: Final = 0.01
 """The first interval between two requests to the leaders."""
@@ -40,6 +42,7 @@ async def find_ends(connection: Connection, questions: Iterable[OffsetQuestion],
     asked = list(questions)
     everything = [question._replace(uncommitted=True) for question in asked]
     written = await list_offsets(connection, everything, deadline)
+    # Done if the caller reads uncommitted records anyway, or if no transaction is open.
     if everything == asked or not _blocked_partitions(written, written):
         return written
     logs = await _wait_for_open_transactions(connection, asked, written, deadline, until=deadline.at)
@@ -52,7 +55,8 @@ async def find_ends(connection: Connection, questions: Iterable[OffsetQuestion],
                 )
                 raise OperationTimeout(what=what, timeout=deadline.timeout)
         return logs
-    # What those transactions have written meanwhile may lie behind others, which began later.
+    # The transactions that we waited for may have written more meanwhile, behind transactions that began
+    # later. So wait once more, for at most OPEN_SECONDS.
     written = await list_offsets(connection, everything, with_time_for_one_attempt(connection, deadline))
     if not _blocked_partitions(written, written):
         return written

@@ -1,4 +1,7 @@
-"""Calls to group coordinators that read and change consumer groups."""
+"""Calls to group coordinators that read and change consumer groups.
+
+`millpond.admin.groups` calls them, as do backups, the gateways' delegates and transactional producers.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from millpond.v1 import groups_pb2
 from millpond.wire.errors import BrokerNotReady, MillpondError
 
 Partition = tuple[bytes, int]
+"""A topic's id and a partition's number."""
 NO_COORDINATOR: Final = "consumer groups have no coordinator now"
 
 
@@ -36,7 +40,9 @@ async def reset_offsets(
     offsets: Mapping[Partition, Position],
     deadline: Deadline,
 ) -> None:
-    """Set a group's offsets in one topic, which may be too new for the coordinator's metadata."""
+    """Set a group's offsets in one topic. The call is repeated while the coordinator has not yet heard of the
+    topic.
+    """
     retry = Retry(connection, deadline, topics=[topic])
     await retry.call_routed(
         partial(_require_coordinator, group), GROUPS, "ResetOffsets", reset_request(group, offsets)
@@ -63,6 +69,8 @@ async def list_groups(
     while True:
         running = {broker.id for broker in connection.view.brokers.values() if broker.state == "running"}
         led = _leaderships(connection.view)
+        # Ask the brokers that have not answered yet, and ask again those that have gained a partition of
+        # `__groups` since they answered.
         waiting = (running - asked) | {leadership.broker for leadership in led - heard} & running
         if not waiting:
             if not whole or _have_running_coordinators(connection.view, running):

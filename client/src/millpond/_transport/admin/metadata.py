@@ -1,8 +1,12 @@
-"""Requests for metadata that are at least as new as what the client has already seen.
+"""Asks brokers for metadata that are at least as new as what the client has already seen, and waits until
+brokers have applied a change.
 
-Otherwise a change could seem to be undone, if the second of two requests went to a broker that is behind. If
-all reachable brokers stay behind, as without a majority of voters, old metadata are better than none:
-`newest` then returns them, marked as behind.
+Two requests may go to different brokers. If the second broker were behind, a change would seem to be undone.
+So an answer that is older than the client's view is not accepted. The exception is `newest`: if all reachable
+brokers stay behind, as without a majority of voters, old metadata are better than none, and it returns them
+marked as behind.
+
+The other modules of this package call it, as does any code that must not act on a stale view (`catch_up`).
 """
 
 from __future__ import annotations
@@ -23,7 +27,8 @@ BEHIND_SECONDS: Final = 3.0
 timeout, by which the broker has either caught up or lost contact.
 """
 EVERYWHERE_SECONDS: Final = 2.0
-"""How long a change may take to reach every broker. Mostly it takes some milliseconds."""
+"""How long `wait_for_all_brokers` waits for a change to reach every broker. Mostly that takes milliseconds.
+"""
 POLL_SECONDS: Final = 0.02
 MAY_LEAD: Final = ("running", "stopping")
 """The states of a broker that is not fenced."""
@@ -117,7 +122,11 @@ async def wait_for_all_brokers(connection: Connection, version: int, deadline: D
 
 
 async def wait_for_all_leaders(connection: Connection, version: int, deadline: Deadline) -> None:
-    """Wait until every broker has this version, or is fenced and leads nothing. Raises OperationTimeout."""
+    """Wait until every broker has this version, or is fenced and leads nothing. Raises OperationTimeout.
+
+    Unlike `wait_for_all_brokers`, this skips no silent broker. So afterwards no leader acts on older metadata
+    (rule Q0).
+    """
     await connection.newer_than(version - 1, deadline)
     asking: dict[int, asyncio.Task[None]] = {}
     try:
@@ -142,7 +151,11 @@ async def wait_for_all_leaders(connection: Connection, version: int, deadline: D
 
 
 async def _confirm(connection: Connection, broker: int, version: int) -> None:
-    """Ask a broker until it has this version. A late failure extends the time-out: the link may be slow."""
+    """Ask a broker until it has this version.
+
+    After a failure, the next attempt gets at least twice as long as the failed one took: the link may be
+    slow.
+    """
     now = asyncio.get_running_loop().time
     timeout_s = EVERYWHERE_SECONDS
     while True:
@@ -156,6 +169,7 @@ async def _confirm(connection: Connection, broker: int, version: int) -> None:
 async def _wait_for_broker_version(
     connection: Connection, broker: int, version: int, timeout_s: float = EVERYWHERE_SECONDS
 ) -> bool:
+    """Poll a broker until it has this version, and return True. Return False at the first failed request."""
     with suppress(MillpondError):
         link = connection.link(broker)
         while True:

@@ -1,4 +1,8 @@
-"""Requests for the offsets at the start, the end and a given time of logs, sent to the partition leaders."""
+"""Requests for the offsets at the start, the end and a given time of logs, sent to the partition leaders.
+
+`list_offsets` retries until every partition has an answer, and `ask_leaders` asks once. The admin client,
+consumers, tables, backups and gateways all use them.
+"""
 
 from __future__ import annotations
 
@@ -24,29 +28,32 @@ from millpond.wire.record import TopicPartition
 OFFSETS: Final = offsets_pb2.DESCRIPTOR.services_by_name["OffsetService"]
 
 EPOCHS_SECONDS: Final = 1.0
-"""A commit needs only the group's coordinator, so it waits no longer than this for a partition's leader."""
+"""How long `epochs_for` waits for a partition's leader. It is short, because the commit of offsets that wants
+the epochs can do without them, and needs only the group's coordinator.
+"""
 
 
 class OffsetQuestion(NamedTuple):
-    """A query for the offsets of one partition, whose optional fields ask for more.
-
-    `timestamp` (ms UTC) asks for the first record from that time on, and `next_offset` for the lag of a
-    reader at that offset. `written` lists record offsets whose append and acknowledgement times are wanted.
-    With `uncommitted`, the high watermark covers all records, instead of being the last stable offset.
-    `with_replicas` asks for each replica's log end, and `shift` for the offset that many records from
-    `next_offset`. `leader_epoch` is the one that is stored beside `next_offset` (rule 3).
-    """
+    """A query for the offsets of one partition. Each optional field asks for more."""
 
     topic: TopicView
     partition: int
     timestamp: int | None = None
+    """Ask for the first record from this time on, in ms since 1970."""
     next_offset: int | None = None
+    """Ask for the lag of a reader at this offset."""
     written: Sequence[int] = ()
+    """Ask when the records at these offsets were appended and acknowledged."""
     uncommitted: bool = False
+    """Let the answer's `high_watermark` include open transactions. Otherwise it is the last stable offset."""
     with_replicas: bool = False
+    """Ask for the log end of each replica."""
     shift: int | None = None
+    """Ask for the offset that lies this many records from `next_offset`."""
     with_size: bool = False
+    """Ask for the size of the leader's log."""
     leader_epoch: int | None = None
+    """The leader epoch that is stored beside `next_offset` (rule 3)."""
 
 
 class WrittenTimes(NamedTuple):
@@ -60,37 +67,42 @@ class WrittenTimes(NamedTuple):
 
 
 class OffsetAnswer(NamedTuple):
-    """The offsets of one partition's log; end offsets are exclusive. `offset` is that of the given time.
-    `waiting_ms` is the age of the first record that the reader lacks, and `waiting_records` their number, or
-    None if the broker is too old to tell it. `written` has the times of the records that were asked for, as
-    far as the leader knows them. `last_stable`: no transaction before it is open.
-    """
+    """A leader's answer to an `OffsetQuestion`: the offsets of one partition's log. Ends are exclusive."""
 
     log_start: int
     high_watermark: int
     log_end: int
     offset: int | None
+    """The offset for the question's `timestamp` or `shift`, if there is one."""
     waiting_ms: int | None = None
+    """The age of the first record that the reader at `next_offset` has not read."""
     written: Mapping[int, WrittenTimes] = MappingProxyType({})
+    """By offset, the times of the records in the question's `written`, as far as the leader knows them."""
     waiting_records: int | None = None
+    """How many records the reader at `next_offset` has not read. None if the broker is too old to say."""
     last_stable: int | None = None
+    """The last stable offset: no transaction before it is open."""
     replica_ends: Mapping[int, int] = MappingProxyType({})
     """The log end of each replica by broker id, if `with_replicas` was set."""
     held_records: int = 0
     """The number of records that are unreadable only because an open transaction precedes them."""
     next_record: int | None = None
-    """The offset up to which there is no record from `next_offset` on. None if not asked for, or if the
-    broker is too old.
+    """The first offset from `next_offset` on that may have a record: there is none between the two. None if
+    it was not asked for, or if the broker is too old.
     """
     size_bytes: int | None = None
     """The size of the leader's log. None without `with_size`, or if the broker is too old."""
     epochs: Mapping[int, int] = MappingProxyType({})
-    """The leader epoch at `log_start`, `high_watermark` and `offset`. Empty if the broker is too old."""
+    """The leader epochs at `log_start`, `high_watermark` and `offset`, by offset. Empty from an older broker.
+    """
     diverged_at: int | None = None
     """Where the reader at `next_offset` continues, if the log has lost records that it has read."""
 
     def epoch_for(self, offset: int) -> int | None:
-        """Return the leader epoch to store beside an offset; None if the offset is not committed."""
+        """Return the leader epoch to store beside an offset (rule 3), or None if the offset is not committed.
+
+        The epoch at the high watermark serves for every offset up to there.
+        """
         return self.epochs.get(self.high_watermark) if offset <= self.high_watermark else None
 
     @property
@@ -128,7 +140,7 @@ async def list_offsets(
         seconds = retry.seconds
         found, error = await ask_leaders(connection, open_questions, seconds)
         if reason is not None and seconds < ATTEMPT_SECONDS and isinstance(error, OperationTimeout):
-            error = reason  # an attempt that the deadline cut short says less than the previous one
+            error = reason  # an attempt that the deadline cut short says less than the error before it
         reason = error
         answers |= found
         for answered in found:

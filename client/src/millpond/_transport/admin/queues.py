@@ -1,4 +1,7 @@
-"""Calls that read and change the queue groups of topics."""
+"""Calls that read and change the queues of topics and their settings.
+
+`millpond.admin.queues` calls them. The calls about a queue's messages are in `work` and `single_messages`.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,11 @@ async def alter_queue(
     may_create: bool = False,
     fallbacks: Iterable[str] = (),
 ) -> QueueTexts:
-    """Change settings of a queue. They hold at every leader when this returns (rule Q0)."""
+    """Change settings of a queue. They hold at every leader when this returns (rule Q0).
+
+    `may_create`: create the queue if it is missing. `fallbacks`: the keys of `config` that yield to a value
+    which was chosen before, as `QueueAdmin.alter_queue` describes.
+    """
     request = admin_pb2.AlterQueueRequest(
         topic=topic, group=group, set=config, unset=unset, may_create=may_create, fallbacks=fallbacks
     )

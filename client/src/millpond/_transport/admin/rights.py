@@ -1,4 +1,8 @@
-"""Calls that read and change access rules, roles, tenants and quotas."""
+"""Calls that read and change access rules, roles, tenants and quotas.
+
+`millpond.admin.rights`, `millpond apply` and restores of backups call them. A change returns once the running
+brokers have it, or after a short wait for those that do not confirm it.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +22,7 @@ RIGHTS: Final = pb.DESCRIPTOR.services_by_name["RightsService"]
 BROKER_SECONDS: Final = 3.0
 """How long one broker may take to describe quotas."""
 VIEW_LEVEL: Final = 11
+"""The feature level from which brokers know the right `view`."""
 
 
 class Rule(NamedTuple):
@@ -56,7 +61,9 @@ def rule_of(subject: str, operation: str, resource: str) -> Rule:
 
 @contextmanager
 def explaining_view(feature_level: int, operations: Iterable[str]) -> Iterator[None]:
-    """Say why the right `view` is refused. Earlier brokers only call it unknown."""
+    """Reword an InvalidRequest in the block if the cluster is too old for the right `view`. Older brokers
+    only say that the operation is unknown.
+    """
     try:
         yield
     except InvalidRequest:

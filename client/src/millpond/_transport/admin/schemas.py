@@ -1,4 +1,7 @@
-"""Calls to the schema registry, which is on the broker that leads `__schemas-0`."""
+"""Calls to the schema registry, which is on the broker that leads `__schemas-0`.
+
+`millpond.admin.schemas` and backups call `ask`. The serializers of `millpond.serde` call `ask_now`.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +35,11 @@ async def ask(connection: Connection, method: str, fields: dict[str, Any], deadl
 
 
 def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout: float) -> Any:
-    """Like `ask`, for callers that cannot await. They block the event loop, so the view learns of no new
-    leader, and all brokers are asked until one answers. Raises OperationTimeout, with the last error as its
-    cause.
+    """Like `ask`, but blocking, for callers that cannot await.
+
+    Such a caller may block the event loop, so that the view cannot learn of a new leader. Therefore the known
+    leader is tried first, and then every broker, until one answers. Raises OperationTimeout, with the last
+    error as its cause.
     """
     request = GetMessageClass(SCHEMAS.methods_by_name[method].input_type)(**fields)
     until = time.monotonic() + timeout
@@ -48,6 +53,8 @@ def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout
                 break
             try:
                 link, seconds = connection.link(broker), min(left, ATTEMPT_NOW_SECONDS)
+                # A broker is reached directly or through a tunnel. Begin with the way that its link has, and
+                # switch after each attempt that does not reach it.
                 if link.is_tunnelled != (broker in unreached):
                     return connection.detours.call_now(link, SCHEMAS, method, request, seconds)
                 return link.call_now(SCHEMAS, method, request, seconds)

@@ -1,4 +1,7 @@
-"""Calls about one message of a queue, which is found by its key (rules Q14 and Q15)."""
+"""Calls about one message of a queue, which is found by its key (rules Q14 and Q15).
+
+`millpond.admin.queue_contents` and the cluster backend of tasks call them.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,9 @@ from millpond.wire.record import Record, TopicPartition
 DEAD_LETTER_SECONDS: Final = 0.02
 """The pause between two checks of whether a dead letter has reached its topic."""
 DOUBT_SECONDS: Final = 0.2
-"""The pause between two questions while it is not known who holds a message (rule Q3)."""
+"""The pause before a cancellation is repeated, while a new leader does not know who holds the message
+(rule Q3).
+"""
 WAIT_SECONDS_MAX: Final = 1.0
 """How long one request waits for the holder of a cancelled message, well within an attempt's time limit."""
 
@@ -55,19 +60,23 @@ async def find(
 ) -> MessageStatus | None:
     """Return the newest message with this key, in any priority or among the dead letters.
 
-    The dead letters are asked last, because a message is settled only after its letter is produced (rule Q9).
+    The dead-letter topics are asked last. A dead letter is produced before its message is settled (rule Q9),
+    so in this order a message that dies meanwhile is not missed.
     """
     await connection.topic(topic, deadline)
     names: list[str] = []
     answers: dict[TopicPartition, pb.FindWorkResponse] = {}
     found = None
+    # Ask again if the refreshed view shows another set of priority topics.
     while names != (names := tiers(topic, connection.view.topics)):
         answers = await _ask(connection, names, group, key, deadline)
         found = newest([_status_of(connection, *each) for each in answers.items()])
         if found is not None and found.state not in ("settled", "dead"):
             return found
-        await catch_up(connection, deadline)  # the first message of a priority has created a topic
+        # The first message of a priority may have just created its topic.
+        await catch_up(connection, deadline)
         await connection.topic(topic, deadline)
+    # Where a leader says that there are dead letters, wait until the view has their topic.
     expected = {place.topic + DEAD_LETTERS for place, answer in answers.items() if answer.has_letters}
     await connection.until(lambda view: expected <= view.topics.keys(), deadline, "waiting for metadata")
     answers = await _ask(connection, dead_letters(topic, connection.view.topics), group, key, deadline)
@@ -98,11 +107,12 @@ async def count_ahead(
 async def redrive(
     connection: Connection, topic: str, group: str, key: bytes, deadline: Deadline, *, dry_run: bool
 ) -> int:
-    """Redrive the newest message with this key if it is dead, and return how many that were."""
+    """Redrive the newest message with this key if it is dead. Return 1 if it was redriven, or else 0."""
     while (found := await find(connection, topic, group, key, deadline)) and found.state == "dead":
         letter = found.record
         if dry_run:
             return 1
+        # A message that is dead but still in its own topic waits for its dead letter to be written.
         if letter.topic not in tiers(topic, connection.view.topics):
             return await change_seen(connection, group, [Seen.of(letter)], deadline, reopen=True)
         if connection.left_s(deadline) <= DEAD_LETTER_SECONDS:
@@ -145,15 +155,18 @@ async def cancel_unheld(
     offsets: Mapping[TopicPartition, Mapping[int, bytes]],
     deadline: Deadline,
 ) -> dict[TopicPartition, Mapping[int, bool]]:
-    """Cancel the messages that nobody holds. Return the offsets of those, each with whether it never ran.
+    """Cancel those of these messages that no worker holds. Return the cancelled offsets by partition, each
+    with whether its message never ran.
 
-    Each offset comes with the key that its message must have. Messages that are not returned may be
-    cancelled too, by an attempt without an answer. Raises InvalidRequest if a broker is too old for this.
+    `offsets` maps each offset to the key that its message must have. A message that is missing from the
+    result may be cancelled all the same, by an attempt whose answer was lost. Raises InvalidRequest if a
+    broker is too old for this.
     """
     requests = {}
     for place, some in offsets.items():
         await connection.topic(place.topic, deadline)
         fields = queue_request_fields(connection, group, place)
+        # An older broker ignores `offsets`. It then sees only an `offset` beyond any log, and refuses.
         requests[place] = pb.CancelWorkRequest(
             **fields, offset=1 << 62, offsets=list(some), keys=list(some.values())
         )

@@ -1,6 +1,8 @@
 """Calls that read and change topics, partitions and voters. They use the types of `_core`.
 
-Each change returns once the connection's view includes it.
+A change of the metadata returns once the connection's view includes it. Trims and compactions change logs,
+and go to the partitions' leaders. `millpond.admin` calls all of this; other parts of the SDK use it to create
+the topics that they need.
 """
 
 from __future__ import annotations
@@ -75,8 +77,10 @@ async def create_companion(
     *,
     flush: str | None = None,
 ) -> None:
-    """Create a topic that belongs to `owner` and has its settings, unless it exists. By default, it also has
-    as many partitions, and the same `flush`, which cannot be changed later.
+    """Create a companion topic of `owner`, such as a priority topic, unless it exists.
+
+    It gets the owner's settings. By default it also gets as many partitions and the same `flush`, which
+    cannot be changed later.
     """
     request = admin_pb2.CreateTopicRequest(
         name=name,
@@ -234,7 +238,10 @@ async def change_voters(
 async def balance(
     connection: Connection, deadline: Deadline, *, on: bool | None, after_ms: int | None, throttle: int | None
 ) -> tuple[bool, int, int, str]:
-    """Change the settings of balancing. Return whether it is on, its two other settings, and its status."""
+    """Change those settings of automatic balancing that are not None.
+
+    Return whether balancing is on, `replace_after_ms`, `throttle`, and the status line.
+    """
     request = admin_pb2.BalanceRequest(replace_after_ms=after_ms, throttle=throttle)
     if on is not None:
         request.on = on
@@ -290,7 +297,9 @@ async def trim_topic(
 async def give_up_damaged(
     connection: Connection, topic: TopicView, number: int, deadline: Deadline
 ) -> list[range]:
-    """Ask the leader, or else the last eligible replica, to give up what is damaged everywhere."""
+    """Ask the leader, or else the last eligible replica, to give up the batches that are damaged in every
+    replica. Return the lost offsets.
+    """
     request = admin_pb2.GiveUpDamagedRequest(topic_id=topic.topic_id, partition=number)
     retry = Retry(connection, deadline, attempt_s=math.inf, topics=[topic])
     while True:
@@ -310,7 +319,8 @@ async def compact_topic(
 ) -> dict[int, CompactedPartition]:
     """Compact partitions now, or with `dry_run` only find out what that would remove.
 
-    Leaders work concurrently, and a new leader is asked again. Then the other replicas are compacted.
+    First the leaders compact, concurrently; if a partition's leader changes, the new one is asked. Then the
+    followers compact, each up to the same offset as its leader.
     """
     retry = Retry(connection, deadline, attempt_s=math.inf, topics=[topic])
     leaders: dict[int, int] = {}
@@ -360,7 +370,11 @@ async def _compact_followers(
 async def _compact_follower(
     connection: Connection, broker: int, topic: TopicView, number: int, deadline: Deadline, *, end: int
 ) -> None:
-    """Compact one follower. Wait for it if it is in sync; log a warning if it is down, behind or too old."""
+    """Compact one follower's replica up to `end`.
+
+    While the follower is in sync, failures are retried. If it is not in sync or is too old, a warning is
+    logged.
+    """
     request = admin_pb2.CompactTopicRequest(
         topic_id=topic.topic_id, partitions=[number], stable_ends={number: end}
     )

@@ -1,4 +1,4 @@
-"""Calls about transactions, for administrators."""
+"""Calls that list and abort transactions, for `millpond.admin` and for the gateways' transactions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ from millpond.wire.errors import MillpondError
 
 
 async def list_transactions(connection: Connection, deadline: Deadline) -> list[pb.ListTransactionsResponse]:
-    """List each broker's transactions, waiting for failovers. Raises the error of one that stays silent."""
+    """Return each running broker's list of transactions.
+
+    All brokers are asked again until all answer in the same round. At the deadline, raises the error of a
+    broker that does not.
+    """
     retry = Retry(connection, deadline)
     while True:
         answers, errors = await list_once(connection, retry)

@@ -1,4 +1,8 @@
-"""Calls about the messages of a queue. Each goes to the leader of one partition."""
+"""Calls about the messages of a queue. Each goes to the leader of one partition.
+
+`millpond.admin` counts, lists, purges and redrives with them. The calls that find one message by its key are
+in `single_messages`.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,10 @@ class Listed(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """Where a message was seen, and in which leader epoch if that is known (rule 3)."""
+    """Where a message was seen, and in which leader epoch if that is known.
+
+    The epoch lets a leader skip the offset if its log has lost that message since (rule 3).
+    """
 
     key: TopicPartition
     offset: int
@@ -103,7 +110,11 @@ async def list_page(
 async def wait_for_filter(
     connection: Connection, group: str, keys: Sequence[TopicPartition], deadline: Deadline
 ) -> None:
-    """Wait until a queue's filter has judged the backlog. Only then do brokers answer with a short page."""
+    """Wait until a queue's filter has judged the whole backlog of these partitions.
+
+    This lists the messages past the end of each log. A broker answers with a page that is not full only when
+    its filter has judged everything.
+    """
     past_the_end: dict[str, Any] = {"state": _STATES["ready"], "after": OFFSET_MAX - 1, "limit": 1}
     requests = {
         key: pb.ListWorkRequest(**queue_request_fields(connection, group, key), **past_the_end)
@@ -121,7 +132,7 @@ async def change_seen(
     reopen: bool,
     spares_redriven: bool = False,
 ) -> int:
-    """As `change`, for messages that were seen earlier. Those that the log has lost since are skipped."""
+    """Like `change`, for messages that were seen earlier. Those that the log has lost since are skipped."""
     by_epoch: dict[int | None, dict[TopicPartition, set[int]]] = {}
     for key, offset, leader_epoch in messages:
         by_epoch.setdefault(leader_epoch, {}).setdefault(key, set()).add(offset)
@@ -150,7 +161,11 @@ async def change(
     spares_redriven: bool = False,
     leader_epoch: int | None = None,
 ) -> int:
-    """Settle the messages in these offset ranges, or with `reopen` redrive them. Returns their number."""
+    """Settle the messages in these offset ranges, or with `reopen` redrive them. Return how many changed.
+
+    `spares_redriven`: do not settle dead letters that were redriven meanwhile. `leader_epoch`: the epoch in
+    which the offsets were seen.
+    """
     changed = 0
     waiting = {key: list(parts) for key, parts in ranges.items() if parts}
     while waiting:
@@ -199,6 +214,7 @@ async def ask_leaders(
 async def _ask_leader(
     retry: Retry, method: str, broker: int, requests: Mapping[TopicPartition, Any]
 ) -> Answers[Any]:
+    """Send the requests to one broker, at most `AT_ONCE` at a time. After an error, no more are sent."""
     answers: dict[TopicPartition, Any] = {}
     waiting = iter(requests.items())
     errors: list[MillpondError] = []

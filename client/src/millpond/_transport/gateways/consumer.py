@@ -1,15 +1,16 @@
-"""A consumer group whose members are not clients of this package. Meant for gateways, which speak for them.
+"""`GroupDelegate`: a member of a consumer group that stands in for a gateway's clients.
 
-In a group of Kafka's clients, the clients work out which of them reads what. Brokers know nothing of that:
-for them there is one member, the delegate, which holds the partitions for all clients of one gateway. This
-is what keeps offsets safe. A commit counts only as long as the delegate holds the partition, so that a
-gateway that was out of touch overwrites nothing. If there are two delegates in a group, or other consumers,
-each has a part of the partitions, and none is read twice.
+With Kafka's classic protocol, the clients work out among themselves who reads which partition. Brokers know
+nothing of that. They see one member, the *delegate*, which holds the partitions for all clients of one
+gateway. That keeps the offsets safe: a commit counts only while the delegate holds the partition, so a
+gateway that was out of touch overwrites nothing. If a group has two delegates, or other consumers too, each
+gets a part of the partitions, and none is read twice.
 
-Newer clients of Kafka let the coordinator assign. Each of them has a delegate of its own, with an id that its
+Newer Kafka clients let the coordinator assign. Each of them gets a delegate of its own, whose member id the
 client knows. With that id another gateway can take over the membership, as long as its session lasts.
 
-Programs that only want to read use `client.consumer(…, group=…)`.
+The Kafka gateway uses this through `millpond.gateways`. Programs that only want to read use
+`client.consumer(…, group=…)`.
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ class GroupDelegate(Openable):
         check_consumer_group_name(group)
         self.group: Final = group
         self.is_fenced = False
-        """The group has dropped this delegate since the flag was cleared. Others may read what it held."""
+        """Set when the group drops this delegate; others may then read what it held. The caller clears it."""
         self._connection: Final = connection
         self._on_change = on_change
         self._held: set[Partition] = set()
@@ -97,7 +98,9 @@ class GroupDelegate(Openable):
         self._topic_names: dict[bytes, str] = {}
         """Topic names by id: a cache that is rebuilt when an id is missing or stale."""
         self._first_ids: dict[TopicPartition, bytes] = {}
-        """The topic id that clients may still mean by each partition's name, even if it was recreated."""
+        """For each partition, the id that its topic had when the delegate first held it. If the topic was
+        recreated since, a client's offset may belong to the old one: see `_resolve_partitions`.
+        """
         kind = partial(KnownMember, member_id=member_id, is_returning=is_returning) if member_id else Member
         self._member: Final = kind(
             group,
@@ -172,7 +175,7 @@ class GroupDelegate(Openable):
         return self._with_topic_names(self._revoked)
 
     def is_whole(self, topics: Iterable[str]) -> bool:
-        """Whether the delegate holds every partition of those of these topics that exist."""
+        """Whether the delegate holds every partition of these topics. Unknown topics are ignored."""
         view = self._connection.view
         return all(
             (topic.topic_id, number) in self._held
@@ -194,10 +197,12 @@ class GroupDelegate(Openable):
         self._membership.wake()
 
     def _apply_member_events(self) -> None:
+        """Update `_held` and `_revoked` from the member's new events, and call `on_change`."""
         while self._member.events:
             match self._member.events.popleft():
                 case StartReading(offsets=offsets):
                     self._held |= offsets.keys()
+                    # An id that is known already wins: it is on the right of the `|`.
                     self._first_ids = {
                         key: each[0]
                         for each, key in self._with_topic_ids(self._with_topic_names(offsets)).items()
@@ -217,8 +222,10 @@ class GroupDelegate(Openable):
     async def commit(
         self, offsets: Mapping[TopicPartition, GroupOffset], *, timeout: float | None = None
     ) -> frozenset[TopicPartition]:
-        """Commit offsets, and return the partitions that were refused: the delegate does not hold them
-        although the group reads their topic, or their offsets belong to a deleted topic of the same name.
+        """Commit offsets, and return the partitions that were refused.
+
+        A partition is refused if the group reads its topic and the delegate does not hold it, or if its
+        offset belongs to a deleted topic of the same name.
 
         Raises OperationTimeout, after which some may have been committed.
         """
@@ -257,7 +264,7 @@ class GroupDelegate(Openable):
             answer = await calls.ask_coordinator(
                 self._connection, "CommitUnsubscribed", self.group, request, deadline
             )
-        except (UnknownMember, UnknownPartition, UnsupportedFormat):  # the last: a broker without this call
+        except (UnknownMember, UnknownPartition, UnsupportedFormat):  # UnsupportedFormat: an older broker
             return positions.keys()
         return set(calls.partitions_of(answer.fenced))
 
@@ -325,10 +332,10 @@ class GroupDelegate(Openable):
     async def _resolve_partitions(
         self, offsets: Mapping[TopicPartition, GroupOffset], deadline: Deadline
     ) -> dict[TopicPartition, Partition]:
-        """Map the topic names of these offsets to topic ids, leaving out offsets of a deleted topic.
+        """Return each partition with its topic's id, leaving out those whose offset is of a deleted topic.
 
-        Clients send no topic ids. So if a topic was recreated, an offset past the end of the new log is
-        taken to belong to the old topic. Only that check waits for the cluster.
+        Clients send no topic ids. So if a topic was recreated, an offset past the end of the new log is taken
+        to belong to the old topic. Only that check asks the cluster.
         """
         ids = {key: each for each, key in self._with_topic_ids(offsets).items()}
         anew = {

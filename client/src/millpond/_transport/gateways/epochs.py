@@ -1,7 +1,9 @@
-"""Asks leaders where the records of an earlier leader epoch end, which lets readers detect lost records.
+"""Asks leaders where the records of an earlier leader epoch end, which lets readers detect lost records
+(rule 3).
 
-Leaders report this to any client that asks to read from an offset that no log reaches, so it works with
-brokers of all versions.
+There is no call of its own for this. It starts a fetch with that epoch at an offset that no log reaches, and
+the leader answers with the offset at which the logs diverge. That works with brokers of all versions. The
+gateways use it through `millpond.gateways`.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, Ope
 from millpond.wire.record import TopicPartition
 
 _BEYOND: Final = 1 << 62
+"""An offset past the end of any log."""
 _ATTEMPT_SECONDS: Final = 3.0
-"""How long one leader may take. By then there may be another."""
+"""How long `epoch_end` waits for one leader. By then the partition may have another."""
 _PAUSE_SECONDS: Final = 0.1
 
 
@@ -101,7 +104,7 @@ async def _ask_leader(
 
 def _build_fetch_request(questions: Sequence[EpochQuestion]) -> pb.FetchRequest:
     return pb.FetchRequest(
-        credit_bytes=1,  # a log without any epoch is read, and ends before that offset
+        credit_bytes=1,  # a log without epochs is fetched as usual, and answers OffsetOutOfRange
         start=[
             pb.FetchStart(
                 handle=handle,
@@ -121,6 +124,7 @@ async def _read_answers(
     waiting: dict[int, TopicPartition],
     answers: dict[TopicPartition, int | MillpondError],
 ) -> None:
+    """Read responses, and move each answered partition from `waiting` to `answers`."""
     while waiting:
         response = await read_response(call, link, "Fetch")
         for part in response.fetched:

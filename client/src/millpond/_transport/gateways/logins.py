@@ -1,4 +1,7 @@
-"""Asks brokers who the clients of an MQTT gateway are, and what they may do."""
+"""Asks brokers who the clients of an MQTT gateway are, and what they may do.
+
+`millpond_gateway.mqtt.logins` calls it through `millpond.gateways.check_logins`.
+"""
 
 from __future__ import annotations
 
@@ -15,24 +18,27 @@ TICKETS_MAX: Final = 500
 
 
 class Login(NamedTuple):
-    """A principal and its rights, as of a metadata `version`. With a `refusal`, its credential is not valid.
-
-    ticket: checks the login again; empty if nothing could be revoked. is_unrestricted: the cluster does not
-    require security. is_foreign: it is outside of the asking client's tenant, and its rights are left out.
-    publishes, subscribes, views: MQTT topic filters. allowed: rights such as "read mqtt.messages".
-    """
+    """A principal and its rights, as of a `version` of the metadata."""
 
     version: int = 0
     refusal: str = ""
+    """Why the credential is not valid. Empty if it is valid."""
     principal: str = ""
     ticket: str = ""
+    """A text with which the login can be checked again later. Empty if nothing could be revoked."""
     expires_ms: int | None = None
     is_unrestricted: bool = False
+    """Whether the cluster does not require security."""
     is_foreign: bool = False
+    """Whether the principal is outside of the asking client's tenant. Its rights are then left out."""
     publishes: tuple[str, ...] = ()
+    """The MQTT topic filters to which it may publish."""
     subscribes: tuple[str, ...] = ()
+    """The MQTT topic filters to which it may subscribe."""
     allowed: tuple[str, ...] = ()
+    """Its rights for other resources, such as "read mqtt.messages"."""
     views: tuple[str, ...] = ()
+    """Further filters to which it may subscribe, unless the subscription is shared or to a queue."""
 
 
 class CheckedLogins(NamedTuple):

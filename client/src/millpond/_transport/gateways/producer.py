@@ -1,11 +1,13 @@
-"""Transactions of producers that are not clients of this package. Meant for gateways, which speak for them.
+"""`TransactionDelegate`: holds a transactional id for a gateway's client, and ends that client's
+transactions.
 
-A gateway that writes batches as its clients have encoded them cannot use `producer.transaction()`. Here it
-gets the name under which to write the batches of the next transaction: a producer id and an epoch, in which
-sequence numbers begin with 0 in each partition. In the end it says which partitions and groups are part of
-it.
+A gateway that writes batches as its clients have encoded them cannot use `producer.transaction()`. From the
+delegate it gets the *name* under which to write the batches of the next transaction: a producer id and an
+epoch, in which sequence numbers begin with 0 in each partition. At the end, the gateway says which partitions
+and groups were part of the transaction.
 
-Programs use `client.producer(transactional_id=…)`.
+It is public in `millpond.gateways`. The Kafka gateway uses `transactions` instead, which keeps this state in
+the cluster. Programs use `client.producer(transactional_id=…)`.
 """
 
 from __future__ import annotations
@@ -41,11 +43,15 @@ class TransactionDelegate:
     ) -> None:
         self.id: Final = transactional_id
         self.name: TransactionName | None = None
-        """The name of the open or next transaction. None if the id has to be taken, maybe again."""
+        """The name of the open or next transaction. None until `take` is called, and when it has to be called
+        again.
+        """
         self._connection: Final = connection
         self._timeout_ms = timeout_ms
         self._instance = uuid.uuid4().hex if before is None else _instance_of(before)
+        """The text by which the coordinator tells this holder of the id from others."""
         self._has_taken = before is not None
+        """Whether this instance has held the id. It may then not take the id back from another producer."""
         self._topic_ids: dict[str, bytes] = {}
         """The ids of the open transaction's topics, as they were when the topics were added."""
 
@@ -66,7 +72,9 @@ class TransactionDelegate:
             return await self._take_once(timeout)
         name = await self._take_once(timeout)
         while True:
-            # The instance can be derived from the name that comes next. Epochs start over now and then.
+            # Take the id once more, with an instance that is derived from the name that this will return. A
+            # later delegate can then derive the same instance from `before`. The name is the next epoch,
+            # unless the epochs start over; in that case, try again.
             expected = TransactionName(name.producer_id, name.epoch + 1)
             self._instance = _instance_of(expected)
             self._has_taken = False
@@ -98,9 +106,9 @@ class TransactionDelegate:
     ) -> None:
         """End the transaction. `partitions` are all that a batch of it was sent to, acknowledged or not.
 
-        May be called again if the outcome is unknown. Raises TransactionAborted if it took too long, and
-        ProducerFenced if another producer has taken the id. If `name` is None after a successful call, the id
-        has been taken over too.
+        May be called again if the outcome is unknown. Raises TransactionAborted if the transaction took too
+        long, and ProducerFenced if another producer has taken the id. If `name` is None after a successful
+        call, the transaction has ended, but another producer has taken the id since.
         """
         name = self.name
         view = self._connection.view

@@ -1,4 +1,8 @@
-"""Reads encoded batches for gateways, from the partitions that their clients ask for."""
+"""Reads encoded batches for gateways, from the partitions that their clients ask for.
+
+A Kafka client polls with one request after another. A `BatchReader` keeps fetch streams open between these
+requests, and buffers what arrives. The Kafka gateway makes one with `millpond.gateways.batch_reader`.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +34,13 @@ class Read(NamedTuple):
     high_watermark: int
     error: MillpondError | None = None
     ends: tuple[int, int] | None = None
-    """The last stable offset and the high watermark, whichever the reader stops at. None unless it reads
-    batches as they are stored, from a broker that can send them so.
+    """The last stable offset and the high watermark, both, whichever of them the reader stops at. None unless
+    the reader takes batches as they are stored (`is_as_stored`), and the broker can send them so.
     """
     aborted: Collection[int] = ()
-    """The base offsets of aborted batches, if it reads only to the last stable offset."""
+    """The base offsets of the aborted batches among `batches`, for a reader that stops at the last stable
+    offset.
+    """
 
 
 class BatchReader:
@@ -83,9 +89,11 @@ class BatchReader:
         wait_s: float,
         epochs: Mapping[TopicPartition, int] | None = None,
     ) -> dict[TopicPartition, Read]:
-        """Read partitions; `wanted` maps each to its offset and byte limit. The first batch is returned
-        whatever its size. Waits up to `wait_s` for `bytes_min` in total, or for an error. `epochs`: the
-        leader epochs that the client has heard of.
+        """Read partitions. `wanted` maps each to its offset and its limit in bytes.
+
+        This waits up to `wait_s` until `bytes_min` are there in total, or a partition has an error. The first
+        batch is returned whatever its size. `epochs` has the leader epochs that the gateway's client has
+        heard of.
         """
         found: dict[TopicPartition, Read] = {}
         now = self._loop.time()
@@ -99,7 +107,7 @@ class BatchReader:
                 found[key] = Read([], -1, -1, error)
         self._fetcher.drop_unwanted(wanted, now - UNWANTED_SECONDS)
         if self._fetcher.buffer.bytes < buffered:
-            self._fetching.handed_out()  # leaders may have waited for that room
+            self._fetching.handed_out()  # dropped batches have freed room, for which leaders may be waiting
         if is_new:
             self._fetching.moved()
         keys = [key for key in wanted if key not in found]
@@ -114,6 +122,7 @@ class BatchReader:
             self._fetching.moved()
         else:
             self._fetching.handed_out()
+        # Partitions for which `bytes_max` left no room still get the bounds of their logs.
         for key in keys:
             if key not in found:
                 found[key] = self._result_with_bounds(key, [])
@@ -172,6 +181,7 @@ class BatchReader:
         cursor = self._fetcher.cursors.get(key)
         if cursor is None:
             return Read(batches, -1, -1, error)
+        # A failure to fetch is reported only while the end of the log is still unknown.
         if not batches and error is None and cursor.last_error is not None and cursor.high_watermark < 0:
             error = cursor.last_error
         return Read(batches, cursor.log_start, cursor.high_watermark, error, cursor.ends, aborted)

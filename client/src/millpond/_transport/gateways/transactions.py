@@ -1,7 +1,10 @@
 """Transactions of gateways' clients, whose state is in the cluster (rule 26). Any process can continue one.
 
-A client gets an identity, which is a producer id and an epoch, and keeps it for all its transactions. Each of
-these has a name of its own, under which a gateway writes the client's batches and offsets.
+A client gets an *identity*, which is a producer id and an epoch, and keeps it for all its transactions. Each
+transaction also has a *name* of its own, of the same form, under which a gateway writes the client's batches
+and offsets.
+
+`millpond_gateway.kafka.transactions` calls this through `millpond.gateways.delegated_transactions`.
 """
 
 from __future__ import annotations
@@ -59,9 +62,9 @@ class ActiveProducer(NamedTuple):
 class DelegatedTransactions:
     """Calls about the transactions of gateways' clients. This object has no state.
 
-    Calls raise ProducerFenced if the identity is not the latest one of the transactional id, with the latest
-    one as its facts, or if the cluster has aborted the transaction and the client has not. They raise
-    TransactionAborted if a `TransactionDelegate` has the id.
+    Calls raise ProducerFenced in two cases: the identity is not the latest one of the transactional id, and
+    the error's facts then name the latest; or the cluster has aborted the transaction, and the client has not
+    yet. They raise TransactionAborted if a `TransactionDelegate` holds the id.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -70,8 +73,10 @@ class DelegatedTransactions:
     async def take(
         self, transactional_id: str, timeout_ms: int, before: TransactionName | None = None
     ) -> TransactionName:
-        """Take an id, abort what is open under it, and return the client's identity. `before`: its identity
-        so far, with which it cannot take the id back from another producer.
+        """Take a transactional id, abort what is open under it, and return the client's new identity.
+
+        `before` is the identity that the client has had so far. A client that gives one cannot take the id
+        back from another producer.
         """
         request = pb.DelegateRequest(
             transactional_id=transactional_id,
@@ -89,7 +94,7 @@ class DelegatedTransactions:
         *,
         is_check: bool = False,
     ) -> DelegatedTransaction:
-        """Add partitions and groups to the client's transaction, which begins with the first.
+        """Add partitions and groups to the client's transaction, which begins when the first is added.
 
         `is_check`: add nothing, and raise InvalidRequest unless the transaction has all of them.
         """

@@ -2,6 +2,8 @@
 
 Batches of one partition reach its leader in the order in which they were submitted. Each is tried once: its
 sender knows best whether to retry, and its sequence number lets the leader recognise a retry.
+
+The Kafka gateway makes a `BatchWriter` with `millpond.gateways.batch_writer`.
 """
 
 from __future__ import annotations
@@ -33,12 +35,14 @@ from millpond.wire.errors import (
 Acks = Literal["all", "leader", "none"]
 
 MESSAGE_BYTES: Final = 2 << 20
-"""With this many bytes, a message gets no further batches."""
+"""A produce request takes no further batches once it has this many bytes."""
 WAITING_BYTES_MAX: Final = 256 << 20
 """The most bytes queued for one broker. While it hangs, callers time out and would queue more for ever."""
 REPLACED_SECONDS: Final = 1.0
-"""How long a replaced leader may still answer. One that hands over does so at once, and its answer saves a
-retry, which a producer without sequence numbers would write twice. One that is cut off never answers.
+"""How long a leader that was replaced may still answer, before its batches fail.
+
+A leader that hands over in an orderly way answers at once. Its answer saves a retry, which a producer without
+sequence numbers would write twice. A leader that is cut off never answers.
 """
 
 
@@ -65,8 +69,10 @@ class _Stream:
 
     def __init__(self) -> None:
         self.waiting: deque[_PendingWrite] = deque()
+        """The batches that are not sent yet, in order."""
         self.waiting_bytes = 0
         self.unanswered: dict[int, _PendingWrite] = {}
+        """The batches that were sent and have no answer yet, by their id."""
         self.is_closing = False
         self.close_seconds = HALF_CLOSE_SECONDS
         """How long the broker may take to end the stream when the writer closes."""
@@ -81,7 +87,11 @@ class _Stream:
         self.waiting.clear()
 
     def fail_moved(self, broker: int, views: tuple[ClusterView, ...]) -> None:
-        """Fail the batches of the partitions that this stream's broker leads in none of the views."""
+        """Fail the batches of each partition that `broker` leads in none of the views.
+
+        Callers pass the views from before and after a wait of `REPLACED_SECONDS`, so a replaced leader gets
+        that long to answer.
+        """
 
         def stays(write: _PendingWrite, outcome: Outcome) -> bool:
             topic = write.topic
@@ -106,6 +116,7 @@ class BatchWriter:
         self._tasks = Tasks("writer")
         self._streams: dict[int, _Stream] = {}
         self._used: set[Link] = set()
+        """The links that have carried a stream, and so need no `_find_way`."""
         self._last_id = 0
         self._is_closing = False
         self._ended = asyncio.Event()
@@ -122,11 +133,13 @@ class BatchWriter:
         *,
         follows: int | None = None,
     ) -> asyncio.Future[Written]:
-        """Send a batch to the leader. `first_epoch`: that of its `DelegatedTransaction`. `follows`: the
-        sequence number of an earlier batch that may have been refused, and must not be overtaken.
+        """Queue a batch for the partition's leader, and return the future of its result.
+
+        `first_epoch` is that of the batch's `DelegatedTransaction`. `follows` is the sequence number of an
+        earlier batch that may have been refused, and that this batch must not overtake.
 
         Raises UnknownPartition, NotLeader while the partition has no leader, and BrokerNotReady while too
-        much waits for it.
+        many bytes wait for the leader.
         """
         if self._is_closing:
             raise ClientClosed(what="writer")
@@ -172,6 +185,7 @@ class BatchWriter:
         await self._tasks.stop()
 
     async def _run(self, broker: int, link: Link, stream: _Stream) -> None:
+        """Run the stream to one broker until it ends, and then fail the batches that are left."""
         error: MillpondError = BrokerNotReady(reason="the stream has ended", outcome=Outcome.UNKNOWN)
         try:
             if link not in self._used:
@@ -186,7 +200,10 @@ class BatchWriter:
             self._ended.set()
 
     async def _find_way(self, broker: int, link: Link, stream: _Stream) -> None:
-        """Hold the first batches back, which would otherwise be spent on learning that a tunnel is needed."""
+        """Wait until it is known whether the link needs a tunnel.
+
+        Each batch is tried only once, so the first batches would otherwise fail just to find that out.
+        """
         finding = self._tasks.start(self._connection.detours.find_way(link), "way")
         while not finding.done():
             view = self._connection.view
@@ -194,6 +211,11 @@ class BatchWriter:
             stream.fail_moved(broker, (view, self._connection.view))
 
     async def _pump_stream(self, broker: int, link: Link, stream: _Stream) -> MillpondError | None:
+        """Send and receive until the stream ends, and return its error, if any.
+
+        Meanwhile, fail the batches of partitions whose leader has changed, and probe a broker that owes
+        answers.
+        """
         async with StreamPump(
             self._tasks, link, PRODUCE, "Produce", partial(_on_response, stream), may_break=False
         ) as pump:
@@ -213,7 +235,8 @@ class BatchWriter:
                 is_owed = any(each.acks != "none" for each in stream.unanswered.values())
                 if is_owed and pump.can_probe and self._loop.time() >= probe_at:
                     probe_at = self._loop.time() + PROBE_SECONDS * 0.9  # timers may be early
-                    # No sooner on a direct connection: a sender without sequence numbers may write twice.
+                    # A direct connection gets as many probes as gRPC, and is given up no sooner: giving up
+                    # causes a retry, which a sender without sequence numbers may write twice.
                     if not pump.probe(direct_max=GRPC_PROBES_MAX):
                         return BrokerNotReady(reason=f"broker {broker} is silent", outcome=Outcome.UNKNOWN)
             return await pump.result(
@@ -222,6 +245,7 @@ class BatchWriter:
 
 
 def _serialized_requests(stream: _Stream) -> Messages:
+    """Yield the stream's produce requests, or None while no batch waits, until it is closing and empty."""
     while stream.waiting or not stream.is_closing:
         if not stream.waiting:
             yield None
