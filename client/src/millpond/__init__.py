@@ -101,14 +101,14 @@ _AT_FIRST_USE = {
     "Write": "millpond._core.keys.entries",
     "connect": "millpond.client",
 }
-"""Names that need grpc and protobuf, and the modules they come from."""
+"""The names that are imported at their first use, each with its module. Many need grpc and protobuf."""
 
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__, "errors", "sync"})
 
 
-if not TYPE_CHECKING:  # or a type checker would accept every misspelt name
+if not TYPE_CHECKING:  # hidden from type checkers, which would otherwise accept every misspelt name
 
     def __getattr__(name: str) -> Any:
         return at_first_use(__name__, name, _AT_FIRST_USE)

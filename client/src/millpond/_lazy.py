@@ -1,4 +1,7 @@
-"""Names of a package that are imported when they are first used, so that importing it costs little."""
+"""Names of a package that are imported when they are first used, so that importing it costs little.
+
+The `__getattr__` of `millpond`, `millpond.sync` and `millpond.django` call `at_first_use`.
+"""
 
 from collections.abc import Mapping
 from importlib import import_module
@@ -7,12 +10,14 @@ from typing import Any
 
 
 def at_first_use(package: str, name: str, homes: Mapping[str, str]) -> Any:
-    """Return the name from the module that `homes` gives for it, or else the package's module of that name.
+    """Import and return `package.name`: from the module that `homes` names for it, or else as a submodule.
 
-    So `except millpond.errors.UnknownTopic` needs no import of its own. Raises AttributeError.
+    The second case is why `except millpond.errors.UnknownTopic` needs no import of its own. Raises
+    AttributeError.
     """
     if name in homes:
         value = getattr(import_module(homes[name]), name)
+        # Later lookups find it in the package, and do not come here.
         setattr(import_module(package), name, value)
         return value
     if name.isidentifier() and not name.startswith("_") and find_spec(f"{package}.{name}") is not None:

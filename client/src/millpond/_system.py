@@ -54,7 +54,10 @@ elif IS_POSIX:
 
 
 def _real_clock(name: str) -> Callable[[], float]:
-    """Return a real function of `time`. It is wrapped, because freezegun replaces attributes of modules."""
+    """Return a function of `time` as it was before freezegun replaced it, if that has happened.
+
+    The `partial` hides it from freezegun, which replaces each module attribute that is such a function.
+    """
     return partial(getattr(sys.modules.get("freezegun.api"), f"real_{name}", getattr(time, name)))
 
 
@@ -87,7 +90,9 @@ KILL: Final[signal.Signals] = getattr(signal, "SIGKILL", signal.SIGTERM)
 
 
 def add_signal_handler(loop: AbstractEventLoop, number: signal.Signals, call: Callable[[], object]) -> None:
-    """Let the loop run `call` for each such signal, until the loop is closed. For the main thread only."""
+    """Let the loop run `call` whenever this signal arrives, until the loop is closed. For the main thread
+    only.
+    """
 
     def pass_on(*_: object) -> None:
         if loop.is_closed():
@@ -141,10 +146,11 @@ def never_free(kept: object) -> None:
 
 
 def wrap_descriptor(descriptor: int) -> socket.SocketType:
-    """Return an object for another owner's socket, to be detached after use. Raises OSError.
+    """Return a socket object for a descriptor that something else owns. Detach it after use. Raises OSError.
 
-    Needed only after a fork, where no other thread runs. A default timeout, or gevent's class, would make the
-    socket non-blocking, also in the parent.
+    It switches off the process's default timeout for a moment, so it is only for use after a fork, where no
+    other thread runs. A default timeout, or gevent's socket class, would make the socket non-blocking, also
+    in the parent.
     """
     timeout = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)
@@ -163,7 +169,8 @@ def open_descriptors() -> list[int]:
 
 
 def can_use_own_sockets(loop: AbstractEventLoop) -> bool:
-    """Whether this loop can watch a socket that we read and write ourselves, and a broken one only raises.
+    """Whether we may read and write sockets ourselves on this loop: the loop can watch them, and writing to a
+    broken one raises an error and does not kill the process.
 
     The default loop of Windows cannot watch sockets. Elsewhere, a write to a broken socket sends SIGPIPE,
     which Python ignores unless the program has changed that.
@@ -181,8 +188,10 @@ _MORE: Final[int] = getattr(socket, "MSG_MORE", 0)
 
 
 def send_together(connection: socket.socket, pieces: Sequence[bytes], *, has_more: bool = False) -> int:
-    """Send pieces with one call, without a copy where the system can. Return how many bytes were sent.
-    `has_more`: the next call follows at once, so these need no packet of their own.
+    """Send pieces with one system call, and without joining them where the system can. Return how many bytes
+    were sent.
+
+    `has_more`: the next call follows at once, so these bytes need no packet of their own.
     """
     if sys.platform != "win32" and _HAS_SENDMSG:
         return connection.sendmsg(pieces, (), _MORE if has_more else 0)
@@ -200,7 +209,9 @@ def keep_alive(connection: socket.socket, idle_seconds: int) -> None:
 async def listen_locally(
     answer: Callable[[StreamReader, StreamWriter], Awaitable[None]], path: str
 ) -> Server:
-    """Accept connections on a Unix socket. Only processes with an embedded queue do, so none on Windows."""
+    """Accept connections on a Unix socket. Only the embedded queue needs this, and it does not run on
+    Windows.
+    """
     import asyncio  # noqa: PLC0415 - `millpond --help` does not load asyncio
 
     if sys.platform == "win32":
@@ -387,7 +398,10 @@ def _quotas_in_cores(root: Path) -> Iterator[float]:
 
 
 def suspend(process: subprocess.Popen[bytes], *, is_suspended: bool) -> None:
-    """Suspend a child, and wait until it is suspended or has exited. `is_suspended`: by an earlier call."""
+    """Suspend a child, and wait until it is suspended or has exited.
+
+    `is_suspended`: an earlier call has suspended it already.
+    """
     if sys.platform == "win32":
         raise NotImplementedError
     process.send_signal(signal.SIGSTOP)
@@ -414,7 +428,8 @@ class Family:
     def __init__(self, arguments: Sequence[str], connection: socket.socket, lifeline: socket.socket) -> None:
         """Start Python with these arguments, and give it both sockets. Raises OSError.
 
-        Nothing is sent through `lifeline`. The caller keeps its other end open as long as the child may live.
+        Nothing is sent through `lifeline`. The caller keeps its other end open for as long as the child may
+        live. When this process dies, that end closes, and the child's family is killed.
         """
         self.process: subprocess.Popen[bytes]
         if sys.platform == "win32":
@@ -428,7 +443,8 @@ class Family:
                 process_group=0,
             )
             if (set_signal := _set_signal_command()) is not None:
-                # Linux kills the group when the other end closes, even while a job holds the interpreter.
+                # Let Linux itself send SIGKILL to the child's process group when the other end closes. That
+                # works even while a job in the child holds the GIL.
                 with suppress(OSError):
                     fcntl.fcntl(lifeline, set_signal, signal.SIGKILL)
                     fcntl.fcntl(lifeline, fcntl.F_SETOWN, -self.process.pid)
@@ -472,10 +488,12 @@ class Family:
                 )
                 undo.callback(self.process.kill)
                 assert self.process.stdin is not None, "it is a pipe"
-                with self.process.stdin as pipe:  # the child waits for this, so it starts nothing before
+                # The child waits for this input, so it starts nothing outside the job.
+                with self.process.stdin as pipe:
                     handle = ctypes.c_void_p(int(vars(self.process)["_handle"]))
                     _call("AssignProcessToJobObject", self._job, handle)
-                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # a pair is TCP here
+                    # A socket pair is TCP on Windows.
+                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     pipe.write(connection.share(self.process.pid))
                 undo.pop_all()
 
@@ -492,8 +510,9 @@ def _set_signal_command() -> int | None:
 
 
 def kill_own_family() -> None:
-    """In the child of a `Family` whose parent has died: end with all that it has started. On Windows, the
-    job object does that.
+    """In the child of a `Family` whose parent has died: kill this process and all that it has started.
+
+    On Windows this does nothing, since the job object kills them.
     """
     if sys.platform != "win32":
         with suppress(OSError):
@@ -506,6 +525,7 @@ def join_parent(connection: str, lifeline: str) -> list[socket.socket]:
         sockets = [socket.fromshare(sys.stdin.buffer.read())]
     else:
         sockets = [socket.socket(fileno=int(each)) for each in (connection, lifeline)]
+        # Without Linux's signal from the kernel, a thread waits for the lifeline to close.
         if _set_signal_command() is None:
 
             def die_with_parent() -> None:
@@ -521,9 +541,10 @@ def join_parent(connection: str, lifeline: str) -> list[socket.socket]:
 
 
 def start_again() -> NoReturn:
-    """End all threads at once, without exit handlers, and run this process's command again under its id.
+    """End all threads at once, without exit handlers, and run this process's command again with the same pid.
 
-    On Windows that would be another process, which a supervisor does not know. So it only exits there.
+    On Windows the new program would get another pid, which a supervisor does not know. So there this only
+    exits.
     """
     try:
         if IS_POSIX:

@@ -1,6 +1,6 @@
 """Tells systemd how this service is doing, as sd_notify(3) describes. Without systemd, it does nothing.
 
-Brokers use it too, so it imports only the standard library.
+`millpond gateway` and the broker's `app` call it. Because brokers do, it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ _log: Final = logging.getLogger("millpond")
 
 
 def notify(state: str) -> None:
-    """Send a state to the service manager, if one listens. A failure is only logged: the service works."""
+    """Send a state to the service manager, if one listens. A failure is only logged, since the service works
+    without.
+    """
     if sys.platform != "linux":
         return
     address = os.environ.get("NOTIFY_SOCKET", "")

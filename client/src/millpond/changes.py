@@ -1,4 +1,7 @@
-"""What a program can change in a transaction: records, scheduled messages and tables."""
+"""What a program can change in a transaction: records, scheduled messages and tables.
+
+A `Changes` only buffers them. `millpond.transaction` and `millpond.processing` write them at the commit.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +68,7 @@ class Changes(HasPart[Buffer]):
         self._part.count_change()
         had = self._with_trace_context(options.pop("headers", None))
         call = partial(self._part.producer.schedule, topic, copied(value), headers=had, **copied(options))
+        # Calls with an id keep their order, since a later one may replace or cancel the same message.
         if options.get("id") is None:
             self._part.unordered.append(call)
         else:
@@ -96,7 +100,9 @@ class Changes(HasPart[Buffer]):
         self._part.change_table(part, key, value)
 
     def _with_trace_context(self, headers: HeadersLike | None) -> Headers:
-        """Return the headers with the caller's trace context added, since another task may write them."""
+        """Return the headers with the caller's trace context added. That has to happen now, because the
+        commit may write the record in another task.
+        """
         had = headers_of(headers)
         tracer = self._part.producer.connection.telemetry.tracer
         around = None if tracer is None or context_in(had) else tracer.around.current()

@@ -1,4 +1,8 @@
-"""The asyncio client: `millpond.connect` and the `Client` that it returns."""
+"""The asyncio client: `millpond.connect` and the `Client` that it returns.
+
+A `Client` owns one `Connection`, and makes the producers, consumers, workers, tables and admin client that
+share it. `millpond.sync` wraps it for programs without `await`.
+"""
 
 from __future__ import annotations
 
@@ -310,15 +314,16 @@ def connect(
 
     `bootstrap` is the host:port of one or more brokers, separated by commas; the client discovers the other
     brokers from the first that answers. It defaults to the environment variable MILLPOND_BOOTSTRAP, then to
-    localhost:7070. If that broker of `millpond up` is down, another one of its cluster is used. `client_id`
-    identifies this client in the logs and metrics of brokers. `timeout`, in seconds, applies to connecting
-    and to every later call without a timeout of its own.
+    localhost:7070. If the default address belongs to a cluster of `millpond up` and its broker is down,
+    another broker of that cluster is used. `client_id` identifies this client in the logs and metrics of
+    brokers. `timeout`, in seconds, applies to connecting and to every later call without a timeout of its
+    own.
 
-    The other arguments encrypt the connections. `ca` is the file with the certificate of the authority that
-    has signed those of the brokers; with `tls=True` alone, the system's trusted authorities are used.
-    `certificate` and `key` are the files of this client's own certificate, for brokers that ask for one. They
-    default to the environment variables MILLPOND_TLS (1 or 0), MILLPOND_CA, MILLPOND_CERTIFICATE and
-    MILLPOND_KEY; `tls=False` ignores those.
+    `tls`, `ca`, `certificate` and `key` encrypt the connections. `ca` is the file with the certificate of the
+    authority that has signed those of the brokers; with `tls=True` alone, the system's trusted authorities
+    are used. `certificate` and `key` are the files of this client's own certificate, for brokers that ask for
+    one. They default to the environment variables MILLPOND_TLS (1 or 0), MILLPOND_CA, MILLPOND_CERTIFICATE
+    and MILLPOND_KEY; `tls=False` ignores those.
 
     `token` identifies the caller to brokers that require credentials. It defaults to the environment variable
     MILLPOND_TOKEN. `token_file`, or else MILLPOND_TOKEN_FILE, names a file with the token; when that token is

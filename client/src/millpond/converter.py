@@ -23,14 +23,17 @@ __all__ = ["JsonConverter"]
 VALUE_BYTES_MAX: Final = 4 << 20
 """Larger values are not converted, since their objects would take too much memory."""
 ENCODED_BYTES_MAX: Final = 64 << 20
-"""The limit for all values of one call. Defaults can make them far larger than their JSON."""
+"""The limit for all encoded values of one call. A schema's defaults can make them far larger than their JSON.
+"""
 LOOKUP_SECONDS: Final = 5.0
 FRESH_SECONDS: Final = 5.0
 """How long a subject's latest version, or the absence of an id, is remembered."""
 CACHE_SECONDS: Final = 300.0
 CACHED_MAX: Final = 200
 MISSES_MAX: Final = 3
-"""The failed lookups of one call: other binary values may begin like a schema's id by chance."""
+"""The most failed lookups of schemas in one call. Other binary values may begin like a schema's id by chance,
+and each would cost a lookup.
+"""
 TURN_SECONDS: Final = 0.01
 """How long values are converted before other tasks get their turn."""
 
@@ -50,13 +53,14 @@ class JsonConverter:
         """By schema id, and by subject for its latest version."""
 
     async def to_json(self, values: Sequence[bytes | None]) -> list[bytes | None]:
-        """Return each value as a line of JSON, or None for one that names no schema, does not match it, or
-        whose schema cannot be fetched.
+        """Return each value as a line of JSON. The result is None for a value that names no schema, that does
+        not match its schema, or whose schema cannot be fetched.
         """
         found: list[bytes | None] = [None] * len(values)
         if SCHEMAS_TOPIC not in self._client.connection.view.topics:  # asking would create the registry
             return found
         misses = 0
+        # A value that names its schema begins with a zero byte.
         named = [(at, value) for at, value in enumerate(values) if value and not value[0]]
         async for index, value in _in_turns(named):
             head = unframed(value)
@@ -74,17 +78,20 @@ class JsonConverter:
     async def from_json(
         self, topic: str, values: Sequence[bytes | None], *, is_text: Callable[[int], bool] | None = None
     ) -> dict[int, bytes | InvalidRecord]:
-        """Encode JSON with the latest version of the topic's subject, if that is Avro or Protobuf and the
-        topic has the setting `schema`. Return, by index, the new value or why there is none. Tombstones and
-        values that name a schema are left out. Raises MillpondError if the registry does not answer.
+        """Encode JSON values with the latest version of the topic's subject, if that is Avro or Protobuf and
+        the topic has the setting `schema`.
 
-        `is_text` tells by its index whether a value is a text. A schema of strings takes that as it is, even
-        if it looks like JSON.
+        Returns, by index, each encoded value, or the error that says why it does not fit. Values that need no
+        encoding are left out: tombstones, and values that already name a schema. Raises MillpondError if the
+        registry does not answer.
+
+        `is_text(index)` tells whether a value is plain text. An Avro schema of strings takes such a value as
+        it is, even if it looks like JSON.
         """
         connection = self._client.connection
         try:
             its = await connection.topic(topic, connection.deadline(None))
-        except UnknownTopic:  # sending creates it, or says so
+        except UnknownTopic:  # the send will create the topic, or raise this error itself
             return {}
         if its.config.get("schema", "none") == "none":
             return {}
@@ -100,6 +107,7 @@ class JsonConverter:
         )
         found = await _encode(subject, latest.codec, texts, is_text)
         is_refused = any(isinstance(each, InvalidRecord) for each in found.values())
+        # If the cached version refuses a value, try again with a newer version, if there is one.
         if (
             is_refused
             and latest is before
@@ -109,6 +117,9 @@ class JsonConverter:
         return found
 
     async def _fetch_by_id(self, schema_id: int, before: _Cached | None) -> _Cached:
+        """Fetch and cache the codec for a schema id. After a failure, keep the earlier codec, if there is
+        one.
+        """
         try:
             async with asyncio.timeout(LOOKUP_SECONDS):
                 schema, _ = await self._client.admin.get_schema_by_id(schema_id)
@@ -121,11 +132,14 @@ class JsonConverter:
             )
 
     async def _latest(self, subject: str, before: _Cached | None) -> _Cached:
-        if before is not None:  # other calls go on with it meanwhile
+        """Fetch and cache the codec for a subject's latest version. `before` is the cached one, which also
+        serves if the registry does not answer.
+        """
+        if before is not None:  # renew it first, so that concurrent calls use it and do not ask too
             before = self._remember(subject, before.schema_id, before.codec, FRESH_SECONDS)
         try:
             version = await self._client.admin.get_schema(subject, timeout=LOOKUP_SECONDS)
-        except UnknownSchema:  # the broker says what is wrong with the values
+        except UnknownSchema:  # the values are sent as they are, and the broker says what is wrong
             self._cache.pop(subject, None)
             return _Cached(0, None, 0)
         except MillpondError:
@@ -187,6 +201,7 @@ async def _encode(
 
 
 async def _in_turns(items: Sequence[tuple[int, bytes]]) -> AsyncIterator[tuple[int, bytes]]:
+    """Yield the items, and let other tasks run every `TURN_SECONDS`."""
     until = time.monotonic() + TURN_SECONDS
     for item in items:
         yield item

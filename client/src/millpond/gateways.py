@@ -2,6 +2,9 @@
 
 This covers cluster metadata, encoded batches, and groups and transactions on behalf of third-party clients.
 Applications do not need this module, and it may change with any version.
+
+It is how `millpond_gateway` reaches the SDK's internals, since a gateway imports only public modules. Most of
+the work is done in `millpond._transport.gateways`.
 """
 
 from __future__ import annotations
@@ -292,10 +295,13 @@ def group_delegate(
 ) -> GroupDelegate:
     """Return a group member that acts for other clients. Await it or enter it with `async with` to join.
 
-    on_change: called whenever its partitions may have changed. member_id: a random id by which others know
-    it. If the group drops it, it fails with UnknownMember and does not rejoin. is_returning: continue as the
-    delegate that had this id, possibly in another process. Joining raises UnknownMember if the group has no
-    such member. topics: its initial subscription. assignor: the assignor that it asks for.
+    `on_change` is called whenever its partitions may have changed. `topics` is its initial subscription, and
+    `assignor` the assignor that it asks for.
+
+    `member_id` is a random id by which others know the delegate. If the group drops a delegate with such an
+    id, it fails with UnknownMember and does not rejoin. With `is_returning`, it continues as the delegate
+    that had this id, possibly in another process; joining then raises UnknownMember if the group has no such
+    member.
 
     Raises InvalidGroupName.
     """
@@ -357,8 +363,8 @@ async def check_logins(
     user: tuple[str, str] | None = None,
     tickets: Sequence[str] = (),
 ) -> CheckedLogins:
-    """Return who this client is, who has a token or a name and password, and who has each of up to
-    TICKETS_MAX tickets, all with their rights for MQTT.
+    """Return the principals, with their rights for MQTT, of this client, of a `token` or `user`, and of up to
+    TICKETS_MAX `tickets`.
 
     Raises InvalidConfig for a malformed credential, Forbidden if this client asks about others and may not
     write to `mqtt.sessions`, and UnsupportedFormat until all brokers have been upgraded.

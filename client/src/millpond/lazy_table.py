@@ -86,8 +86,8 @@ class LazyTable(Openable, Generic[K, V]):
         return await self._read(keys, None, self._connection.deadline(timeout))
 
     async def wait(self, key: K, version: int, *, timeout: Duration | None = None) -> Entry[V] | None:
-        """Return a key's entry as soon as its version is another than `version`; None once it is deleted or
-        has expired. With ABSENT, wait until the key exists. Versions in between may be skipped.
+        """Return a key's entry as soon as its version differs from `version`, or None once the key is deleted
+        or has expired. With ABSENT, wait until the key exists. Versions in between may be skipped.
 
         The leader sends the change; nothing polls. Raises OperationTimeout if there is none in time.
         """
@@ -121,9 +121,9 @@ class LazyTable(Openable, Generic[K, V]):
             Otherwise raise VersionConflict, whose `current` is the key's entry.
         ttl: seconds after which the key expires, by the leader's clock. Without it, the key stays.
 
-        The write happens at most once, and a lost answer never turns it into a conflict. Only an error whose
-        `outcome` is unknown leaves a doubt. Also raises RecordTooLarge, TooManyKeys, and InvalidRecord for a
-        value that the topic's schema refuses.
+        The write happens at most once, and a lost answer never turns it into a conflict. Only after an error
+        whose `outcome` is unknown is it uncertain whether the write happened. Also raises RecordTooLarge,
+        TooManyKeys, and InvalidRecord for a value that the topic's schema refuses.
         """
         if value is None:
             raise TypeError("a table cannot store None; use delete()")
@@ -136,10 +136,10 @@ class LazyTable(Openable, Generic[K, V]):
     async def set_many(
         self, writes: Iterable[Write[K, V]], *, timeout: Duration | None = None
     ) -> list[int | VersionConflict]:
-        """Make several writes, each on its own, and return each one's version or conflict, in order.
+        """Make several independent writes, and return the version or the conflict of each, in order.
 
-        Nothing is written if one is invalid or too large. If only some fail later for another reason than a
-        conflict, raises PartialDelivery, whose `result` is None at the indexes in `failed`.
+        Nothing is written if any of them is invalid or too large. If some of them fail later, for a reason
+        other than a conflict, this raises PartialDelivery, whose `result` is None at the indexes in `failed`.
         """
         return outcomes_of(await self._write(list(writes), self._connection.deadline(timeout)))
 
@@ -183,7 +183,11 @@ class LazyTable(Openable, Generic[K, V]):
         return result
 
     async def _ask(self, commands: Iterable[tuple[str, bytes]]) -> list[bytes]:
-        """Send commands about jobs, each to the leader of the key beside it. Returns the answers."""
+        """Send commands about jobs, and return the answers. Each comes with a key, and goes to that key's
+        leader.
+
+        The cluster backend of tasks calls this.
+        """
         deadline = self._connection.deadline(None)
         topic = await self._topic(deadline)
         calls = [RoutedCall(key.encode(), command=command) for key, command in commands]
@@ -196,6 +200,10 @@ class LazyTable(Openable, Generic[K, V]):
     async def _write(
         self, writes: list[Write[K, V]], deadline: Deadline, lost: LostRound | None = None
     ) -> list[int | MillpondError]:
+        """Make the writes, and return the version or the error of each.
+
+        `lost` is an attempt that the fast path has sent without getting a clear answer (rule N6).
+        """
         topic = await self._topic(deadline)
         if lost is not None and lost.topic_id != topic.topic_id:
             lost = None  # its topic was deleted

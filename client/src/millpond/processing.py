@@ -3,6 +3,8 @@
 The asyncio and the synchronous client share these coroutines, which do all their waiting through a function
 `wait`. On the event loop `wait` awaits. In a thread it blocks, so that the coroutine runs to completion in
 that thread (`run_here`).
+
+`Producer.process` calls `process_records` for a group's consumer, and `process_messages` for a worker.
 """
 
 from __future__ import annotations
@@ -35,11 +37,14 @@ from millpond.wire.record import Record
 
 Handler = Callable[[Any, Changes], object]
 Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Awaitable[Any]]
+"""Takes a function that makes a coroutine, runs that coroutine on the event loop, and gives its result."""
 
 RECORDS_TOGETHER: Final = 100
 """The default number of records or messages in one transaction."""
 RUN_AGAIN_SECONDS: Final = 30.0
-"""How long a transaction waits for a handler that runs again. After that the job goes into a later one."""
+"""How long an open transaction waits for a handler that has to run again. After that, the handler's job goes
+into a later transaction.
+"""
 FAILURES_MAX: Final = 10
 """How many of a group's transactions the cluster may abort in a row before the error is raised."""
 AGAIN_SECONDS: Final = 0.5
@@ -91,7 +96,9 @@ def _new_transaction(producer: AnyProducer) -> Transaction:
 
 
 async def _catch_up_tables(transaction: Transaction) -> None:
-    """Wait until the tables have everything that the previous owner of this work wrote."""
+    """Wait until the tables have everything that was written to them, also by the member or worker that had
+    these partitions or messages before.
+    """
     for table in steps_of(transaction).tables():
         await table.catch_up(None)
 
@@ -125,6 +132,7 @@ async def process_records(
         try:
             steps.enter()
             await wait(steps.begin)
+            # After a new assignment, the tables may lack what the previous holder of a partition wrote.
             if assignments != (latest := source.assignments()):
                 await wait(partial(_catch_up_tables, transaction))
                 assignments = latest
@@ -175,12 +183,16 @@ async def process_messages(producer: AnyProducer, worker: AnyWorker, handler: Ha
 
 
 class _Job:
-    """The state of one message, from the first run of its handler until its commit."""
+    """The state of one message, from the first run of its handler until its commit.
+
+    The handler's side and the committing task hand the job back and forth with two futures, `answer` and
+    `has_run`.
+    """
 
     def __init__(self, message: Message[Any, Any]) -> None:
         self.message = message
         self.changes: Changes | None = None
-        """The changes of the handler's latest run. None: the handler has to run."""
+        """The changes of the handler's latest run. None if the handler has to run (again)."""
         self.is_alone = False
         """Whether the job gets its own transaction, because one that it shared was refused."""
         self.answer: asyncio.Future[Transaction | None] | None = None
@@ -190,9 +202,11 @@ class _Job:
 
     @property
     def is_waiting(self) -> bool:
+        """Whether the handler has submitted its changes, and waits for `answer`."""
         return self.answer is not None and not self.answer.done()
 
     def resolve(self, what: Transaction | BaseException | None) -> None:
+        """Give the waiting handler its `answer`. If it no longer waits, release the message."""
         if self.answer is None or self.answer.done():  # its handler was cancelled
             self.message.release()
         elif isinstance(what, BaseException):
@@ -213,8 +227,9 @@ class _Job:
 class _JobCommitter:
     """Runs handlers concurrently, and commits their changes in one task.
 
-    Each transaction contains the jobs that were ready when it began, in that order. A job that has read a
-    table value that has changed since runs again, while the transaction waits for it.
+    Each transaction contains the jobs that were ready when it began, in that order. Handlers run
+    optimistically: if a job has read a table value that has changed since, its handler runs again, while the
+    transaction waits for it.
     """
 
     def __init__(self, producer: AnyProducer, worker: AnyWorker, handler: Handler) -> None:
@@ -243,6 +258,7 @@ class _JobCommitter:
     async def do(self, message: Message[Any, Any], wait: Wait) -> object:
         """Handle a message, and wait for its commit. Return what the handler has returned."""
         job = _Job(message)
+        # The open transaction in which the handler runs again, and whose changes it sees. None at first.
         below = None
         try:
             while True:
@@ -262,13 +278,16 @@ class _JobCommitter:
                 self._loop.call_soon_threadsafe(job.wake_transaction)
 
     async def _submit_for_commit(self, job: _Job, changes: Changes) -> Transaction | None:
+        """Hand a job's changes to the committing task, and wait for `job.answer`."""
         if self._is_closed:
             job.message.release()
             return None
         job.changes, job.answer = changes, self._loop.create_future()
         is_late = job.has_run is not None
         if not job.wake_transaction():
-            job.changes = None if is_late else changes  # it may have seen changes that were aborted since
+            # If the transaction that asked for this run has stopped waiting, discard the changes. They may
+            # rest on changes of that transaction, which may have been aborted since.
+            job.changes = None if is_late else changes
             self._ready.append(job)
             self._has_ready.set()
         return await job.answer
@@ -315,7 +334,10 @@ class _JobCommitter:
                     )
 
     async def _add_to_transaction(self, job: _Job, transaction: Transaction) -> bool:
-        """Add a job's changes. Returns False if it has none to commit, or will offer them again later."""
+        """Add a job's changes to the transaction, and run its handler again once if they are out of date.
+
+        Return False if the job has no changes to commit, or will offer them again for a later transaction.
+        """
         for is_last in (False, True):
             if not job.is_waiting:  # the job was cancelled, has failed, or is still running
                 if job.answer is not None and job.answer.cancelled():
@@ -338,7 +360,13 @@ class _JobCommitter:
         return False
 
     def _on_commit_failed(self, jobs: list[_Job], error: Exception) -> None:
-        """Handle a failed commit: release the messages, unless a job is to blame, which then fails."""
+        """Handle a failed commit.
+
+        - If the producer can commit no more, the worker ends, and the messages are released.
+        - After a transient failure or an unknown outcome, the messages are released.
+        - Otherwise a job is to blame. A job that was alone fails. Several jobs are each tried again alone, to
+          find out which.
+        """
         is_over = isinstance(error, ProducerFenced) or part_of(self._producer).pipeline.closed
         if isinstance(error, MillpondError) and is_over:
             self.failure = error

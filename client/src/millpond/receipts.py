@@ -133,8 +133,11 @@ class Receipts:
     async def _receive_from_partitions(
         self, places: Sequence[QueuePartition], messages_max: int, lease: float, deadline: Deadline
     ) -> list[LeasedMessage] | None:
-        """Lease messages from one partition after the other. If there are none, raises the error of a
-        partition that has not answered, or returns None if one has only passed offsets without a message.
+        """Lease messages from one partition after the other, until there are `messages_max`.
+
+        If there are no messages, an empty list means that no partition has any ready. If a partition has not
+        answered, its error is raised instead. None means "ask again": a partition has leased only offsets
+        without a message, such as a transaction's marker (rule Q22).
         """
         found: list[LeasedMessage] = []
         may_have_more = False
@@ -172,7 +175,11 @@ class Receipts:
             await self.settle(outcomes)
 
     def _partitions_to_ask(self, topic: str, group: str) -> list[QueuePartition]:
-        """Return the partitions to ask, urgent priorities usually first, with redriven dead letters."""
+        """Return the partitions to ask, in order.
+
+        The order of the priorities is drawn at random by their weights, so urgent ones usually come first and
+        none starves. Each priority also has its dead-letter topic, for the dead letters that were redriven.
+        """
         topics = self._connection.view.topics
         if topic not in topics:
             raise UnknownTopic(topic=topic)
@@ -183,7 +190,7 @@ class Receipts:
 
         places = []
         for name in sorted(tiers(topic, topics), key=weighted_random_key, reverse=True):
-            # First: they are older, and a backlog would hide them.
+            # Redriven dead letters come first: they are older, and would never be reached behind a backlog.
             for letters in dead_letters_of([name], topics):
                 places += _shuffled_partitions(letters, topics[letters], group, redriven_only=True)
             places += _shuffled_partitions(name, topics[name], group, redriven_only=False)
@@ -273,6 +280,7 @@ def _group_by_queue(receipts: Sequence[Receipt]) -> list[list[int]]:
     """Group the indexes of the receipts that can go to a broker in one request."""
     found: dict[object, list[int]] = {}
     for number, receipt in enumerate(receipts):
+        # The first three fields name the group and the partition.
         found.setdefault(receipt[:3], []).append(number)
     return list(found.values())
 

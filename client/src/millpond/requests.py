@@ -42,7 +42,9 @@ from millpond.wire.errors import (
 from millpond.wire.record import Headers, Record
 
 PARTITIONS: Final = 8
-"""Partitions of the reply topic. A requester reads all replies in one; with many requesters, add more."""
+"""The partitions of the reply topic. A requester reads every reply in its partition, also those for other
+requesters. So with many requesters, add partitions.
+"""
 REPLICAS: Final = 2
 """Enough replicas to survive a broker failure. A third would make each request slower on busy brokers."""
 SETTINGS: Final = {
@@ -104,6 +106,7 @@ class Requests:
         self._address = b""
         """The reply address: the topic and the partition that this producer reads."""
         self._asker = secrets.token_hex(8)
+        """A random prefix that tells this producer's request ids from those of other producers."""
         self._numbers = count()
 
     async def begin(self, topic: str, headers: object, timeout: Duration | None) -> Request:
@@ -139,7 +142,7 @@ class Requests:
         self._fail_pending_requests(ClientClosed(what="producer"))
 
     async def _start_reading_replies(self, deadline: Deadline) -> None:
-        """Begin to read replies."""
+        """Start reading one partition of the reply topic from its end, and set the reply address."""
         topic = await self._ensure_reply_topic(deadline)
         led = [each.partition for each in topic.partitions if each.leader is not None]
         number = random.choice(led or range(len(topic.partitions)))  # noqa: S311 - spreads askers, guards nothing

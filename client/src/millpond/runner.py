@@ -1,5 +1,7 @@
 """`Runner`: calls a function in threads or processes, for an `async` handler that chooses for each message
 where its work runs, and for how long.
+
+`millpond.tasks` runs the bodies of tasks with it. The threads and processes are in `millpond._runner`.
 """
 
 from __future__ import annotations
@@ -90,9 +92,10 @@ class Runner(Generic[A, R]):
             then. A thread runs on, and another takes its place.
         on_note: called on the event loop with each value that the function passes to `Runner.note`.
 
-        Raises what the function raised in a thread. From a process that is RemoteFailure, with the traceback
-        as its note; a crash is ChildProcessError. If the caller is cancelled, a call that has not begun never
-        does, and a process is killed before the cancellation goes on. A thread runs on.
+        Raises what the function raised in a thread. An exception in a process is raised as RemoteFailure,
+        with the traceback as its note, and a crash of the process as ChildProcessError. If the caller is
+        cancelled, a call that has not begun never does. A process is killed before the cancellation is passed
+        on, but a thread keeps running.
         """
         if self._is_closed:
             raise ClientClosed(what="runner")

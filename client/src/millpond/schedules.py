@@ -1,4 +1,8 @@
-"""Scheduled messages: they enter their topic when they are due. `Producer` has the methods."""
+"""Scheduled messages, which enter their topic when they are due.
+
+`Schedules` does the work of `Producer.schedule` and `Producer.cancel`. `ScheduleAdmin` has the methods of
+`client.admin` that list and find them.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ __all__ = ["ScheduleAdmin", "Scheduled", "ScheduledMessage"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 SCAN_MAX: Final = 1000
+"""The most messages that a step of `scan_scheduled` takes from each broker."""
 VALUES_LEVEL: Final = 10
 """The feature level from which all brokers can list values."""
 
@@ -45,7 +50,7 @@ class Scheduled(AsDict):
     replaced: bool = False
     """Whether another message with this id was still waiting, and will not be sent now.
 
-    False also if the first response was lost, so that this is not known.
+    It is also False if the first response was lost, in which case the answer is not known.
     """
 
 
@@ -89,7 +94,8 @@ class ScheduleAdmin:
         position = () if after is None else after.position
         deadline = connection.deadline(timeout)
         if after is None:
-            await catch_up(connection, deadline)  # the first scheduled message creates a topic
+            # The first scheduled message may have just created the internal topic.
+            await catch_up(connection, deadline)
         topic_id = b"" if topic is None else (await connection.topic(topic, deadline)).topic_id
         found, has_more = await scheduling.scan(
             connection, topic_id, position, min(each, SCAN_MAX), deadline, values=values
@@ -98,6 +104,7 @@ class ScheduleAdmin:
         known = [it for it in found if it.topic_id in names]
 
         def rest(taken: int) -> Cursor | None:
+            """Return the cursor after the first `taken` messages of this step, or None if none is left."""
             if taken < len(known):
                 return Cursor(position=tuple(known[taken - 1].position) if taken else position)
             return Cursor(position=tuple(found[-1].position)) if has_more else None

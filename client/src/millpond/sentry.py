@@ -23,9 +23,13 @@ from millpond.tasks._working.trackers import Tracker, trackers
 __all__ = ["MillpondIntegration"]
 
 LOGGERS: Final = ("millpond.failures", "django.tasks", "django_tasks")
-"""These log the same failures, which would make a second event."""
+"""The loggers that Sentry is told to ignore. They log the same failures, which would each make a second
+event.
+"""
 UNSENT_MAX: Final = 50
-"""After this many events the reporter waits for the SDK, which drops what exceeds its queue of 100."""
+"""After this many events, the reporter waits until Sentry's SDK has sent them. The SDK drops events that
+exceed its queue of 100.
+"""
 FLUSH_SECONDS: Final = 10.0
 
 _FRAME: Final = re.compile(r'^  File "(.+)", line (\d+), in (.+)(?:\n    (.+))?', re.MULTILINE)
@@ -53,6 +57,7 @@ class MillpondIntegration(Integration):
 
 @contextmanager
 def _in_own_scope(job: Current) -> Iterator[None]:
+    """Give an attempt of a job its own Sentry scopes, breadcrumbs and trace."""
     with sentry_sdk.isolation_scope() as scope:
         _begin_trace()
         scope.clear_breadcrumbs()
@@ -71,6 +76,7 @@ def _begin_trace() -> None:
 
 
 def _report(failure: FailedAttempt) -> None:
+    """Send the event for a failed attempt, in the attempt's scopes if it ran in this process."""
     integration = sentry_sdk.get_client().get_integration(MillpondIntegration)
     if integration is None or not (failure.is_final or integration.retries):
         return
@@ -86,17 +92,19 @@ def _report(failure: FailedAttempt) -> None:
 
 
 def _described(event: Any, failure: FailedAttempt) -> Any:
+    """Add what is known of the job and its failure to an event."""
     event |= {"level": "error" if failure.is_final else "warning", "transaction": failure.task}
     event.setdefault("tags", {}).update(task=failure.task, job_id=failure.id, cause=failure.cause)
     about = {"app": failure.app, "queue": failure.queue, "id": failure.id, "attempt": failure.attempt}
     event.setdefault("contexts", {})["job"] = about
     raised = event["exception"]["values"][-1]
     raised["mechanism"] = (raised.get("mechanism") or {}) | {"type": "millpond", "handled": False}
+    # An exception without a traceback was not raised in this process, so use the failure's texts.
     if failure.exception.__traceback__ is None:
         raised |= {"type": failure.type, "module": failure.module, "value": failure.message}
         if frames := _frames_in(failure.traceback):
             raised["stacktrace"] = {"frames": frames}
-    if failure.cause != "error":  # no frame of the task tells these apart
+    if failure.cause != "error":  # without a frame of the task, Sentry would group these across all tasks
         event["fingerprint"] = ["millpond", failure.cause, failure.task]
     return event
 

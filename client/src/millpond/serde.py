@@ -105,7 +105,7 @@ class _SchemaSerde(Generic[T]):
         self._subject = subject
         self._register = register
         self._versions: dict[str, SchemaVersion] = {}
-        """The versions with which values are written, by subject."""
+        """The version with which values are written, by subject."""
 
     async def prepare(self, topic: str, field: Literal["key", "value"] = "value") -> None:
         """Fetch the schema with which a topic is written, so that no later call blocks on the registry."""
@@ -115,7 +115,7 @@ class _SchemaSerde(Generic[T]):
     async def _fetch_writer_schema(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
         version = await self._resolve_version(subject, admin)
         await self._compile_schema(version, admin)
-        self._versions[subject] = version  # only now: after a failure, the next call asks again
+        self._versions[subject] = version  # last, so that after a failure the next call asks again
         return version
 
     def _subject_of(self, ctx: SerdeContext) -> str:
@@ -128,6 +128,9 @@ class _SchemaSerde(Generic[T]):
         )
 
     async def _resolve_version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
+        """Return the version to write with: the subject's latest, or the one with the serializer's own
+        schema.
+        """
         if self._own is None:
             return await admin.get_schema(subject)
         if self._register:
@@ -196,9 +199,9 @@ class JsonSchema(_SchemaSerde[T]):
 class Avro(_SchemaSerde[T]):
     """Serializes values as Avro. The arguments are those of `JsonSchema`.
 
-    With a `schema`, values that were written with another version are converted to that schema when read.
-    A time that `datetime` cannot hold is read as its number, and can be written as one. The schema of
-    a model follows its JSON, so its times, enums and bytes are strings.
+    With a `schema`, values that were written with another version are converted to that schema when read. A
+    time that `datetime` cannot hold is read as a plain number, and can be written as one. If the schema is a
+    model class, the Avro schema follows the model's JSON form, so its times, enums and bytes are strings.
     """
 
     def __init__(
@@ -218,7 +221,7 @@ class Avro(_SchemaSerde[T]):
         self._parsed: dict[int, Any] = {}
         """The schemas to write with, by their ids."""
         self._readers: dict[int, Reader] = {}
-        """By the id of the writer's schema."""
+        """The readers that decode values, by the id of the schema with which a value was written."""
 
     def encode(self, value: T, ctx: SerdeContext) -> bytes:
         """Return the bytes of a value. Raises InvalidRecord."""
@@ -325,6 +328,7 @@ class Protobuf(_SchemaSerde[M]):
         return await self._resolve_proto_file(self._message.DESCRIPTOR.file, subject, admin)
 
     async def _resolve_proto_file(self, file: Any, subject: str, admin: SchemaAdmin) -> SchemaVersion:
+        """Find or register the version for a .proto file, after those of the files that it imports."""
         references = []
         for used in file.dependencies:
             if not used.name.startswith(BUILT_IN):
@@ -370,8 +374,9 @@ async def avro_type(schema: Schema, admin: SchemaAdmin) -> Type:
 
 
 async def referenced_schemas(schema: Schema, admin: SchemaAdmin) -> dict[str, Schema]:
-    """Return the schemas that `schema` references, each after its own references, by the keys that brokers
-    give them.
+    """Return all schemas that `schema` references, directly or not, by the keys that brokers give them.
+
+    Each schema comes after those that it references itself.
     """
     found: dict[str, Schema] = {}
     moved: dict[str, str] = {}

@@ -1,4 +1,8 @@
-"""The outbox for SQLAlchemy: `using(outbox=session)` stores a job in the session's transaction."""
+"""The outbox for SQLAlchemy: `using(outbox=session)` stores a job in the session's transaction.
+
+`add_outbox` defines the table. `InOutbox` inserts jobs into it, for `millpond.tasks.deferral`. `_Outbox` has
+the statements with which workers relay the rows; the relay itself is `millpond.tasks.outbox`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,9 @@ __all__ = ["add_outbox"]
 T = TypeVar("T")
 
 _JOB_BYTES_MAX: Final = 2**24 - 1
-"""MySQL chooses the type of a column by its length. Other databases take no length."""
+"""The length of the column `job` on MySQL, which chooses a column's type by its length. Other databases need
+no length.
+"""
 
 
 def add_outbox(app: App, engine: sa.Engine | AsyncEngine, metadata: sa.MetaData) -> sa.Table:
@@ -63,8 +69,10 @@ def add_outbox(app: App, engine: sa.Engine | AsyncEngine, metadata: sa.MetaData)
 
 
 class _Outbox(Outbox):
+    """An app's outbox table in one database."""
+
     def __init__(self, app: App, engine: sa.Engine | AsyncEngine, table: sa.Table) -> None:
-        super().__init__(app, repr(engine.url))  # which hides the password
+        super().__init__(app, repr(engine.url))  # `repr` hides the password
         self.is_async = not isinstance(engine, sa.Engine)
         self.table = table
         self._engine = engine if isinstance(engine, sa.Engine) else engine.sync_engine
@@ -137,7 +145,9 @@ class InOutbox:
             self._insert(jobs)
 
     def _insert(self, jobs: Deferred) -> None:
-        given = self._session() if callable(self._session) else self._session  # a scoped session
+        # A scoped session is called to get the real one.
+        given = self._session() if callable(self._session) else self._session
+        # An asynchronous session or connection wraps a synchronous one.
         given = getattr(given, "sync_session", getattr(given, "sync_connection", given))
         if isinstance(given, Session):
             given = given.connection(bind_arguments={"bind": self._bind_of(given)})
@@ -148,7 +158,14 @@ class InOutbox:
         given.execute(self._table_in(given.engine).insert(), rows)
 
     def _bind_of(self, session: Session) -> sa.Engine | sa.Connection:
-        """A session commits its databases in turn, and may write to any of them after the job is stored."""
+        """Return the engine or connection through which the session is to store the job. Raises
+        InvalidConfig.
+
+        A job must commit together with the program's rows. A session with several databases commits them one
+        after another, and may write to any of them after the job is stored. So the choice has to be clear:
+        the session commits in two phases, or exactly one of its databases has an outbox, or it has only one
+        database.
+        """
         binds = _binds_of(session, [each.table for each in self._outboxes])
         begun = getattr(session.get_transaction(), "_connections", {}).values()  # it may have flushed rows
         relayed = [it for it in (*binds, *(each[0] for each in begun)) if self._has_outbox(it.engine)]
@@ -174,7 +191,11 @@ class InOutbox:
         return any(each.is_in(engine) for each in self._outboxes)
 
     def _table_in(self, engine: sa.Engine) -> sa.Table:
-        """An unknown engine may reach the database of an outbox in another way, such as through a pooler."""
+        """Return the outbox table for an engine. Raises InvalidConfig.
+
+        An engine that matches no outbox may reach the same database in another way, such as through a pooler.
+        It is accepted with a warning, if all outboxes have the same table.
+        """
         found = [each for each in self._outboxes if each.is_in(engine)]
         if not found and len({each.table.fullname for each in self._outboxes}) > 1:
             reason = f"no worker would relay it; call millpond.sqlalchemy.add_outbox for {engine.url!r}"
@@ -193,7 +214,11 @@ def _warn_once(text: str) -> None:
 
 
 def _binds_of(session: Session, tables: Sequence[sa.Table]) -> list[sa.Engine | sa.Connection]:
-    """Return where a session writes. One with its own `get_bind` is asked about the objects that it has."""
+    """Return the engines and connections to which a session may write.
+
+    A session with its own `get_bind` is asked about the classes of the objects that it holds. For a sharded
+    session, the result is empty.
+    """
     found: list[Any] = []
     questions: list[dict[str, Any]] = [
         {"clause": it} for each in tables for it in (each.insert(), each.update())

@@ -113,7 +113,7 @@ class Reporter:
         connection = self._connection
         try:
             self._on_stats(stats_of(connection.telemetry.counters, connection.client_id))
-        except Exception:  # of the program's own function: it must not end the reports
+        except Exception:  # an error in the program's callback must not end the reports
             _log.exception("on_stats= has failed")
 
     async def close(self, timeout: float | None = None) -> None:

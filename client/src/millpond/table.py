@@ -2,6 +2,9 @@
 
 Every key of the topic is a key of the dictionary, and its latest record has the value. A table is read whole
 when it is opened; then one task applies later writes from any client.
+
+Three parts work together. `_table_reader` decides which batches may be shown (rules 62 and 63). A
+`TableValues` holds the keys and values. `Table` applies the batches, writes, and calls `on_change`.
 """
 
 from __future__ import annotations
@@ -67,13 +70,13 @@ V = TypeVar("V")
 OnChange = Callable[[Any, Any], Awaitable[None] | None]
 
 ATTEMPTS_MAX: Final = 10
-"""How often reading a topic may begin in a row, for any reason."""
+"""How often in a row the reading of a topic may begin, for any reason, before BrokerNotReady is raised."""
 LOADS_MAX: Final = 3
-"""How often a topic is read in a row if deletions may have expired during the reading."""
+"""The most complete readings in a row, if tombstones may have expired during each of them (rule 63)."""
 
 _log: Final = logging.getLogger("millpond")
 _within: Final = ContextVar[object]("millpond_on_change", default=None)
-"""The call of `on_change` that the current task is in, or was started by."""
+"""The token of the `on_change` call that the current task is in, or was started by."""
 
 
 class _HashableKeyDeserializer:
@@ -135,15 +138,21 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         self._changing = reentrant_lock()
         """Held while values change, so that other threads see no part of a transaction."""
         self._has_shrunk = False
+        """Whether a trim has deleted keys. Later loads then keep each key's offset (rule 63)."""
         self._producer: Producer[K, V] = Producer(
             connection, key_serializer=key_serializer, value_serializer=value_serializer
         )
+        # By topic id and partition: the latest leader epoch in which a write of this table was acknowledged.
         self._acked_in = self._producer._keep_epochs()  # noqa: SLF001 - only for tables
         self._values = TableValues(is_read=False)
         self._is_kafkas = False
-        """Whether the topic has one of the hashes of Kafka's clients."""
+        """Whether the topic hashes keys as one of Kafka's clients does. Other clients may then have put a key
+        in any partition.
+        """
         self._own_meanwhile: dict[PendingBatch, Batch] | None = None
-        """The batches that this program commits while the topic is being read again."""
+        """The batches that this program commits while the topic is being read again. They are applied to the
+        new values afterwards. None at other times.
+        """
         self._part = TablePart(
             topic=topic,
             encoders=part_of(self._producer).encoders,
@@ -158,6 +167,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         self._has_read = asyncio.Event()
         """Set, and then replaced, whenever more records were applied."""
         self._error: Exception | None = None
+        """Why the table has stopped following its topic, or None. It is raised to writers."""
         self._call: object = None
         """A token for the call of `on_change` that the table is waiting for, or None."""
 
@@ -272,8 +282,9 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
     def _superseded_of(self, key: K) -> list[tuple[int, int]]:
         """Return the partitions and timestamps of a key's older records in other partitions.
 
-        A deletion puts a tombstone after each, or they would count again once its own tombstone has expired.
-        These tombstones get the old timestamps, so that they do not supersede a later value.
+        A deletion writes a tombstone after each of them. Otherwise they would count again once the deletion's
+        own tombstone has expired. These tombstones get the old timestamps, so that they do not supersede a
+        later value.
         """
         return self._values.superseded_of(key) if self._is_kafkas and isinstance(key, Hashable) else []
 
@@ -295,9 +306,10 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
                 await self._wait_past_losses({ack.partition: epoch}, deadline)
                 await self._wait_until(lambda: self._consumer.shown_to(ack.partition) > ack.offset, deadline)
         except MillpondError as ended:
+            # The record is written by now, so the error must not say that nothing was.
             if ended.outcome is Outcome.UNKNOWN:
                 raise
-            error = copy(ended)  # the error is shared with callers that have written nothing
+            error = copy(ended)  # other callers, which have written nothing, get the same object
             error.outcome = Outcome.UNKNOWN
             raise error from ended
 
@@ -321,6 +333,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             await self._wait_past_losses(epochs, deadline)
         for key, log in ends.items():
             await self._wait_until(partial(self._has_reached, topic, key, log), deadline)
+        # The table has now seen whatever became of the earlier commits whose outcome was unknown.
         self._part.doubts_settled = max(self._part.doubts_settled, doubts)
 
     @property
@@ -328,9 +341,12 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         return self._call is not None and _within.get() is self._call
 
     def _has_reached(self, topic: TopicView, key: TopicPartition, log: OffsetAnswer) -> bool:
-        """Whether the table has all that this log had, and nothing from before its start."""
+        """Whether the table has everything that `log` had when it was asked, and no key from before its
+        start.
+        """
         reader = self._consumer
-        if reader.topic_id != topic.topic_id:  # one of the two topics has replaced the other
+        # The topic was recreated; the table is done if it has the newer one.
+        if reader.topic_id != topic.topic_id:
             now = self._connection.view.topics.get(self.topic)
             return now is not None and now.topic_id == reader.topic_id
         reader.note_log_start(key.partition, log.log_start)
@@ -338,7 +354,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         return is_trimmed and reader.has_shown(key, log.high_watermark)
 
     async def _wait_past_losses(self, epochs: Mapping[int, int], deadline: Deadline) -> None:
-        """Wait until the table is read again, if its logs have lost records that it has (rule 63)."""
+        """If a log has lost records that the table has read, wait until the table is read again (rule 63)."""
         reader = self._consumer
         if await reader.has_lost_records(epochs, deadline):
             await self._wait_until(lambda: self._consumer is not reader, deadline)
@@ -357,7 +373,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
     # --- transactions -----------------------------------------------------------------------------------
 
     def _take_own(self, batches: Mapping[PendingBatch, Batch]) -> None:
-        """Apply batches that this program has just committed."""
+        """Apply batches that this program has just committed, before the reader has fetched them."""
         if self._own_meanwhile is not None:
             self._own_meanwhile.update(batches)
         decoded = {
@@ -383,7 +399,8 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         for _ in range(ATTEMPTS_MAX):
             await catch_up(self._connection, self._connection.deadline(None))
             view = await self._require_compacted_topic()
-            reader, began = TableReader(self._connection, view), time.time()  # counts a machine's sleep, too
+            # The wall clock, since it also counts the time in which the machine sleeps.
+            reader, began = TableReader(self._connection, view), time.time()
             try:
                 values = await self._load(await reader, view)
             except ReadAgain:
@@ -394,6 +411,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
                 raise
             loads += 1
             kept_ms = int(view.config.get("delete_retention_ms", -1))
+            # The values are right unless a compaction may have removed a tombstone that was still unread.
             if not (reader.has_met_compaction and 0 <= kept_ms <= 1000 * (time.time() - began)):
                 return reader, values
             if loads >= LOADS_MAX:
@@ -435,12 +453,16 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
         if on_change is not None:
             await self._call_on_change(chain(*changes, zip(gone or (), repeat(None))), on_change)
         self._wake_read_waiters()
+        # Keys were trimmed, and without their offsets only a new reading can tell which.
         if gone is None:
             self._has_shrunk = True
             raise ReadAgain
 
     def _decode(self, item: FetchedBatch) -> Iterator[tuple[RecordBatch[Any, Any], bool]]:
-        """Yield the parts of a batch, and whether each could be read. One that could not deletes its key."""
+        """Yield the parts of a batch, each with whether it could be deserialized.
+
+        A record that could not is yielded as a tombstone, so that its key does not keep an older value.
+        """
         for part in open_batch(item, self._reading):
             if not isinstance(part, Refused):
                 yield part, True
@@ -463,6 +485,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
             return None
 
     async def _follow(self) -> None:
+        """Apply the topic's changes until the table is closed or fails."""
         while self._error is None:
             try:
                 try:
@@ -512,7 +535,7 @@ class Table(Openable, Mapping[K, V], HasPart[TablePart], Generic[K, V]):
                 told = on_change(key, value)
                 if told is not None and inspect.isawaitable(told):
                     await told
-            except (Exception, asyncio.CancelledError) as error:  # a callback's error must not stop it
+            except (Exception, asyncio.CancelledError) as error:  # the table goes on after any error
                 task = asyncio.current_task()
                 if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
                     raise  # this task itself was cancelled, not just something that `on_change` awaited

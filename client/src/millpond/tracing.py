@@ -3,6 +3,8 @@
 The trace of a message begins with the send, and travels in the header `traceparent`, as the W3C defines it.
 Clients that receive the message continue the trace, whatever their own settings for new traces are. Clients
 record the spans; a client without `tracing=` records none, and sends no context.
+
+`Tracing` has the settings. `Client` starts an `Exporter`, which collects the spans and sends them on.
 """
 
 from __future__ import annotations
@@ -265,7 +267,8 @@ class Exporter:
                 self._connection, acks="leader", compression="zstd", delivery_timeout=CLOSE_SECONDS
             )
             await producer
-            self._connection.release(producer)  # `close` needs it after all others are closed
+            # The client must not close this producer with the others: `close` writes the last spans with it.
+            self._connection.release(producer)
             self._producer = producer
         await self._producer.send_many(
             TRACES,

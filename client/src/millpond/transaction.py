@@ -1,6 +1,8 @@
 """Transactions: what a program reads and writes is committed together, or not at all.
 
 Made by `producer.transaction()`, for a producer with a `transactional_id`.
+
+`Transaction` is the public face. The steps from its begin to its commit are in `millpond._transactions`.
 """
 
 from __future__ import annotations
@@ -91,10 +93,11 @@ class Transaction(Changes):
 
         Raises TransactionAborted if a record was not written or the transaction took too long, ProducerFenced
         if another producer has taken the transactional id, and OperationTimeout if the cluster does not
-        answer in time. The error's `outcome` is then `unknown` if the transaction may have been committed
-        after all; consumers that are part of it raise the error, too, and have to be opened again. The same
-        is true if this call is cancelled, for instance by `asyncio.timeout`: the transaction may have been
-        committed.
+        answer in time.
+
+        If the transaction may have been committed after all, the error's `outcome` is `unknown`. The
+        consumers that are part of the transaction then raise the error too, and have to be opened again. The
+        outcome is also unknown if this call is cancelled, for instance by `asyncio.timeout`.
         """
         await self._part.commit()
 
