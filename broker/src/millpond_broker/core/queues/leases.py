@@ -26,7 +26,9 @@ class Verdict(Enum):
     NACK = auto()
     """Failed: to be tried again after a delay."""
     RELEASE = auto()
-    """Not begun, or given up without a failure."""
+    """Not begun, or given up without a failure. A handler can ask for this. A worker also releases the
+    messages that it has not begun, and the broker those of an aborted transaction or an unsent answer.
+    """
     REJECT = auto()
     """Failed, and not to be tried again: the record becomes a dead letter."""
     EXPIRE = auto()
