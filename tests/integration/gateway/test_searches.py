@@ -122,6 +122,7 @@ def test_failures_of_a_queue_are_grouped_and_one_group_is_retried(gateway, name)
     assert [count(gateway, f"{later}&limit=2"), count(gateway, later)] == [2, 1]
     assert count(gateway, f"{queue}/bulk?action=purge&id={down['example']}") == 1
     assert count(gateway, f"{queue}/bulk?action=purge&dry_run=true") == 1
+    assert count(gateway, f"{queue}/bulk?action=purge&dry_run=true&field=user%3D1") == 0
     for wrong in ("", "action=retry&state=ready", "action=purge&id=x", "action=purge&after=WyJ4Il0"):
         assert gateway.call("POST", f"{queue}/bulk?{wrong}").status == 400
 

@@ -174,6 +174,18 @@ async def _count_all(gateway: Gateway, topic: str, group: str, state: State) -> 
     return Affected(count=count, scanned=0, counted=encode_opaque(reach))
 
 
+def _is_for_all(wanted: MessageBulk) -> bool:
+    """Whether a request is for all messages in a state. Every parameter that is not named here narrows it."""
+    for_all = MessageBulk(
+        group=wanted.group,
+        state=wanted.state,
+        action=wanted.action,
+        counted=wanted.counted,
+        dry_run=wanted.dry_run,
+    )
+    return wanted == for_all
+
+
 async def change_queue(gateway: Gateway, call: HttpCall) -> Affected:
     """Retry or purge the messages that match, or count them, in steps of about a second."""
     wanted: MessageBulk = call.query
@@ -184,17 +196,10 @@ async def change_queue(gateway: Gateway, call: HttpCall) -> Affected:
     admin = await gateway.admin()
     count = 0
     reach = Reach.of(wanted.counted)
-    is_whole = (wanted.failure, wanted.text, wanted.id, wanted.since, wanted.after) == (
-        None,
-        "",
-        None,
-        None,
-        None,
-    )
     with gateway.readers.count_reader():
         is_in_any_state = wanted.id is not None and wanted.action == "purge"
         walk, group = await _walk(gateway, call, None if is_in_any_state else "dead")
-        if wanted.dry_run and is_whole and wanted.limit is None:
+        if wanted.dry_run and _is_for_all(wanted):
             return await _count_all(gateway, call.path.topic, group, wanted.state or "dead")
         async for messages in walk.all():
             matching = await _matching(gateway, wanted, messages)
