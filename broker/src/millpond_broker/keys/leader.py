@@ -422,8 +422,8 @@ class PartitionKeys:
             self._retry_changed()  # now, so that the commit answers the waiting readers too
 
     def _passes_to_owner(self, client: Client, result: KeyResult, write: KeyWrite) -> bool:
-        """Pass a conditional write that was refused because its key is protected to the owner of jobs, which
-        decides it (rule J9). Return whether it was passed.
+        """Let the owner of jobs decide a conditional write that was refused because its key is protected
+        (rule J9). Return whether the write was passed to the owner.
         """
         if self.overwriter is None or not isinstance(result.error, Forbidden):
             return False

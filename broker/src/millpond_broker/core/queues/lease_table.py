@@ -603,7 +603,7 @@ class LeaseTable:
 
     def _give_back(self, held: Held, records: Range) -> None:
         held.left.discard(*records)
-        self.outcomes.requeue_unsent(records, AttemptHistory(held.lease.failures, held.lease.deaths))
+        self.outcomes.requeue_unstarted(records, AttemptHistory(held.lease.failures, held.lease.deaths))
 
     def _remove_lease_if_empty(self, worker: Worker, held: Held) -> None:
         if not held.left.count:

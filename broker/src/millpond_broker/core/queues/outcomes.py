@@ -249,7 +249,7 @@ class Outcomes:
                 entry = Redelivery(changes.new_ticket(), 0, failures, deaths, reason, is_dead=True)
                 changes.set_redelivery(Range(offset, offset + 1), entry)
 
-    def requeue_unsent(self, records: Range, tried: AttemptHistory) -> None:
+    def requeue_unstarted(self, records: Range, tried: AttemptHistory) -> None:
         """Let records that no handler has got come again before all others, without counting a failure."""
         self._changes.set_redelivery(records, self._released(records, tried, 0))
 

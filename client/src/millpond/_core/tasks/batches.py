@@ -398,7 +398,10 @@ async def _hold(
 
 
 async def cancel_batch(jobs: Jobs, record: Record) -> None:
-    """Cancel a batch's continuation, and then its own unfinished jobs. Whoever still sends it stops."""
+    """Cancel a batch's continuation, and then the unfinished jobs that the batch itself has enqueued.
+
+    A caller that is still sending the batch's jobs stops.
+    """
     await change_record(jobs.port, record, partial(replace, is_cancelled=True))
     await _cancel_all(jobs, record, [id_of_member(record.id, index) for index in range(record.size)])
 
