@@ -1,7 +1,7 @@
-"""The journal on a disk that keeps only what was synced, held against a list: what was confirmed stays.
+"""The Raft log on a disk that keeps only what was synced, held against a list: what was confirmed stays.
 
 Appends, truncations, votes, compactions and syncs in any order, while the power fails between and *inside*
-operations, the process is killed, syncs fail and the disk fills up. After every start the journal must hold
+operations, the process is killed, syncs fail and the disk fills up. After every start the Raft log must hold
 what was confirmed, and of what was not, nothing out of order (rules 40 and 41; Raft §5.2 for the vote).
 """
 
@@ -23,7 +23,7 @@ from hypothesis.stateful import (
 )
 
 from millpond.wire.errors import StorageFull
-from millpond_broker.metadata.raft_log import Entry, EntryKind, Journal, RaftLogFailed
+from millpond_broker.metadata.raft_log import Entry, EntryKind, RaftLog, RaftLogFailed
 from tests.sim.disk import SimulatedCrash
 from tests.unit.broker.metadata.builders import FILE, HOME, disk, made
 
@@ -31,13 +31,13 @@ State = tuple[tuple[Entry, ...], int, str | None]
 """Entries with what was forgotten at the front left in, term, vote."""
 
 
-class JournalMachine(RuleBasedStateMachine):
+class RaftLogMachine(RuleBasedStateMachine):
     """`possible` are the states that a start may find: the confirmed one first, then one for each change."""
 
     @initialize(seed=st.integers(0, 2**32))
     def start(self, seed: int) -> None:
         self.disk = disk(seed)
-        self.journal = made(self.disk)
+        self.raft_log = made(self.disk)
         self.possible: list[State] = [((), 0, None)]
         self.committed = 0
         self.made = self.stops = 0
@@ -62,7 +62,7 @@ class JournalMachine(RuleBasedStateMachine):
             self.restart()
         except StorageFull:
             # Refused whole, and gone for good: the cut was synced, and with it all that came before.
-            assert not self.journal.dirty
+            assert not self.raft_log.dirty
             self.possible = [before[-1]]
         else:
             if durable:
@@ -79,10 +79,10 @@ class JournalMachine(RuleBasedStateMachine):
     def restart(self) -> None:
         self.disk.capacity_bytes = None
         self.disk.heal()
-        self.journal.abandon()
+        self.raft_log.abandon()
         while True:
             try:
-                self.journal = Journal.open(self.disk, HOME)
+                self.raft_log = RaftLog.open(self.disk, HOME)
             except SimulatedCrash:
                 self.stop()
                 continue
@@ -90,15 +90,15 @@ class JournalMachine(RuleBasedStateMachine):
         found = self.found()
         assert found in [self.seen(state) for state in self.possible]
         self.possible = [state for state in self.possible if self.seen(state) == found][:1]
-        assert self.journal.commit_index <= self.committed <= self.journal.last_index
+        assert self.raft_log.commit_index <= self.committed <= self.raft_log.last_index
 
     def found(self) -> tuple[Any, ...]:
-        return (tuple(self.journal.entries(0)), self.journal.term, self.journal.vote)
+        return (tuple(self.raft_log.entries(0)), self.raft_log.term, self.raft_log.vote)
 
     def seen(self, state: State) -> tuple[Any, ...]:
-        """The state as the journal shows it, from where it begins now."""
+        """The state as the Raft log shows it, from where it begins now."""
         entries, term, vote = state
-        return (entries[self.journal.first_index - 1 :], term, vote)
+        return (entries[self.raft_log.first_index - 1 :], term, vote)
 
     @rule(count=st.integers(1, 5), size=st.integers(0, 1500), newer=st.booleans())
     def append(self, count: int, size: int, newer: bool) -> None:
@@ -111,34 +111,36 @@ class JournalMachine(RuleBasedStateMachine):
         ]
         # One write: any number of its entries may be found.
         halfway: list[State] = [((*entries, *added[:upto]), term, vote) for upto in range(1, count)]
-        self.change(((*entries, *added), term, vote), lambda: self.journal.append(added), halfway=halfway)
+        self.change(((*entries, *added), term, vote), lambda: self.raft_log.append(added), halfway=halfway)
 
-    @precondition(lambda self: len(self.state[0]) > max(self.committed, self.journal.first_index))
+    @precondition(lambda self: len(self.state[0]) > max(self.committed, self.raft_log.first_index))
     @rule(data=st.data())
     def delete_from(self, data: st.DataObject) -> None:
         entries, term, vote = self.state
-        lowest = max(self.committed + 1, self.journal.first_index)
+        lowest = max(self.committed + 1, self.raft_log.first_index)
         index = data.draw(st.integers(lowest, len(entries)))
-        self.change((entries[: index - 1], term, vote), lambda: self.journal.delete_from(index))
+        self.change((entries[: index - 1], term, vote), lambda: self.raft_log.delete_from(index))
 
     @rule(step=st.integers(1, 3), vote=st.sampled_from([None, "1", "2"]))
     def set_term(self, step: int, vote: str | None) -> None:
         entries, term, _ = self.state
         self.change(
-            (entries, term + step, vote), lambda: self.journal.set_term(term + step, vote), durable=True
+            (entries, term + step, vote), lambda: self.raft_log.set_term(term + step, vote), durable=True
         )
 
     @rule()
     def sync(self) -> None:
-        self.change(self.state, self.journal.sync, durable=True)
+        self.change(self.state, self.raft_log.sync, durable=True)
 
-    @precondition(lambda self: not self.journal.dirty and self.journal.last_index >= self.journal.first_index)
+    @precondition(
+        lambda self: not self.raft_log.dirty and self.raft_log.last_index >= self.raft_log.first_index
+    )
     @rule(data=st.data())
     def commit_and_compact(self, data: st.DataObject) -> None:
-        index = data.draw(st.integers(self.journal.first_index, self.journal.last_index))
-        self.journal.set_commit_index(index)
+        index = data.draw(st.integers(self.raft_log.first_index, self.raft_log.last_index))
+        self.raft_log.set_commit_index(index)
         self.committed = max(self.committed, index)
-        self.change(self.state, lambda: self.journal.delete_to(index), durable=True)
+        self.change(self.state, lambda: self.raft_log.delete_to(index), durable=True)
 
     @rule(operations=st.integers(0, 6))
     def crash_soon(self, operations: int) -> None:
@@ -171,7 +173,7 @@ class JournalMachine(RuleBasedStateMachine):
     def close(self) -> None:
         """A clean stop, which a failing disk makes a plain one."""
         with suppress(SimulatedCrash):
-            self.journal.close()
+            self.raft_log.close()
         self.disk.kill()
         self.restart()
 
@@ -183,9 +185,9 @@ class JournalMachine(RuleBasedStateMachine):
             self.restart()
 
 
-JournalMachine.TestCase.settings = settings(
+RaftLogMachine.TestCase.settings = settings(
     max_examples=int(os.environ.get("EXAMPLES", "200")),
     stateful_step_count=40,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
-TestJournal = JournalMachine.TestCase
+TestRaftLog = RaftLogMachine.TestCase
