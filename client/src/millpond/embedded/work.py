@@ -77,8 +77,8 @@ _logger: Final = logging.getLogger("millpond.embedded")
 class Job(Message[Any, Any]):
     """A leased message of an embedded queue, with its row in the `Running` file and its durable outcome."""
 
-    running_row: int = 0
-    """The message's row in the `Running` file, or 0 if it has none."""
+    slot: int = 0
+    """The message's row in the `Running` file, or 0 if it has none. Handlers see this name, so it stays."""
     lease: _LeaseHolder
     fate: Settled | None = None
     """Set once the outcome is durable."""
@@ -776,12 +776,12 @@ class _LeaseHolder:
         still in work without an outcome keeps its row, so that a crash counts against it.
         """
         assert isinstance(message, Job), "it was made here"
-        row = message.running_row
-        message.running_row = 0
+        row = message.slot
+        message.slot = 0
         if row:
             self._worker.begun.pop(row, None)
             if message.is_in_work and message.outcome is None:
-                message.running_row = row
+                message.slot = row
             else:
                 self._group.running.end(row)
             self._worker.arrivals.notify()

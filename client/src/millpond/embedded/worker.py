@@ -192,11 +192,11 @@ class Worker(Generic[Key, Value]):
             return None
         if self._reading.decode_key or self._reading.decode_value:
             job = self._deserialized(job)
-        job.running_row = self._group.running.begin(
+        job.slot = self._group.running.begin(
             Begun(job.lease.place, job.offset + job.lease.shift, job.lease.failures)
         )
         self._state.taken_at = now = time.monotonic()
-        self._state.begun[job.running_row] = (
+        self._state.begun[job.slot] = (
             job,
             now if is_watched else math.inf,
             threading.current_thread().name,
