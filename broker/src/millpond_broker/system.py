@@ -129,7 +129,7 @@ class ClusterClock:
         self.report()
         return None if behind is None else range(behind[0] - SKEW_MS_MAX, behind[1] + SKEW_MS_MAX)
 
-    def told(self, time: ClusterTime | None) -> None:
+    def adjust(self, time: ClusterTime | None) -> None:
         """Adjust this clock to the cluster's time from the controller, as `Correction.adjust`."""
         self._correction.adjust(time, self.own_ms(), self.steady_ms())
 

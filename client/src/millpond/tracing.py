@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from millpond._core.tracing import Span, Tracer, broker_spans
 from millpond._runtime.tasks import Tasks
-from millpond._tracing.current import Surroundings, within
+from millpond._tracing.current import RealEnvironment, within
 from millpond._tracing.otlp import Collector
 from millpond._tracing.span_file import SpanFile, print_spans
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
@@ -179,7 +179,7 @@ class Exporter:
     def start(self) -> None:
         """Trace the producers, consumers and workers that are created from now on."""
         connection = self._connection
-        around = Surroundings(self._queue_span)
+        around = RealEnvironment(self._queue_span)
         connection.telemetry.tracer = Tracer(self._tracing.sample, connection.client_id, around)
         connection.adopt(self)
         self._tasks.keep(self._run, "traces")

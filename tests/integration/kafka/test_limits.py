@@ -30,7 +30,7 @@ from millpond.gateways import (
 )
 from millpond_gateway.kafka.large import ITEMS_MAX
 from millpond_gateway.kafka.protocol.batch_limits import LARGEST
-from millpond_gateway.kafka.protocol.compression import GZIP, LZ4, PIECES_MAX, ZSTD
+from millpond_gateway.kafka.protocol.compression import BLOCKS_MAX, GZIP, LZ4, ZSTD
 from millpond_gateway.kafka.protocol.messages import header_of, types_of
 from millpond_gateway.kafka.protocol.records import HEADER, LENGTH_END, Header
 from tests.integration.kafka.raw import RawClient, part
@@ -83,7 +83,7 @@ def test_a_batch_may_be_compressed_in_several_pieces(gateways, topic, codec, pac
         pieces = pack(record(0, large)) + pack(record(1, b"second"))
         assert write(client, topic, sealed(pieces, 2, codec)).error_code is OK
         assert read(client, topic, 0).high_watermark == 2
-        too_many = pack(record(0, b"a")) + pack(b"") * PIECES_MAX
+        too_many = pack(record(0, b"a")) + pack(b"") * BLOCKS_MAX
         assert write(client, topic, sealed(too_many, 1, codec)).error_code is ErrorCode.message_too_large
 
 

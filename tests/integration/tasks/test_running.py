@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from millpond._tracing.current import Surroundings
+from millpond._tracing.current import RealEnvironment
 from millpond.errors import QueueFull
 from millpond.tasks import App, JobFailed, Progress, TaskAdmin, current, list_apps
 from millpond.tracing import Tracing, continuing
@@ -173,7 +173,7 @@ async def test_the_rate_of_a_task_and_the_trace_of_its_caller_reach_the_worker(
 
         @app.task(name="traced", rate=50)
         def traced() -> str:
-            return Surroundings(print).current().trace_id
+            return RealEnvironment(print).current().trace_id
 
         with continuing(parent.encode(), None):
             job = await traced.aenqueue()

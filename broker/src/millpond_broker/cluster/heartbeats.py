@@ -301,7 +301,7 @@ class Heartbeats:
             self._apply_answer(answer, image)
             # The time and the disks in a late answer are outdated: this process was paused.
             if self._clock.boottime() - sent_at < SESSION_SECONDS:
-                self._clock.told(answer.time)
+                self._clock.adjust(answer.time)
                 if self._disks is not None:
                     self._disks.heard(answer.disks)
             in_session = answer.heard is HeartbeatResult.EXTENDED

@@ -86,7 +86,7 @@ class RecordChecks:
             question = ValidateBatch(subject, since, latest, tuple(sorted(unregistered)), only_ids, batch)
             try:
                 # Each round may get another checker, so all schemas fetched so far are loaded again.
-                async with self._checkers.lend(topic_id) as checker:
+                async with self._checkers.check_out(topic_id) as checker:
                     for each in fetched:
                         await checker.load_schema(each)
                     verdict = await checker.validate_batch(question)

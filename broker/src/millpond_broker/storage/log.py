@@ -794,7 +794,7 @@ class Log:
         self._unsynced = b""
         self._unsynced_generation = self.generation
         self._unsynced_offset = self.log_end
-        file = self._segments.lend_last()
+        file = self._segments.check_out_last()
         return PendingSync(self, file, last.path, self.generation, self.log_end, seal, unsynced)
 
     def confirm(self, pending: PendingSync, *, is_gone: bool = False, is_alone: bool = True) -> None:
@@ -805,7 +805,7 @@ class Log:
         syncs make the log prepare space.
         """
         is_removed = is_gone and not self._segments.has_retired(pending.file)
-        self._segments.give_back()
+        self._segments.check_in()
         if pending.generation == self.generation and self.failure is None:
             if is_removed:
                 self.fail(removed(pending.path))
@@ -828,11 +828,11 @@ class Log:
         """
         if error.errno not in NO_DESCRIPTORS and not isinstance(error, NotJournaled):
             self.fail(error)
-        self._segments.give_back()
+        self._segments.check_in()
 
     def abandon_syncs(self, error: OSError) -> None:
         """The syncs were interrupted and will not be answered: handle each as in `sync_failed`."""
-        if self._segments.give_back_all():
+        if self._segments.check_in_all():
             self.fail(error)
 
     # --- read -----------------------------------------------------------------------------------------
@@ -1357,7 +1357,7 @@ class Log:
         A corrupt or failed log is closed without the mark. Raises StorageFailed, StorageFull; the files are
         closed in any case, and the next start verifies the log.
         """
-        assert not self._segments.is_lent, "all syncs are answered before a log is closed"
+        assert not self._segments.is_checked_out, "all syncs are answered before a log is closed"
         checkpoint = self._checkpoint.current
         has_mark = checkpoint.clean is not None and checkpoint.clean.broker_epoch == broker_epoch
         try:

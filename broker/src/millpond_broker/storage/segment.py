@@ -170,7 +170,7 @@ class Segment:
 
     def adopt_file(self, file: File) -> File:
         """Take over a file that was opened at `path`. Raises as `open`."""
-        assert self.open_file is None, "an open file may have unsynced bytes, or be lent to a sync"
+        assert self.open_file is None, "an open file may have unsynced bytes, or be checked out for a sync"
         if self._has_rested and file.size() != max(self.size_bytes, self.prepared_to):
             file.close()
             raise removed(self.path)

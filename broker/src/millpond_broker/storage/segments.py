@@ -81,7 +81,7 @@ class Segments:
         self.open_max: Final = open_max
         self._recently_read: list[Segment] = []
         """The sealed segments whose file and indexes are open, the latest last; at most `open_max`."""
-        self._lent = 0
+        self._checked_out = 0
         """The number of syncs in other threads that may be using a descriptor."""
         self._retired: list[File] = []
         """The files that are no longer needed, and are closed once no sync is running."""
@@ -540,30 +540,30 @@ class Segments:
         """
         return file in self._retired
 
-    def lend_last(self) -> File:
+    def check_out_last(self) -> File:
         """Return the file of the last segment for another thread to sync. No descriptor is closed until
-        `give_back`, since its number could then belong to another file.
+        `check_in`, since its number could then belong to another file.
         """
-        self._lent += 1
+        self._checked_out += 1
         return self.last.open_file or self.last.open()
 
-    def give_back(self) -> None:
-        """Note that a sync of a lent file has ended."""
-        self._lent -= 1
-        if self._retired and not self._lent:
+    def check_in(self) -> None:
+        """Note that a sync of a checked-out file has ended."""
+        self._checked_out -= 1
+        if self._retired and not self._checked_out:
             self._close_retired()
 
-    def give_back_all(self) -> bool:
+    def check_in_all(self) -> bool:
         """Treat all syncs as ended. Return whether there were any."""
-        was_lent = bool(self._lent)
-        self._lent = 0
+        was_checked_out = bool(self._checked_out)
+        self._checked_out = 0
         self._close_retired()
-        return was_lent
+        return was_checked_out
 
     @property
-    def is_lent(self) -> bool:
+    def is_checked_out(self) -> bool:
         """Whether another thread may be syncing a file."""
-        return bool(self._lent)
+        return bool(self._checked_out)
 
     def retire_all(self) -> None:
         """Stop using the descriptors from before a failed sync: another sync could report the failure again,
@@ -575,7 +575,7 @@ class Segments:
 
     def rest(self, *, keeps_last: bool) -> None:
         """Close files until their next use. With `keeps_last`, the one that takes appends stays open."""
-        if self._lent:
+        if self._checked_out:
             for segment in self._recently_read:
                 self._retire(segment)
         else:
@@ -607,7 +607,7 @@ class Segments:
         file = segment.detach()
         if file is None:
             return
-        if self._lent:
+        if self._checked_out:
             self._retired.append(file)
         else:
             file.close()

@@ -97,7 +97,7 @@ class RequestSender:
         schedule, by index. Messages for the same partition keep their order.
         """
         try:
-            unfit = await self._encode_values()
+            mismatches = await self._encode_values()
             for priority in dict.fromkeys(way.priority for way in ways):
                 if self._could_overtake(ways, priority):
                     await self._choose_partitions(ways, priority)
@@ -106,10 +106,10 @@ class RequestSender:
             return
         # A call that becomes empty stays in `ways`. A call's position there is part of its idempotency key,
         # so the later calls must keep theirs.
-        if unfit:
-            self._record_errors(unfit)
-            ways = {way: [at for at in indexes if at not in unfit] for way, indexes in ways.items()}
-            later = {at: message for at, message in later.items() if at not in unfit}
+        if mismatches:
+            self._record_errors(mismatches)
+            ways = {way: [at for at in indexes if at not in mismatches] for way, indexes in ways.items()}
+            later = {at: message for at, message in later.items() if at not in mismatches}
         calls = chain(
             (self._send(way, its, number) for number, (way, its) in enumerate(ways.items()) if its),
             (self._schedule(index, message) for index, message in later.items()),
@@ -135,19 +135,19 @@ class RequestSender:
         Return the errors of the values that do not match the schema, by index.
         """
         values, _, headers, _ = self._columns
-        unfit: dict[int, MillpondError] = {}
+        mismatches: dict[int, MillpondError] = {}
         converter = await self._gateway.converter()
         encoded = await converter.from_json(
             self._topic, values, is_text=lambda at: headers is None or _is_text(headers[at])
         )
         for index, value in encoded.items():
             if isinstance(value, MillpondError):
-                unfit[index] = value
+                mismatches[index] = value
                 continue
             values[index] = value
             if headers is not None:
                 headers[index] = _without_content_type(headers[index])
-        return unfit
+        return mismatches
 
     def _could_overtake(self, ways: Mapping[SendOptions, Sequence[int]], priority: Priority | None) -> bool:
         """Whether messages of this priority that name no partition could be stored out of order.

@@ -21,7 +21,7 @@ from millpond.errors import MillpondError
 from millpond_gateway.kafka.calls import Api, Caller, DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.handlers import versions
 from millpond_gateway.kafka.handlers.sasl import handle_sasl_message
-from millpond_gateway.kafka.large import ITEMS_MAX, SMALL_ITEMS_MAX, Turn
+from millpond_gateway.kafka.large import ITEMS_MAX, SMALL_ITEMS_MAX, TimeSlice
 from millpond_gateway.kafka.protocol.errors import REASONS, code_of
 from millpond_gateway.kafka.protocol.messages import Header, Types, header_of, types_of
 from millpond_gateway.kafka.protocol.reading import Malformed, TooManyItems
@@ -186,15 +186,15 @@ class Connection:
 
     async def _process_requests(self) -> None:
         """Start the queued requests in order, whenever there is room for another."""
-        turn = Turn()
+        time_slice = TimeSlice()
         while not self._has_failed:
             if self._frames and self._has_room:
                 await self._start_request()
-                await turn.give_way()
+                await time_slice.give_way()
             else:
                 self._changed.clear()
                 await self._changed.wait()
-                turn = Turn()
+                time_slice = TimeSlice()
 
     async def _start_request(self) -> None:
         frame = self._frames.popleft()

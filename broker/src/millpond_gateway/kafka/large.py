@@ -76,7 +76,7 @@ async def each_of(
     return results
 
 
-class Turn:
+class TimeSlice:
     """Measures for how long one task has run without letting other tasks run."""
 
     def __init__(self) -> None:

@@ -150,12 +150,12 @@ class HeldBatches:
         A transaction waits if it was not held when the round began, if it has unread batches, or if one of
         its batches must not be shown before another transaction that waits.
         """
-        followed_from = self._find_followers(is_in_order=is_in_order)
-        left = [each for each in followed_from if each not in self._asked or each in self.ahead]
+        dependent_from = self._find_dependent_indexes(is_in_order=is_in_order)
+        left = [each for each in dependent_from if each not in self._asked or each in self.ahead]
         waiting = set(left)
         barriers = {key: len(held) for key, held in self._held.items()}
         while left:
-            for key, index in followed_from[left.pop()].items():
+            for key, index in dependent_from[left.pop()].items():
                 for each in self._held[key][index : barriers[key]]:
                     if each.transaction is not None and each.transaction not in waiting:
                         waiting.add(each.transaction)
@@ -163,7 +163,7 @@ class HeldBatches:
                 barriers[key] = min(index, barriers[key])
         return waiting, barriers
 
-    def _find_followers(self, *, is_in_order: bool) -> dict[Transaction, dict[TopicPartition, int]]:
+    def _find_dependent_indexes(self, *, is_in_order: bool) -> dict[Transaction, dict[TopicPartition, int]]:
         """Return, for each held transaction and partition, the index from which batches must not be shown
         before that transaction.
 

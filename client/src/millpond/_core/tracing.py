@@ -77,7 +77,7 @@ class Span(NamedTuple):
         )
 
 
-class Surroundings(Protocol):
+class TracerEnvironment(Protocol):
     """The clock, randomness, trace context and span output that a tracer needs."""
 
     def now_ns(self) -> int:
@@ -132,7 +132,7 @@ class OpenSpan:
 class Tracer:
     """Begins spans. `sample` is the fraction of new traces that are recorded."""
 
-    def __init__(self, sample: float, client_id: str, around: Surroundings) -> None:
+    def __init__(self, sample: float, client_id: str, around: TracerEnvironment) -> None:
         self.client_id: Final = client_id
         self.around: Final = around
         self._sampled_below = round(sample * (1 << 32))

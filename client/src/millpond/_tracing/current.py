@@ -19,7 +19,7 @@ from millpond.wire.trace_context import BAGGAGE, TraceContext, passed_on, valid_
 _current: Final[ContextVar[TraceContext | None]] = ContextVar("millpond_trace", default=None)
 
 
-class Surroundings:
+class RealEnvironment:
     """Gives a tracer the real clock, randomness and current trace context. `record` is called with each span
     that has ended, in any thread.
     """

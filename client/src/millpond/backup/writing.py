@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from millpond._core.as_dict import AsDict
-from millpond._core.backup.planning import durable, lacking, merged, stand_in, usable, within
+from millpond._core.backup.planning import durable, fallback_copy, lacking, merged, usable, within
 from millpond._core.backup.snapshot import (
     NO_TERM,
     Gap,
@@ -338,7 +338,7 @@ class _BackupRun:
 
     def _plan_for_unreadable(self, key: TopicPartition) -> _CopyPlan:
         before = self._before.get(self._scope.topics[key.topic].id.hex())
-        copy = stand_in(self._copies.get(key), before, key.partition, self._files)
+        copy = fallback_copy(self._copies.get(key), before, key.partition, self._files)
         return _CopyPlan(copy, copy.end)
 
     async def _read_earlier_snapshots(self) -> None:

@@ -88,8 +88,8 @@ async def stream(
             part = texts[start : start + SEND_RECORDS_MAX]
             columns, refused = columns_of(part, form, tally.read + 1)
             if not records.is_exact and (encoded := await encode(columns.values)):
-                columns, unfit = columns.encoded(encoded)
-                refused = unfit or refused
+                columns, mismatch = columns.encoded(encoded)
+                refused = mismatch or refused
             await sender.send(columns)
             tally.read += len(part)
             if refused is not None:

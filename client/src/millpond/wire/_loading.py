@@ -53,12 +53,12 @@ def _compiled_at_first_call(
         return create(name, *text, **names)
     compiled = cache(partial(create, name, *text, **names))
 
-    def stand_in(self: object, *arguments: object) -> Any:
+    def placeholder(self: object, *arguments: object) -> Any:
         method = compiled()
         for owner in type(self).__mro__:
-            if vars(owner).get(name) is stand_in:
+            if vars(owner).get(name) is placeholder:
                 setattr(owner, name, method)  # so later calls cost nothing extra
         return method(self, *arguments)
 
-    stand_in.__name__ = name
-    return stand_in
+    placeholder.__name__ = name
+    return placeholder

@@ -58,15 +58,15 @@ async def test_a_caller_who_gives_up_takes_nothing_from_others() -> None:
 async def test_a_topic_occupies_one_process_and_others_get_another():
     pool = CheckerPool(ProcessChecker, grow_after_s=0)
 
-    async def borrowed(topic_id):
-        async with pool.lend(topic_id) as checker:
+    async def checked_out(topic_id):
+        async with pool.check_out(topic_id) as checker:
             return checker
 
-    first = await borrowed(b"slow")
-    assert await borrowed(b"other") is first
-    async with asyncio.TaskGroup() as tasks, pool.lend(b"slow"):
-        queued = [tasks.create_task(borrowed(b"slow")) for _ in range(10)]
-        assert await tasks.create_task(borrowed(b"other")) is not first
+    first = await checked_out(b"slow")
+    assert await checked_out(b"other") is first
+    async with asyncio.TaskGroup() as tasks, pool.check_out(b"slow"):
+        queued = [tasks.create_task(checked_out(b"slow")) for _ in range(10)]
+        assert await tasks.create_task(checked_out(b"other")) is not first
         assert not any(task.done() for task in queued)
     assert {task.result() for task in queued} == {first}
     await pool.close()

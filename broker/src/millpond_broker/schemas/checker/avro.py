@@ -26,12 +26,12 @@ DAY_LENGTHS: Final = {"time-millis": 86_400_000, "time-micros": 86_400_000_000}
 def read(schema: ResolvedSchema, *, normalize: bool, strict: bool) -> Stored:
     """Validate an Avro schema, and return the form in which it is stored. Raises InvalidSchema."""
     parsed = _parse(schema)
-    if strict and (faults := parsed.faults or list(islice(_unfit_defaults(parsed), REASONS_MAX))):
+    if strict and (faults := parsed.faults or list(islice(_mismatched_defaults(parsed), REASONS_MAX))):
         raise InvalidSchema(reason="; ".join(faults[:REASONS_MAX]))
     return Stored(compact(parse_json(schema.text), normalize=normalize), "")
 
 
-def _unfit_defaults(parsed: Parsed) -> Iterator[str]:
+def _mismatched_defaults(parsed: Parsed) -> Iterator[str]:
     """Yield a reason for each field whose default does not match its type."""
     for record in parsed.named:
         for field in record.fields.values():

@@ -33,7 +33,7 @@ class CheckerPool:
         self._grow_after_s = grow_after_s
 
     @asynccontextmanager
-    async def lend(self, topic_id: bytes) -> AsyncIterator[SchemaChecker]:
+    async def check_out(self, topic_id: bytes) -> AsyncIterator[SchemaChecker]:
         """Wait for the topic's turn and for a free checker, and yield that checker until the block ends."""
         turn = self._turns.setdefault(topic_id, asyncio.Lock())
         async with turn:

@@ -42,7 +42,7 @@ from millpond_gateway.kafka.handlers.fetch_sessions import (
     requested_partitions,
 )
 from millpond_gateway.kafka.handlers.metadata import TopicIds, replica_gateways
-from millpond_gateway.kafka.large import LargeWork, Turn
+from millpond_gateway.kafka.large import LargeWork, TimeSlice
 from millpond_gateway.kafka.protocol.errors import NONE, code_of, explained
 from millpond_gateway.kafka.protocol.fetched import FetchedRecords
 from millpond_gateway.kafka.protocol.messages import NO_TIME
@@ -104,7 +104,7 @@ class _Conversion:
 
     def __init__(self, large: LargeWork) -> None:
         self._large = large
-        self._turn = Turn()
+        self._time_slice = TimeSlice()
         self._unpacked_bytes = 0
         self._growth_bytes = 0
 
@@ -128,7 +128,7 @@ class _Conversion:
             if batch.header.record_count:
                 self._unpacked_bytes += declared_body_bytes(batch)
                 self._growth_bytes += size - len(batch.data)
-            await self._turn.give_way()
+            await self._time_slice.give_way()
         return None
 
 

@@ -34,7 +34,7 @@ from millpond.gateways import (
 from millpond_gateway.kafka.calls import DeferredAnswer, KafkaCall
 from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.kafka.handlers.metadata import TopicIds
-from millpond_gateway.kafka.large import Turn
+from millpond_gateway.kafka.large import TimeSlice
 from millpond_gateway.kafka.protocol.batch_limits import LARGEST, SMALL, BatchTooLarge
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
@@ -106,7 +106,7 @@ async def produce(call: KafkaCall) -> Any:
         call, client, [each if isinstance(each, TopicView) else None for each in views]
     )
     topics: list[list[Awaitable[Written] | _Outcome]] = []
-    turn = Turn()
+    time_slice = TimeSlice()
     unwritten = call.caller.part(UnwrittenBatches)
     for wanted, found in zip(request.topic_data, views, strict=True):
         topics.append([])
@@ -117,7 +117,7 @@ async def produce(call: KafkaCall) -> Any:
                 if isinstance(found, _Outcome)
                 else await _start_write(call, client, found, partition, transactions, follows=follows)
             )
-            await turn.give_way()
+            await time_slice.give_way()
     if acks == "none":
         # With acks=0 no answer can report the error, so the connection is closed, as in Kafka.
         for outcome in chain.from_iterable(topics):

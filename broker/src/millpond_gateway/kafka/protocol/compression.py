@@ -28,7 +28,7 @@ _XERIAL: Final = b"\x82SNAPPY\x00"
 Other clients write plain snappy.
 """
 _XERIAL_HEAD_BYTES: Final = 16
-PIECES_MAX: Final = 4096
+BLOCKS_MAX: Final = 4096
 """The limit for the gzip members, LZ4 frames or blocks, or snappy blocks of one batch. Each costs time, even
 if it is empty. Clients write one member or frame, or blocks of 32 KiB."""
 _STEP_BYTES: Final = 64 << 10
@@ -67,10 +67,10 @@ def _from_gzip(block: bytes, bytes_max: int) -> bytes:
     """Decompress gzip members, of which several may follow each other."""
     data = BytesIO()
     at = 0
-    pieces = 0
+    members = 0
     while at < len(block):
-        pieces += 1
-        check_count(pieces, PIECES_MAX, "compressed pieces")
+        members += 1
+        check_count(members, BLOCKS_MAX, "compressed pieces")
         unpacker = zlib.decompressobj(wbits=_GZIP_WBITS)
         while not unpacker.eof:
             if not (step := block[at : at + _STEP_BYTES]):
@@ -83,8 +83,8 @@ def _from_gzip(block: bytes, bytes_max: int) -> bytes:
 
 
 def _from_lz4(block: bytes, bytes_max: int) -> bytes:
-    extent = measure_lz4(block, PIECES_MAX)
-    check_count(max(extent.frames, extent.blocks), PIECES_MAX, "compressed pieces")
+    extent = measure_lz4(block, BLOCKS_MAX)
+    check_count(max(extent.frames, extent.blocks), BLOCKS_MAX, "compressed pieces")
     data = bytearray(min(extent.bytes_max, bytes_max))
     try:
         return bytes(memoryview(data)[: cramjam.lz4.decompress_into(block, data)])
@@ -111,7 +111,7 @@ def _from_snappy(block: bytes, bytes_max: int) -> bytes:
         if at + size > len(block):
             raise DecompressionFailed("snappy without its end")
         parts.append(_from_plain_snappy(block[at : at + size], bytes_max, left))
-        check_count(len(parts), PIECES_MAX, "compressed pieces")
+        check_count(len(parts), BLOCKS_MAX, "compressed pieces")
         left -= len(parts[-1])
         at += size
     return b"".join(parts)

@@ -52,8 +52,8 @@ class Outgoing:
     """A client's queued messages, and those in flight: sent with QoS 1 or 2, and not yet acknowledged."""
 
     __slots__ = (
-        "_deferred",
-        "_deferred_bytes",
+        "_held_back",
+        "_held_back_bytes",
         "_last_id",
         "_waiting_bytes",
         "receive_max",
@@ -70,11 +70,11 @@ class Outgoing:
         self.reserved: set[int] = set()
         """Packet ids of messages that were sent on an earlier connection, and will be sent again."""
         self._waiting_bytes = 0
-        self._deferred: list[OutgoingMessage] = []
+        self._held_back: list[OutgoingMessage] = []
         """Messages with QoS 0 that are held back while the client is behind, until the earlier messages have
         been replayed from the log.
         """
-        self._deferred_bytes = 0
+        self._held_back_bytes = 0
         self._last_id = 0
 
     @property
@@ -107,21 +107,21 @@ class Outgoing:
         `is_behind`: the client still has earlier messages to get from the log.
         """
         if is_behind:
-            if len(self._deferred) >= WAITING_MAX or self._deferred_bytes >= WAITING_BYTES_MAX:
+            if len(self._held_back) >= WAITING_MAX or self._held_back_bytes >= WAITING_BYTES_MAX:
                 return False
-            self._deferred.append(due)
-            self._deferred_bytes += len(due.message.payload)
+            self._held_back.append(due)
+            self._held_back_bytes += len(due.message.payload)
         elif 0 < len(self.waiting) < 2 * WAITING_MAX and self._waiting_bytes < 2 * WAITING_BYTES_MAX:
             self.add(due)
         else:
             return False
         return True
 
-    def queue_deferred(self, until_ms: float = math.inf) -> None:
+    def queue_held_back(self, until_ms: float = math.inf) -> None:
         """Move to the queue those held-back messages with QoS 0 that were published up to this time."""
-        while self._deferred and self._deferred[0].message.at_ms <= until_ms:
-            due = self._deferred.pop(0)
-            self._deferred_bytes -= len(due.message.payload)
+        while self._held_back and self._held_back[0].message.at_ms <= until_ms:
+            due = self._held_back.pop(0)
+            self._held_back_bytes -= len(due.message.payload)
             self.add(due)
 
     def take_next(self) -> OutgoingMessage | None:

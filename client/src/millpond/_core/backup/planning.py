@@ -59,7 +59,7 @@ def durable(copy: PartitionCopy, files: Container[str]) -> PartitionCopy:
     return replace(copy, end=pieces[-1].end if pieces else copy.log_start, pieces=pieces)
 
 
-def stand_in(
+def fallback_copy(
     own: PartitionCopy | None, before: TopicCopy | None, partition: int, files: Container[str]
 ) -> PartitionCopy:
     """For a partition that cannot be read, return the longest copy from this run or an earlier one."""

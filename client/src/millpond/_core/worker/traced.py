@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from millpond._core.tracing import OpenSpan, Surroundings, Tracer
+from millpond._core.tracing import OpenSpan, Tracer, TracerEnvironment
 from millpond._core.worker.messages import Message, Settlement, Verdict
 from millpond.wire.record import NO_HEADERS
 from millpond.wire.trace_context import TraceContext, context_in
@@ -28,7 +28,7 @@ class MessageInTrace(Message[K, V]):
     """
 
     trace: TraceContext
-    around: Surroundings
+    around: TracerEnvironment
     _blocks: tuple[ExitStack, ...] = ()
     """For each open `with message:` block, what restores the previous trace context; the innermost
     is last.

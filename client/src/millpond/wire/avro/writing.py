@@ -46,7 +46,7 @@ def _prepare_default(its: Type, value: Any) -> Any:
     return float(value) if isinstance(value, str) and its.kind in FLOATS else value
 
 
-def _unfit(its: Type, value: Any) -> Mismatch:
+def _mismatch(its: Type, value: Any) -> Mismatch:
     if isinstance(value, dict | list):
         shown = "an object" if isinstance(value, dict) else "a list"
     else:
@@ -74,9 +74,9 @@ class _Writer:
             except (ValueError, ArithmeticError):
                 fits = False
             if not fits:
-                raise _unfit(its, value)
+                raise _mismatch(its, value)
         elif not isinstance(value, _CONTAINERS[its.kind]):
-            raise _unfit(its, value)
+            raise _mismatch(its, value)
         elif its.kind == "record":
             self._record(its, value, prepare)
         else:
@@ -158,7 +158,7 @@ class _Writer:
                 return
         # No branch fits. Report the error of the branch that matched furthest, if that tells more.
         deepest = max(errors, key=lambda error: len(error.path), default=None)
-        raise deepest if deepest is not None and (deepest.path or len(errors) == 1) else _unfit(its, value)
+        raise deepest if deepest is not None and (deepest.path or len(errors) == 1) else _mismatch(its, value)
 
     def _long(self, number: int) -> None:
         left = number << 1 ^ number >> 63
