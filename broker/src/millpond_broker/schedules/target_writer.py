@@ -530,7 +530,7 @@ class TargetWriter:
         """
         records = self._log.records(batch.offsets.values())
         messages = [decode_message(records[batch.offsets[number]]) for number in batch.opened.numbers]
-        plain = [each._replace(number=NEW, id="", cron="", timezone="") for each in messages]
+        plain = [each.as_single_run()._replace(number=NEW) for each in messages]
         await self._log.ask(Produce([batch.place], again=plain))
         if (opened := batch.opened).producer_id == self._producer_id:  # the topic expects the same sequence
             self._sequences[bytes.fromhex(opened.produced_to), opened.partition] = opened.sequence

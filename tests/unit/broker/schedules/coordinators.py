@@ -38,6 +38,7 @@ class Topics:
 
     def __init__(self):
         self.produced, self.places = [], {}
+        self.headers = []
         self.seen = set()
         self.refusal: Callable[[Producer], MillpondError | None] = lambda _producer: None
 
@@ -53,6 +54,7 @@ class Topics:
         if (partition, producer) not in self.seen:
             self.seen.add((partition, producer))
             self.produced += decode_batch(batch).values
+            self.headers += decode_batch(batch).headers or ()
             self.places |= dict.fromkeys(decode_batch(batch).values, partition)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from millpond._core.schedule_times import when_of
 from millpond.wire.batch import Producer
+from millpond.wire.companions import DUE, EXPIRES
 from millpond.wire.errors import (
     InvalidRecord,
     InvalidRequest,
@@ -315,6 +316,22 @@ async def test_messages_without_a_key_are_set_aside_once_their_topic_is_compacte
         await made.until_produced(b"b")
         (listed,) = await (await made.leading()).list(TARGET, 10)
         assert "no key" in listed.reason
+
+
+async def test_a_run_whose_batch_was_refused_is_produced_with_the_headers_of_a_run():
+    async with schedules() as made:
+        image = made.cluster.image
+        starts = tuple(BrokerStart(broker, image.brokers[broker].epoch) for broker in (1, 2, 3))
+        for level in range(image.feature_level + 1, FEATURE_LEVEL + 1):
+            made.cluster.propose(RaiseFeatureLevel(level, starts))
+        refusals = iter([InvalidRecord(reason="it has no key", keyless_in="u")])
+        made.topics.refusal = lambda _producer: next(refusals, None)
+        await made.schedule(b"a", delay_ms=None, cron="@every 1000s", timezone="UTC", id="tick", ttl_ms=70)
+        made.clock.ahead_ms = SOON_MS
+        await until(lambda: made.topics.produced)
+        headers = made.topics.headers[0]
+        assert set(headers) == {DUE, EXPIRES}
+        assert int(headers[EXPIRES]) == int(headers[DUE]) + 70
 
 
 async def test_messages_of_a_deleted_topic_are_dropped_and_hold_up_no_others():

@@ -341,9 +341,7 @@ class ScheduleMachine:
             for offset, data in records:
                 message = decode_message(data)
                 number = offset if message.number == NEW else message.number
-                # Drop the id, which may belong to another message by now.
-                message = message._replace(headers=message.produced_headers)
-                plain = encode_message(message._replace(number=number, id="", cron="", timezone=""))
+                plain = encode_message(message.as_single_run()._replace(number=number))
                 events.append(e.Scheduled(plain))
                 sizes[number] = len(plain)
             opened = self.batches[place].opened

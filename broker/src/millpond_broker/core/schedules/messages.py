@@ -105,6 +105,12 @@ class Message(NamedTuple):
             (*headers, (EXPIRES, str(self.due_ms + ttl_ms).encode())) if (ttl_ms := self.ttl_ms) else headers
         )
 
+    def as_single_run(self) -> Message:
+        """Return a copy that is produced with the same headers, but does not recur. It has no id, which may
+        belong to another message by now.
+        """
+        return self._replace(headers=self.produced_headers, id="", cron="", timezone="")
+
     def after(self, last_run_ms: int) -> Message:
         """Return a copy whose header records `last_run_ms` as the previous run."""
         headers = [header for header in self.headers if header[0] != LAST_RUN]
