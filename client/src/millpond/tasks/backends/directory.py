@@ -52,6 +52,7 @@ from millpond.tasks.backends.names import LANE, lane_in
 from millpond.wire.companions import Priority
 from millpond.wire.errors import (
     ClientClosed,
+    InternalError,
     InvalidRequest,
     MillpondError,
     OperationTimeout,
@@ -440,23 +441,32 @@ class _OwnerHost(RealPort):
         so that they share a batch.
         """
         self._to_produce.append(request.message)
-        produced = self._produced
-        if produced is None:
-            produced = self._produced = asyncio.get_running_loop().create_future()
-            await asyncio.sleep(0)
-            messages = self._to_produce
-            self._to_produce = []
-            self._produced = None
-            try:
-                await self._port.produce(messages)
-                produced.set_result(None)
-            except MillpondError as error:
-                if len(messages) > 1:  # some of them may have been appended
-                    error.outcome = Outcome.UNKNOWN
-                produced.set_result(error)
-        if (failure := await produced) is not None:
+        if self._produced is None:
+            await self._produce_for_all()
+        elif (failure := await asyncio.shield(self._produced)) is not None:
             raise failure
         return ""
+
+    async def _produce_for_all(self) -> None:
+        """Append the messages of this turn. However this ends, the other requests learn the outcome."""
+        produced = self._produced = asyncio.get_running_loop().create_future()
+        messages = self._to_produce
+        try:
+            try:
+                await asyncio.sleep(0)
+            finally:
+                self._to_produce = []
+                self._produced = None
+            await self._port.produce(messages)
+        except MillpondError as error:
+            if len(messages) > 1:  # some of them may have been appended
+                error.outcome = Outcome.UNKNOWN
+            produced.set_result(error)
+            raise
+        except BaseException as error:  # of any kind, also a cancellation; it is raised again
+            produced.set_result(InternalError(reason=f"appending a batch has ended with {error!r}"))
+            raise
+        produced.set_result(None)
 
     async def find(self, message: MessageName) -> Sighting | None:
         """Find a job's message. A directory loses none, so one that is gone was settled, and retention has
