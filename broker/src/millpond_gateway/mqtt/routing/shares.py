@@ -333,8 +333,11 @@ class Shares:
                 await self._client.admin.delete_group(group_of(share.name))
 
     async def close(self) -> None:
-        """Close all shared subscriptions."""
-        for share in self._shares.values():
+        """Close all shared subscriptions, after their clients' connections were ended. One that is still
+        being opened is not awaited: `_open_share` closes it, since it has no clients.
+        """
+        opened = [share for share in self._shares.values() if share.name not in self._opening]
+        for share in opened:
             await share.close()
 
     def matching(self, topic: str) -> Iterator[Share]:
