@@ -58,7 +58,7 @@ class Sessions:
         self._ticked_at_ms = now_ms
         self._sessions: dict[tuple[str, str], _MemberSession] = {}
         self._revoked_at_ms: dict[tuple[str, str, int], int] = {}
-        """When each revocation was first seen unconfirmed, by group, member and epoch."""
+        """When each revocation was first seen unconfirmed, plus later pauses, by group, member and epoch."""
         for name, group in state.groups.items():
             for member_id, member in group.members.items():
                 self._get_or_start_session(name, member_id, member, now_ms + self._options.predecessor_ms)
@@ -98,9 +98,13 @@ class Sessions:
         gap_ms = now_ms - self._ticked_at_ms
         self._ticked_at_ms = now_ms
         if gap_ms > self._options.tick_gap_ms_max:
-            # The coordinator was paused and read no heartbeats, which must not count against the members.
+            # The coordinator was paused. It read no heartbeats and no confirmations, which must not count
+            # against the members.
+            paused_ms = gap_ms - self._options.tick_gap_ms_max
             for session in self._sessions.values():
-                session.expires_at_ms += gap_ms - self._options.tick_gap_ms_max
+                session.expires_at_ms += paused_ms
+            for revocation in self._revoked_at_ms:
+                self._revoked_at_ms[revocation] += paused_ms
         self._track_revocations(now_ms)
         ended: dict[str, list[str]] = {}
         earlier_sessions = self._sessions

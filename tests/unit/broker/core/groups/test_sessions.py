@@ -126,6 +126,18 @@ def test_a_later_request_does_not_extend_the_time_for_an_earlier_one():
     assert after_ms <= 20_000 + SESSION_MS + 1000
 
 
+def test_a_pause_of_the_coordinator_does_not_use_up_the_time_to_confirm():
+    """Rule G4."""
+    clocked = Clocked("a")
+    clocked.host.join("b")
+    clocked.host.rebalance(clocked.metadata)
+    clocked.until_ended(limit_ms=1000)
+    clocked.now_ms += 100_000
+    assert clocked.sessions.tick(clocked.now_ms) == {}
+    assert clocked.until_ended(limit_ms=60_000) == ([], 60_000)
+    assert clocked.until_ended(limit_ms=SESSION_MS)[0] == ["a"]
+
+
 def test_a_member_that_confirms_in_time_stays():
     """Rule G4."""
     clocked = Clocked("a")
