@@ -161,8 +161,10 @@ class Lease:
         """The offsets whose outcomes the broker has answered, including those in `_lost`."""
         self._lost: OffsetSet | None = None
         """Offsets whose outcomes arrived after the lease had ended."""
-        self._waiting: dict[int, Any] | None = None
-        """The futures of callers that await an outcome, by offset. None until there is such a caller."""
+        self._waiting: dict[int, tuple[Any, Message[Any, Any]]] | None = None
+        """By offset: the future with which callers await an outcome, and its message. None until there is
+        such a caller.
+        """
 
     @property
     def held(self) -> list[Range]:
@@ -240,8 +242,8 @@ class Lease:
         """Return an awaitable that completes when the message's outcome is durable, or raises LeaseLost."""
         offset = message.offset + self.shift
         waiting = None
-        if self._waiting is not None:
-            waiting = self._waiting.get(offset)
+        if self._waiting is not None and offset in self._waiting:
+            waiting, _ = self._waiting[offset]
         if waiting is None or waiting.cancelled():  # a future is cancelled with the task that awaits it
             waiting = self._inbox.loop.new_future()
             if self._lost is not None and offset in self._lost:
@@ -251,7 +253,7 @@ class Lease:
             else:
                 if self._waiting is None:
                     self._waiting = {}
-                self._waiting[offset] = waiting
+                self._waiting[offset] = waiting, message
                 self.partition.is_awaited = True
                 self._inbox.hurry()
         done: Awaitable[None] = waiting
@@ -272,13 +274,11 @@ class Lease:
         if not self._waiting:
             return
         for offset in [offset for offset in self._waiting if start <= offset < end]:
-            future = self._waiting.pop(offset)
+            future, message = self._waiting.pop(offset)
             if future.done():
                 continue
             if self._lost is not None and offset in self._lost:
-                future.set_exception(
-                    LeaseLost(id=f"{self.partition.key.topic}-{self.partition.key.partition}-{offset}")
-                )
+                future.set_exception(LeaseLost(id=message.id))
             else:
                 future.set_result(None)
 

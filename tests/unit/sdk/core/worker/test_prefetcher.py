@@ -9,11 +9,12 @@ from itertools import count, islice
 import pytest
 
 from millpond._core.consumer import record_batch
+from millpond._core.queue_topics import DEAD
 from millpond._core.worker.ready import Now
 from millpond._core.worker.tier import Leased, Partition, Settled, Stream
 from millpond.errors import LeaseLost, UnsupportedFormat
 from millpond.wire.batch import encode_batch
-from millpond.wire.companions import EXPIRES
+from millpond.wire.companions import DEAD_LETTERS, EXPIRES
 from millpond.wire.record import Headers, TopicPartition
 from tests.unit.sdk.core.worker.workers import NOW, Worker
 
@@ -26,6 +27,21 @@ async def test_a_late_outcome_is_told_also_when_it_is_awaited_afterwards():
     worker.answer((0, 1))
     with pytest.raises(LeaseLost):
         await settlement
+
+
+async def test_a_late_outcome_of_a_redriven_dead_letter_is_reported_with_the_id_of_its_message():
+    worker = Worker()
+    partition = worker.stream.partitions[1]
+    partition.key = TopicPartition(f"jobs{DEAD_LETTERS}", 0)
+    partition.is_redriven = True
+    origin = Headers.from_items([(f"{DEAD}partition", b"2"), (f"{DEAD}offset", b"17")])
+    message = worker.lease(ticket=1, headers=[origin])
+    message.ack()
+    waiting = message.lease.settled(message)
+    worker.answer((0, 1))
+    with pytest.raises(LeaseLost) as raised:
+        await waiting
+    assert raised.value.id == message.id == "jobs-2-17"
 
 
 @pytest.mark.parametrize("is_closing", [False, True])
