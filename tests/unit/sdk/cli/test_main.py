@@ -194,6 +194,7 @@ def test_the_version_is_that_of_the_package(capsys: pytest.CaptureFixture[str]) 
         ("topic create t --partitions many", "--partitions"),
         ("topic reassign t --partition 0", "--replicas"),
         ("topic reassign t --partition 0 --replicas 1,b", "'1,b' is not a list of broker ids"),
+        ("topic reassign t --partition 0 --replicas 1,9999999999", "--replicas"),
         ("cluster elect-leaders --unclean", "need --topic"),
         ("cluster drain", "BROKER"),
         ("cluster forget", "BROKER"),
@@ -231,6 +232,12 @@ def test_a_command_line_that_means_nothing_is_one_line_and_exit_2(
     capsys: pytest.CaptureFixture[str], line: str, says: str
 ) -> None:
     assert says in refused(capsys, line)
+
+
+def test_a_partition_can_be_reassigned_to_the_greatest_broker_id() -> None:
+    words = ["t", "--partition", "0", "--replicas", "1,2147483647"]
+    with EVERY["millpond topic reassign"].make_context("reassign", words) as context:
+        assert context.params["replicas"] == (1, 2147483647)
 
 
 def test_an_unexpected_error_is_printed_in_one_line(

@@ -36,8 +36,8 @@ def command() -> None:
     """
 
 
-BROKER_DIGITS_MAX: Final = 10
-"""The number of digits of the greatest broker id, which has 32 bits."""
+BROKER_ID_MAX: Final = (1 << 31) - 1
+"""The greatest id that a broker can have."""
 _partitions_max = 100_000
 _NUMBER = click.IntRange(min=1, max=_partitions_max)
 
@@ -241,11 +241,11 @@ def alter(
 
 def _parse_broker_ids(_context: click.Context, _parameter: click.Parameter, value: str) -> tuple[int, ...]:
     words = [word.strip() for word in value.split(",")]
-    if not all(word.isascii() and word.isdecimal() and len(word) < BROKER_DIGITS_MAX for word in words):
+    if not all(word.isascii() and word.isdecimal() for word in words):
         raise click.BadParameter(
             f"{value!r} is not a list of broker ids; separate them with commas, as in 1,2,3"
         )
-    return tuple(map(int, words))
+    return tuple(map(click.IntRange(max=BROKER_ID_MAX), words))
 
 
 @command.command("reassign")
