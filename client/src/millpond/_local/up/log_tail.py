@@ -57,7 +57,7 @@ class LogTail:
         *whole, rest = (self._rest + data).split(b"\n")
         if len(rest) >= LINE_BYTES_MAX:
             whole = [*whole, rest[:LINE_BYTES_MAX]]
-            rest = b""
+            rest = rest[LINE_BYTES_MAX:]
         self._rest = rest
         if is_at_end and size >= FILE_BYTES_MAX:
             # Brokers append, so they continue at the new end. Only lines written at this moment are lost.

@@ -75,6 +75,13 @@ def test_a_line_without_an_end_is_cut(tail: LogTail, path: Path) -> None:
     assert [len(shown[0]), shown[-1]] == [log_tail.LINE_BYTES_MAX, b"next"]
 
 
+def test_a_long_line_that_is_split_loses_nothing(tail: LogTail, path: Path) -> None:
+    line = b"x" * (2 * log_tail.LINE_BYTES_MAX) + b"end"
+    append(path, b"first\n" + line + b"\n")
+    first, *parts = everything(tail)[1]
+    assert (first, len(b"".join(parts))) == (b"first", len(line))
+
+
 def test_a_file_that_has_become_large_begins_anew(
     tail: LogTail, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
