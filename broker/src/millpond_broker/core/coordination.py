@@ -105,8 +105,6 @@ class EventCodec:
 
     def level_of(self, events: Iterable[Event]) -> int:
         """Return the feature level that these events need, or 0 if any level will do."""
-        if not self._levels:
-            return 0
         needed = 0
         for event in events:
             needed = max(needed, self._levels.get(type(event), 0), self._level_of_fields(event))

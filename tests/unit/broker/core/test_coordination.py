@@ -231,6 +231,12 @@ def test_an_event_of_a_new_kind_waits_until_all_brokers_know_it():
     assert (len(log.batches), machine.counts) == (2, {})
 
 
+def test_a_field_needs_its_level_also_if_no_kind_needs_one():
+    codec = EventCodec({"added": Added}, level_of_fields=lambda event: 3 if event.tags else 0)
+    assert codec.level_of([Added("a", 1)]) == 0
+    assert codec.level_of([Added("a", 1), Added("a", 1, ("new",))]) == 3
+
+
 def test_a_field_that_has_its_default_is_not_stored():
     """So that older versions can load events whose kind has gained a field, as long as nothing uses it."""
     older = EventCodec({"removed": Removed})
