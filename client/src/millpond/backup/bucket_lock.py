@@ -81,8 +81,7 @@ class BucketLock:
                 renewing = tasks.create_task(self._renew_forever(), name="bucket lock")
                 try:
                     yield
-                except Exception as error:
-                    # Raised below, outside the task group, which would wrap it in an ExceptionGroup.
+                except Exception as error:  # raised below: the task group would wrap it in an ExceptionGroup
                     failure = error
                 renewing.cancel()
         finally:

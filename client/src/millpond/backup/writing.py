@@ -429,8 +429,7 @@ class _BackupRun:
             for work in (cut.scan, lambda key: self._copy(key, wanted[key].end, cut)):
                 await side_by_side(partial(if_there, work), wanted)
             await self._writer.flush()
-        except BaseException:
-            # After any failure, even an interrupt, the progress is saved and the error raised again.
+        except BaseException:  # any failure, even an interrupt, saves the progress and is raised again
             with suppress(OSError, DirectoryInUse):
                 async with asyncio.timeout(LAST_NOTE_SECONDS):
                     await self._save_progress()

@@ -344,8 +344,7 @@ class Group:
     def _run_thread(self) -> None:
         try:
             self._loop_until_closed()
-        except BaseException as error:
-            # The workers raise this error, instead of waiting for ever.
+        except BaseException as error:  # the workers raise this error, instead of waiting for ever
             self.failure = error
             for worker in (*self._workers, *self._joining):
                 worker.tell()
