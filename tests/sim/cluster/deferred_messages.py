@@ -29,7 +29,7 @@ def watching_deferred_messages(world: World) -> Iterator[None]:
 
     def moving(changes: PendingChanges, each: Move) -> None:
         for _ in range(each.start, each.end):
-            world.count("messages woken" if each.ticket else "messages shelved")  # that is, deferred
+            world.count("messages woken" if each.ticket else "messages deferred")
         move(changes, each)
 
     def leasing(table: LeaseTable, worker: str, picked: Picked, now: float) -> Any:

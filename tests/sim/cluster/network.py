@@ -352,7 +352,7 @@ class Network:
     def repair(self, source: int, target: int) -> None:
         """What was held back arrives, on connections that have not been given up."""
         self._links[source, target].is_cut = False
-        self.note(f"mend {source}>{target}", None)
+        self.note(f"repair {source}>{target}", None)
         self._go_on(source, target)
 
     def block(self, target: int, sources: Collection[int]) -> None:

@@ -311,7 +311,7 @@ class World:
         if self.hosts[target].process is not None:
             link.down_since = None
         self._plan_arrival(link)
-        self.note(f"mend {source}>{target}")
+        self.note(f"repair {source}>{target}")
 
     def break_link(self, source: int, target: int) -> None:
         """Lose what is under way, but for what comes first, and tell the sender; it tries again soon."""

@@ -26,10 +26,7 @@ ASKED_MAX = 40
 
 def text_of(value):
     """Describe a value without the addresses of its raw parts, which differ between two runs of a seed."""
-    text = re.sub(r" object at 0x\w+", "", repr(value))
-    # The lines of a trace are long enough with short names.
-    text = text.replace("Produce(", "Post(").replace("Produced(", "Posted(")
-    return text.replace("TaskCall(", "Call(").replace("ReportedOutcome(", "Outcome(")
+    return re.sub(r" object at 0x\w+", "", repr(value))
 
 
 class Sleep:
@@ -113,7 +110,7 @@ class Owners(MemoryOwner):
         is_fresh = isinstance(effect, Produce) and effect.message.key in self._fresh
         self._fresh.discard(effect.message.key if is_fresh else None)
         await self._delay()
-        if isinstance(effect, Produce) and not (is_fresh and not self._strikes("lost posts")):
+        if isinstance(effect, Produce) and not (is_fresh and not self._strikes("lost produces")):
             outcome = Unsure()
         else:
             outcome = await perform(self, effect)

@@ -219,7 +219,7 @@ class JobOwners:
         if state is State.DEAD and request.action == "discard":
             partition = self._partitions.find(request.topic_id, request.partition)
             if not partition.name.topic.endswith(DEAD_LETTERS):
-                raise BrokerNotReady(reason="the dead letter is still being posted")
+                raise BrokerNotReady(reason="the dead letter is still being produced")
             await queues.change(queue, [Range(offset, offset + 1)], [], leader_epoch=epoch)
         elif state is not State.DEAD and request.action != "find":
             wait_s = WITHDRAW_SECONDS if request.action == "withdraw" else 0.0

@@ -365,7 +365,7 @@ class ScheduledLog(MachineHost):
             (topic, number), start = self.partition.name, self.partition.bounds().log_start
             raise CorruptBatch(
                 reason=f"{topic}-{number} has lost records before {accepted.ends[-1]}, so a message may be"
-                " missing, be posted again, or come although it was cancelled. To go on all the same:"
+                " missing, be produced again, or come although it was cancelled. To go on all the same:"
                 f" millpond topic trim {topic} --partition {number} --before {start}"
             )
         self._append([self.messages.codec.encode(accepted)])

@@ -163,7 +163,7 @@ class SingleMessages:
             if (place := self._place_of(found)) == LETTERS:
                 return self._reopen(group, OffsetSet([(found.record.offset, found.record.offset + 1)]))
             if time.monotonic() >= deadline:
-                raise OperationTimeout(what=f"posting the dead letter of {found.id}", timeout=ASK_SECONDS)
+                raise OperationTimeout(what=f"producing the dead letter of {found.id}", timeout=ASK_SECONDS)
             # This empty change starts the group if necessary, and a running group produces its dead letters.
             self._work.change(group, place, lambda _table: None)
             time.sleep(POLL_SECONDS)

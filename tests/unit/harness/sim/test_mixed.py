@@ -67,7 +67,7 @@ def test_a_changed_setting_holds_although_brokers_learn_of_it_late(trial: str) -
 def test_each_kind_of_backlog_is_deferred_and_woken(backlog) -> None:
     report = run(backlog(1))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
-    assert report.counts["messages shelved"] >= report.counts["messages woken"] > 30
+    assert report.counts["messages deferred"] >= report.counts["messages woken"] > 30
     assert report.counts["states compared"] > 0
 
 

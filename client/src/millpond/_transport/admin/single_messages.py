@@ -116,7 +116,7 @@ async def redrive(
         if letter.topic not in tiers(topic, connection.view.topics):
             return await change_seen(connection, group, [Seen.of(letter)], deadline, reopen=True)
         if connection.left_s(deadline) <= DEAD_LETTER_SECONDS:
-            raise OperationTimeout(what=f"posting the dead letter of {found.id}", timeout=deadline.timeout)
+            raise OperationTimeout(what=f"producing the dead letter of {found.id}", timeout=deadline.timeout)
         await asyncio.sleep(DEAD_LETTER_SECONDS)
     return 0
 
