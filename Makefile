@@ -366,12 +366,12 @@ bench-steps: $(VENV)/.installed-dev .tools/postgresql/.installed .peers/temporal
 failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read
 	$(BIN)/python -m bench.failover --kills $(KILLS)
 
-compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and RabbitMQ, as far as they can be had: half an hour, or QUICK=1, or CLOUD=1 for only the slower disk; to compare.json and compare.svg
+compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and RabbitMQ, as far as they can be had: an hour, or QUICK=1, or CLOUD=1 for only the slower disk; to compare.json and compare.svg
 	-@$(MAKE) --no-print-directory --keep-going .kafka/.installed .peers/.nats .peers/.servers
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
 	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.compare $(if $(QUICK),--quick) $(ON_CLOUD) $(COMPARE_ARGS)
 
-figures: compare ## measure what docs/about/benchmarks.md has, and write it there: half an hour, on a quiet machine
+figures: compare ## measure what docs/about/benchmarks.md has, and write it there: an hour, on a quiet machine
 	$(BIN)/python -m bench.targets
 	$(BIN)/python -m bench.compare.page
 
