@@ -183,6 +183,10 @@ def ordinary_exits():
             return [record.value async for record in consumer]
 
     assert loop.run_until_complete(read()) == [b"at exit"] * 4
+    # gRPC has a task of its own for each call, which ends a moment after the call was cancelled.
+    if tasks := asyncio.all_tasks(loop):
+        _, pending = loop.run_until_complete(asyncio.wait(tasks, timeout=WAIT_SECONDS))
+        assert not pending
     loop.close()
 
 
