@@ -20,6 +20,8 @@ PARTITIONS_MAX: Final = 10_000
 """How many partitions with an unwritten batch are remembered for a connection. Beyond that, the oldest are
 forgotten.
 """
+LATER_MAX: Final = 16
+"""How many batches behind the earliest one are remembered. Kafka's clients have at most five in flight."""
 _PRODUCER: Final = struct.Struct(">43xqhi")
 """The producer id, epoch and sequence number in the header of a batch."""
 _SEQUENCES: Final = 1 << 31
@@ -32,13 +34,10 @@ class _Earliest(NamedTuple):
     """The earliest batch of one producer in one partition that is not known to be written."""
 
     sequence: int
-    later: int | None = None
-    """The sequence number of the first later batch that has come since."""
-    is_retried: bool = False
-    """Whether the earliest batch has got an error after which its client sends it again."""
-
-    def precedes(self, sequence: int) -> bool:
-        return 0 < (sequence - self.sequence) % _SEQUENCES < _SEQUENCES // 2
+    later: tuple[int, ...] = ()
+    """The sequence numbers of the later batches that have come since, in that order."""
+    has_gap: bool = False
+    """Whether the earliest batch itself is out of order, so that sending it again would not help."""
 
 
 class UnwrittenBatches:
@@ -57,9 +56,10 @@ class UnwrittenBatches:
         earliest = self._earliest.get(key, _Earliest(sequence))
         # Clients retry in order. So if the later batch comes again without the earlier one, the client has
         # sent the earlier one over another connection, and the later batch stops waiting for it.
-        if earliest.precedes(sequence) and sequence != earliest.later:
-            if earliest.later is None:
-                self._earliest[key] = earliest._replace(later=sequence)
+        is_first_later_again = earliest.later[:1] == (sequence,)
+        if _precedes(earliest.sequence, sequence) and not is_first_later_again:
+            if sequence not in earliest.later and len(earliest.later) < LATER_MAX:
+                self._earliest[key] = earliest._replace(later=(*earliest.later, sequence))
             return earliest.sequence
         self._earliest[key] = _Earliest(sequence)
         if len(self._earliest) > PARTITIONS_MAX:
@@ -69,9 +69,10 @@ class UnwrittenBatches:
     def answered(self, partition: Hashable, batch: bytes | None, code: ErrorCode) -> ErrorCode:
         """Note a batch's outcome, and return the code for its client.
 
-        A batch may be out of order only because an earlier batch has got a retriable error. It then gets a
-        retriable error too, since librdkafka aborts its transaction when it is told of a gap. With Kafka,
-        both batches would have failed together, with their connection.
+        A batch may be out of order only because an earlier batch has got a retriable error, or still waits
+        for a leader that has died. The later batch then gets a retriable error, since librdkafka aborts its
+        transaction when it is told of a gap. With Kafka, both batches would have failed together, with their
+        connection.
         """
         if (found := _place_of(partition, batch)) is None:
             return code
@@ -79,16 +80,32 @@ class UnwrittenBatches:
         if (earliest := self._earliest.get(key)) is None:
             return code
 
-        follows_retried_batch = earliest.is_retried and earliest.precedes(sequence)
-        if code is ErrorCode.out_of_order_sequence_number and follows_retried_batch:
+        is_gap = code is ErrorCode.out_of_order_sequence_number
+        if is_gap and _precedes(earliest.sequence, sequence) and not earliest.has_gap:
             return ErrorCode.not_leader_or_follower
 
-        is_earliest = earliest.sequence == sequence
-        if code is ErrorCode.none or (is_earliest and not code.retriable and code not in _ALSO_RETRIED):
-            del self._earliest[key]  # nothing has to wait for a batch that is written, or refused for good
-        elif is_earliest:
-            self._earliest[key] = earliest._replace(is_retried=code.retriable)
+        if code is ErrorCode.none:
+            self._forget_up_to(key, sequence)
+        elif earliest.sequence == sequence:
+            if code.retriable or code in _ALSO_RETRIED:
+                self._earliest[key] = earliest._replace(has_gap=is_gap)
+            else:
+                del self._earliest[key]  # nothing has to wait for a batch that is refused for good
         return code
+
+    def _forget_up_to(self, key: Hashable, written: int) -> None:
+        """Forget a batch that is written, and those before it. The next batch becomes the earliest."""
+        earliest = self._earliest[key]
+        unwritten = [each for each in (earliest.sequence, *earliest.later) if _precedes(written, each)]
+        if unwritten:
+            self._earliest[key] = _Earliest(unwritten[0], tuple(unwritten[1:]))
+        else:
+            del self._earliest[key]
+
+
+def _precedes(first: int, second: int) -> bool:
+    """Whether one sequence number comes before another, also where the numbers wrap around."""
+    return 0 < (second - first) % _SEQUENCES < _SEQUENCES // 2
 
 
 def _place_of(partition: Hashable, batch: bytes | None) -> tuple[Hashable, int] | None:
