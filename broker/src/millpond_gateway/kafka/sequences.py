@@ -54,8 +54,8 @@ class UnwrittenBatches:
             return None
         key, sequence = found
         earliest = self._earliest.get(key, _Earliest(sequence))
-        # Clients retry in order. So if the later batch comes again without the earlier one, the client has
-        # sent the earlier one over another connection, and the later batch stops waiting for it.
+        # Clients retry in order. So if the first of the later batches comes again without the earliest, the
+        # client has sent the earliest over another connection, and the later batches stop waiting for it.
         is_first_later_again = earliest.later[:1] == (sequence,)
         if _precedes(earliest.sequence, sequence) and not is_first_later_again:
             if sequence not in earliest.later and len(earliest.later) < LATER_MAX:
