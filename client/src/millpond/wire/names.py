@@ -1,4 +1,4 @@
-"""Validates the names of topics and groups."""
+"""Validates the names of topics and groups, and has the limit of brokers' ids."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ NAME_CHARACTERS_MAX: Final = 249
 """The longest name of a topic or work queue. It is Kafka's limit, which tools and users expect."""
 CONSUMER_GROUP_BYTES_MAX: Final = 32_767
 """The longest name of a consumer group in UTF-8, which is the longest string of Kafka's protocol."""
+BROKER_ID_MAX: Final = (1 << 31) - 1
+"""The highest broker id. Ids start at 1, because 0 means "none" in messages."""
 RESERVED_PREFIX: Final = "__"
 """What the names of internal topics begin with."""
 DEBEZIUM_HEARTBEATS: Final = "__debezium-heartbeat."

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, InvalidRequest, UnsupportedFormat
+from millpond.wire.names import BROKER_ID_MAX
 from millpond_broker.core.metadata.commands import (
     COMPARISON_LEVEL,
     FEATURE_LEVEL,
@@ -52,8 +53,6 @@ from millpond_broker.core.metadata.replicas import current_incarnation, map_part
 from millpond_broker.core.metadata.results import Applied
 from millpond_broker.core.metadata.topic_changes import with_topics
 
-BROKER_ID_MAX: Final = (1 << 31) - 1
-"""The highest broker id. Ids start at 1, because 0 means "none" in messages."""
 BROKERS_MAX: Final = 1000
 """The maximum number of brokers ever registered, because the image keeps each of them."""
 VOTERS_MAX: Final = 9

@@ -25,6 +25,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from millpond.wire.names import BROKER_ID_MAX
 from millpond.wire.text_files import mark_of, text_of
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.secret import SECRET_BYTES_MIN
@@ -32,7 +33,6 @@ from millpond_broker.v1 import peer_pb2 as pb
 
 VERSION: Final = 1
 NONCE_BYTES: Final = 32
-BROKER_ID_MAX: Final = (1 << 31) - 1
 DIRECTORY_ID_CHARACTERS_MAX: Final = 512
 CLUSTER_ID_BYTES_MAX: Final = 64
 INCARNATION_BYTES: Final = 16

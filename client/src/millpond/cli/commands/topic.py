@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
@@ -12,6 +12,7 @@ from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.values import TIMES, position, settings_of
+from millpond.wire.names import BROKER_ID_MAX
 
 if TYPE_CHECKING:
     from millpond._transport.admin.topics import CompactedPartition
@@ -36,8 +37,6 @@ def command() -> None:
     """
 
 
-BROKER_ID_MAX: Final = (1 << 31) - 1
-"""The greatest id that a broker can have."""
 _partitions_max = 100_000
 _NUMBER = click.IntRange(min=1, max=_partitions_max)
 
