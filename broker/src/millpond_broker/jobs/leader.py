@@ -79,10 +79,10 @@ class PartitionJobs:
         """Whether this partition decides the commands for a key."""
         return self._partition_of(key) == self._partition.name.partition
 
-    def _no_room(self) -> TooManyKeys | None:
-        """Return the error for new work if the partition has as many keys as it may."""
+    def _no_room(self, share: float) -> TooManyKeys | None:
+        """Return the error for a new key if the partition has this share of the keys that it may have."""
         rules = self._partition.options.keys or self._rules
-        if self.keys.index.weight < rules.keys_max:
+        if self.keys.index.weight < share * rules.keys_max:
             return None
         return rules.too_many(self._partition.name)
 

@@ -52,10 +52,10 @@ class JobRecords:
         log_start: Callable[[], int],
         is_cached: IsCached,
         is_local: Callable[[str], bool],
-        no_room: Callable[[], TooManyKeys | None],
+        no_room: Callable[[float], TooManyKeys | None],
         check_space: CheckSpace,
     ) -> None:
-        """`no_room` returns the error to raise if the index has as many keys as it may. The owner's
+        """`no_room` returns the error to raise if the index has a share of the keys that it may. The owner's
         `Partition` describes `home`, `packs_histories` and `is_local`.
         """
         self.keys: Final = keys
@@ -158,8 +158,8 @@ class JobRecords:
         if len(self._preloaded) > PRELOADED_MAX:
             del self._preloaded[next(iter(self._preloaded))]
 
-    def check_room(self) -> None:
-        if (error := self._no_room()) is not None:
+    def check_room(self, share: float = 1.0) -> None:
+        if (error := self._no_room(share)) is not None:
             raise error
 
     def appended(self, writes: Sequence[Write], offset: int) -> None:

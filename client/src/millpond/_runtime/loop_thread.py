@@ -167,6 +167,16 @@ class LoopThread:
         result: T = call.result
         return result
 
+    def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run the coroutine of `work` in the thread, without waiting for it. The thread's end cancels it."""
+        self.check()
+        fill_level_caches()
+        self._call_soon(self._start_task, work)
+
+    def _start_task(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        with suppress(ClientClosed):
+            self._tasks.start(work(), "background")
+
     def _call_soon(self, function: Callable[..., object], *given: object) -> None:
         try:
             self._loop.call_soon_threadsafe(function, *given)

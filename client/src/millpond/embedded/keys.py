@@ -279,6 +279,10 @@ class Keys:
         """
         (partition,) = self._partitions
         with self._locked(partition, deadline) as index:
+
+            def no_room(share: float) -> TooManyKeys | None:
+                return self._too_many(partition) if index.weight >= share * self._keys_max else None
+
             if self._records is None or self._records.keys is not index:
                 self._records = JobRecords(
                     index,
@@ -286,7 +290,7 @@ class Keys:
                     log_start=lambda: partition.log.log_start,
                     is_cached=lambda _offset, _bytes_max: True,
                     is_local=lambda _: True,
-                    no_room=lambda: self._too_many(partition) if index.weight >= self._keys_max else None,
+                    no_room=no_room,
                     check_space=self._reserve.check,
                 )
             writes = change(self._records)

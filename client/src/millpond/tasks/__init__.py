@@ -15,6 +15,7 @@ Where to read on:
 
 - Declaring: `app` and `task`, with `options` for what `@app.task` takes and `signature` for the arguments.
 - Enqueueing: `task` makes a job's message, `session` takes it to the backend, and `job` has the handles.
+  `_output` follows what a job emits.
 - Working: `worker` opens the queues, `dispatch` handles each message, `handling` decides whether its job
   runs, and `body` calls the task's function. `context` is what that function can use. `_working` and `_steps`
   have the parts.
@@ -25,6 +26,7 @@ from millpond._core.durations import Backoff
 from millpond._core.tasks.call import Parameter, TaskInfo
 from millpond._core.tasks.filters import JobFilter, failure_kind
 from millpond._core.tasks.jobs import Enqueued
+from millpond._core.tasks.output.reading import OutputItem
 from millpond._core.tasks.schedules import ScheduleInfo
 from millpond._core.tasks.status import (
     STATES,
@@ -38,6 +40,7 @@ from millpond._core.tasks.status import (
 )
 from millpond.tasks._demand import AppDemand
 from millpond.tasks._failure import FailedAttempt
+from millpond.tasks._output import JobOutput
 from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._schedules import Schedules
 from millpond.tasks._steps.api import StepCalls
@@ -70,6 +73,8 @@ __all__ = [
     "JobFailed",
     "JobFilter",
     "JobInfo",
+    "JobOutput",
+    "OutputItem",
     "Parameter",
     "Prepared",
     "Progress",

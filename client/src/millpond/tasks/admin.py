@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack
 
 from millpond._core.durations import Duration
 from millpond._core.scans import Cursor, Scan
@@ -32,11 +32,12 @@ from millpond._core.tasks.schemas import check_types
 from millpond._core.tasks.status import JobInfo, State
 from millpond._core.tasks.waiting import wait
 from millpond.tasks._demand import AppDemand, demand_of_app
+from millpond.tasks._output import JobOutput
 from millpond.tasks._steps.values import converter_of
 from millpond.tasks.backends.names import app_in, check_app_name, prefix_of
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
-from millpond.tasks.session import AppSession
+from millpond.tasks.session import AppSession, Work
 from millpond.wire.companions import Priority
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownJob
 
@@ -44,6 +45,8 @@ if TYPE_CHECKING:
     from millpond.admin.demand import QueueDemand
     from millpond.client import Client
     from millpond.producer import Producer
+
+T = TypeVar("T")
 
 CHANGE_EACH: Final = 500
 """The most jobs of one partition that `change_matching` holds at a time."""
@@ -66,6 +69,22 @@ def _names_of(task: str | None) -> tuple[str, ...]:
     return () if task is None else (task,)
 
 
+class _CallersSession(AppSession):
+    """Runs works on the event loop of their caller, on which the backend lives."""
+
+    def __init__(self, jobs: Jobs) -> None:
+        self._jobs = jobs
+
+    def call(self, work: Work[T], *, repeats: bool = False) -> T:
+        raise InvalidRequest(reason="the output of a TaskAdmin is for `async for`")
+
+    async def acall(self, work: Work[T], *, repeats: bool = False) -> T:
+        return await work(self._jobs)
+
+    def now_ms(self) -> int:
+        return self._jobs.port.now_ms()
+
+
 class JobCalls:
     """The calls of `TaskAdmin`, on any backend."""
 
@@ -85,6 +104,10 @@ class JobCalls:
         seconds = AppSession().seconds_of(timeout)
         until_ms = None if seconds is None else self._jobs.port.now_ms() + round(seconds * 1000)
         return await with_steps(self._jobs.port, await wait(self._jobs, id, None, until_ms))
+
+    def output(self, id: str, *, after: str | None = None, timeout: Duration | None = None) -> JobOutput:  # noqa: A002 - as above
+        """Return what a job emits, as `Job.output` does, for `async for`."""
+        return JobOutput(_CallersSession(self._jobs), id, after, timeout)
 
     async def jobs(
         self,

@@ -144,9 +144,9 @@ def _is_being_cancelled() -> bool:
 class _Passing:
     """Surrounds a task's function, inside the hooks, and ends the pass of a job that has steps.
 
-    At the function's end, it waits for the steps that still run, and stores the entries that cannot travel
-    with the attempt's outcome. It also swallows the exception that has suspended the pass, so that hooks see
-    no failure. It does nothing for a job without steps.
+    At the function's end, it waits for the steps that still run, and stores the job's output and the entries
+    that cannot travel with the attempt's outcome. It also swallows the exception that has suspended the pass,
+    so that hooks see no failure. It does nothing for a job without steps and output.
     """
 
     def __init__(self, job: Current) -> None:
@@ -156,11 +156,15 @@ class _Passing:
         self._job._begin_body()  # noqa: SLF001 - not for users
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
-        steps = self._job.stepper
+        steps = self._job._end_body()  # noqa: SLF001 - as above
         if steps is None or _is_interrupt(error):
             return False
         steps.leave(error)
         steps.activity.block_until_idle()  # steps that other threads have begun still store their results
+        if steps.emitter.end_body():
+            with suppress(Suspended):
+                steps.ask(steps.emitter.store)
+            steps.emitter.warn_of_missed_items(error)
         if steps.end_pass(error):
             with suppress(Suspended):
                 steps.ask(steps.rules.flush)
@@ -174,7 +178,7 @@ class _Passing:
                 await steps.aask(steps.rules.load)
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
-        steps = self._job.stepper
+        steps = self._job._end_body()  # noqa: SLF001 - as above
         if steps is None:
             return False
         failure = None  # of another branch, while that undoes its steps
@@ -188,6 +192,10 @@ class _Passing:
             return False
         is_cancelled = isinstance(error, asyncio.CancelledError) and _is_being_cancelled()
         await close_loop(steps, cancels=is_cancelled)
+        if steps.emitter.end_body():
+            with suppress(Suspended):
+                await steps.aask(steps.emitter.store)
+            steps.emitter.warn_of_missed_items(error)
         if steps.end_pass(error):
             with suppress(Suspended):
                 await steps.aask(steps.rules.flush)
@@ -365,6 +373,7 @@ class InProcess(NamedTuple):
     """As `Current.delivery`."""
     stop_flag: str
     """The path of a file that exists once the worker is stopping."""
+    has_output: bool = False
 
 
 def run_in_process(given: InProcess) -> AttemptOutcome:
@@ -386,6 +395,7 @@ def run_in_process(given: InProcess) -> AttemptOutcome:
         lease=None,
         report=lambda _job, progress: Runner.note(progress),
         admission=Admission(delivery),
+        has_output=given.has_output,
     )
     job._place(Path(given.stop_flag).exists, None)  # noqa: SLF001 - not for users
     if task.is_async:

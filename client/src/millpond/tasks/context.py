@@ -14,7 +14,7 @@ import math
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
@@ -29,18 +29,20 @@ from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Lease
 from millpond._core.tasks.status import Progress, time_of
 from millpond._core.worker.messages import safe_text
-from millpond.tasks._raised import Snooze, running_job, running_step
+from millpond.tasks._raised import Snooze, Suspended, running_job, running_step
 from millpond.tasks._steps import results, waits
 from millpond.tasks._steps.api import NO_OPTIONS, StepCalls, is_call_of
 from millpond.tasks._steps.call import Branch, Outcome, StepCall
+from millpond.tasks._steps.emitting import is_on_event_loop
 from millpond.tasks._steps.refusals import CONTINUE_AS
 from millpond.tasks._steps.stepper import BodyEnvironment, Stepper, Stop
 from millpond.tasks._steps.threads import ThreadBranch, blocking
+from millpond.tasks._steps.values import converter_of
 from millpond.tasks._steps.waits import Until
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.session import new_id
 from millpond.tasks.task import Prepared
-from millpond.wire.errors import InvalidRequest
+from millpond.wire.errors import InvalidRecord, InvalidRequest, RecordTooLarge
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor
@@ -71,6 +73,8 @@ class Current(StepCalls):
         "_body_task",
         "_body_thread",
         "_call",
+        "_has_output",
+        "_is_in_function",
         "_is_worker_stopping",
         "_lease",
         "_outer_error",
@@ -97,6 +101,7 @@ class Current(StepCalls):
         lease: Lease | None,
         report: Callable[[Current, Progress], None],
         admission: Admission | None = None,
+        has_output: bool = False,
     ) -> None:
         super().__init__(None, NO_OPTIONS)
         self._app = app
@@ -107,6 +112,8 @@ class Current(StepCalls):
         self.delivery = delivery
         self.stepper: Stepper | None = None  # from the first step on
         self._admission = admission
+        self._has_output = has_output  # whether earlier passes have emitted something
+        self._is_in_function = False  # whether the task's own function is running, and not only a hook
         self._body_thread = 0
         self._body_task: object = None
         self._outer_error: BaseException | None = None
@@ -184,9 +191,19 @@ class Current(StepCalls):
         self._body_thread = threading.get_ident()
         self._body_task = task
         self._outer_error = sys.exception()
+        self._is_in_function = True
+        if self._has_output:
+            with suppress(Suspended):  # the body's first call raises it again
+                self._stepper().emitter.take_over()
         status = None if self._admission is None else self._admission.status
         has_steps = self._call.is_resumed or (status is not None and status.has_steps)
         return self._stepper() if has_steps else None
+
+    def _end_body(self) -> Stepper | None:
+        """Note that the task's function has ended. Returns the state of the pass, if the job has one."""
+        with _beginning:
+            self._is_in_function = False
+            return self.stepper
 
     def _stepper(self) -> Stepper:
         """Return the state of the pass, which is made at the first call."""
@@ -218,6 +235,37 @@ class Current(StepCalls):
         self.last_progress = progress = Progress(done, of, safe_text(note[:NOTE_CHARACTERS_MAX]))
         self._report(self, progress)
 
+    def emit(self, item: Any) -> None:
+        """Add an item to the job's output, for `job.output()`. It takes what a task can return, and raises
+        InvalidRecord or RecordTooLarge for anything else. A job that emits over 16 MiB fails.
+
+        The item is stored in the background, and before the step's outcome or the job's result. A thread
+        that emits faster than that waits here. A coroutine never does, unless it awaits the twin `aemit`.
+        """
+        stepper, must_wait = self._emit(item)
+        if must_wait and not is_on_event_loop():
+            stepper.ask(stepper.emitter.store)
+
+    async def aemit(self, item: Any) -> None:
+        stepper, must_wait = self._emit(item)
+        if must_wait:
+            await stepper.aask(stepper.emitter.store)
+
+    def _emit(self, item: Any) -> tuple[Stepper, bool]:
+        """Queue an item. Returns the state of the pass, and whether too much is unstored."""
+        try:
+            value = converter_of(type(item)).encode(item)
+        except TypeError as error:
+            raise InvalidRecord(reason=f"the item cannot be emitted: {error}") from None
+        if len(value) > VALUE_BYTES_MAX:
+            raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
+        stepper = self.stepper
+        if stepper is None:
+            stepper = self._stepper() if self._is_in_function else None
+            if stepper is None or not self._is_in_function:  # the function may have ended meanwhile
+                raise InvalidRequest(reason="emit is only for the task's function, and that is not running")
+        return stepper, stepper.emitter.emit(value, has_context=running.get() is self)
+
     def batch(self) -> Batch[Any]:
         """Return the batch that this job continues. Raises InvalidRequest unless it was given as `then=`."""
         app = self._app
@@ -231,7 +279,7 @@ class Current(StepCalls):
 
     # --- steps ------------------------------------------------------------------------------------------
 
-    def _begin(self) -> Stepper:
+    def _begin(self, name: str) -> Stepper:
         """Return the state of the pass, if a call may begin here. Raises Suspended otherwise."""
         stepper = self._stepper()
         stepper.check()
@@ -239,16 +287,17 @@ class Current(StepCalls):
         if step is not None and step.job is self:
             reason = f"steps do not nest, and the function of {step.name!r} begins one"
             stepper.end(Stop("fail", InvalidRequest(reason=reason)))
+        stepper.emitter.note_call(name)
         return stepper
 
     def _in_thread(self, name: str, kind: Kind) -> StepCall:
-        stepper = self._begin()
+        stepper = self._begin(name)
         return StepCall(self, stepper, ThreadBranch(stepper), name, kind)
 
     def _in_task(self, name: str, kind: Kind) -> StepCall:
         from millpond.tasks._steps.coroutines import TaskBranch  # noqa: PLC0415 - it loads asyncio
 
-        stepper = self._begin()
+        stepper = self._begin(name)
         branch: Branch = TaskBranch(self, stepper, self._app._step_hooks)  # noqa: SLF001 - not for users
         return StepCall(self, stepper, branch, name, kind)
 

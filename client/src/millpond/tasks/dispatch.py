@@ -341,6 +341,7 @@ class Dispatch:
                     job.is_last_attempt,
                     job.delivery,
                     self._stopping.flag,
+                    admission.has_output,
                 )
                 return await self._pool.call(
                     request, time_limit=limit_s, on_note=partial(self._take_progress, job)

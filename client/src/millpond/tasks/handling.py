@@ -167,7 +167,15 @@ async def attempt(
         deliveries = lease.attempt if is_redelivery else 0
         is_last = wait_after(waits, count) is None
         job = Current(
-            app, call, tries.attempt, is_last, deliveries, lease=lease, report=report, admission=admission
+            app,
+            call,
+            tries.attempt,
+            is_last,
+            deliveries,
+            lease=lease,
+            report=report,
+            admission=admission,
+            has_output=admission.has_output,
         )
         outcome = lost_outcome(waits, count) or await run(task, job, admission)
         # A new result of a step starts the count again. After a crash or a time limit, the outcome may not

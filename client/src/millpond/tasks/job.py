@@ -21,6 +21,7 @@ from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.port import Stored
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
 from millpond._core.tasks.waiting import job_of_edit, view_if_done, wait, wait_for_all
+from millpond.tasks._output import JobOutput
 from millpond.tasks._steps.values import converter_of
 from millpond.tasks.session import Work, new_id
 from millpond.wire.errors import OperationTimeout
@@ -129,16 +130,25 @@ class Job(Generic[R]):
             until_ms = planned_ms
             if timeout is None:
                 until_ms = await self._app.session.skip_sleeps([self.id])
-            if self._edits and not self.is_new:  # wait for the job that runs with this call's arguments
-                job = await job_of_edit(jobs, self.id, until_ms)
-                if job is None:
-                    raise OperationTimeout(
-                        what=f"job {self.id}", timeout=self._app.session.seconds_of(timeout) or 0.0
-                    )
+            if self._is_edit:
+                job = await self._job_of_edit(timeout, jobs, until_ms)
                 return await wait(jobs, job, self._lane, until_ms)
             return await wait(jobs, self.id, self._lane, until_ms, is_coming=self.is_coming)
 
         return waiting
+
+    @property
+    def _is_edit(self) -> bool:
+        """Whether this is a debounced call that has found another job."""
+        return bool(self._edits) and not self.is_new
+
+    async def _job_of_edit(self, timeout: Duration | None, jobs: Jobs, until_ms: int | None) -> str:
+        """Wait for the job that runs with this debounced call's arguments. Raises OperationTimeout."""
+        job = await job_of_edit(jobs, self.id, until_ms)
+        if job is None:
+            timeout_s = self._app.session.seconds_of(timeout) or 0.0
+            raise OperationTimeout(what=f"job {self.id}", timeout=timeout_s)
+        return job
 
     def _result_of(self, view: View, timeout: Duration | None) -> R:
         result: R = result_of(self._app, view.status, timeout)
@@ -149,13 +159,32 @@ class Job(Generic[R]):
 
         async def work(jobs: Jobs) -> T:
             job = self.id
-            if self._edits and not self.is_new:  # the debounced call may have got a job of its own by now
+            if self._is_edit:  # the debounced call may have got a job of its own by now
                 status = await jobs.read(job)
                 if status is not None and status.owned is not None:
                     job = status.owned.successor or job
             return await rule(jobs, job, self._lane)
 
         return work
+
+    def output(self, *, after: str | None = None, timeout: Duration | None = None) -> JobOutput:
+        """Return what the job emits, as it comes, for `for` and `async for`. It ends when the job has ended.
+
+        after: the `cursor` of the last item that the caller has. Without it, the output begins at its start.
+        timeout: the longest wait for each next item.
+        """
+        return JobOutput(
+            self._app.session,
+            self.id,
+            after,
+            timeout,
+            lane=self._lane,
+            is_coming=self.is_coming,
+            find_job=partial(self._job_of_edit, timeout) if self._is_edit else None,
+        )
+
+    def aoutput(self, *, after: str | None = None, timeout: Duration | None = None) -> JobOutput:
+        return self.output(after=after, timeout=timeout)
 
     def info(self, *, all_results: bool = False) -> JobInfo:
         """Return the job's state, attempts, errors, progress, times and steps, and why it waits.

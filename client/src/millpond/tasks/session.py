@@ -87,6 +87,12 @@ class AppSession:
         """The same as `call`, in a coroutine."""
         raise NotImplementedError
 
+    def start(self, work: Work[None], on_interrupt: Callable[[], None]) -> None:
+        """Run `work` in the background, if the session `has_real_time`. The session's end cancels it, and
+        calls `on_interrupt`.
+        """
+        raise NotImplementedError
+
     def enqueue(self, _call: TaskCall, work: Work[Enqueued]) -> Enqueued:
         """Enqueue a job without a chosen id: on the fast path if there is one, or else by `work`."""
         return self.call(work)

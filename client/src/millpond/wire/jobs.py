@@ -1,4 +1,4 @@
-"""The names, marks and feature levels that clients and brokers share for the jobs of tasks (rules J1 to J14).
+"""The names, marks and feature levels that clients and brokers share for the jobs of tasks (rules J1 to J15).
 
 A job's *owner* is the leader of the partition that has the job's record, in its app's state topic. *Released*
 means a version of the SDK from before owners, which still has to work beside this one.
@@ -21,6 +21,9 @@ STEPS_LEVEL: Final = 17
 """The feature level that this SDK's commands need. An owner of an earlier level would drop parts of the steps
 that it stores.
 """
+
+OUTPUT_LEVEL: Final = 21
+"""The feature level from which owners keep the output of jobs."""
 
 Need: TypeAlias = Literal["new work", "results", "follow-ups"]
 """Why something is written, which decides how much of a disk's reserve it may use (rule 73)."""

@@ -18,7 +18,7 @@ from millpond.wire.credentials import ScramKeys
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 20
+FEATURE_LEVEL: Final = 21
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -58,6 +58,7 @@ next one. What each level adds:
 - 18: delayed messages and the retries of queues are stored with the time at which they began to wait.
 - 19: a backup of a queue has that time too.
 - 20: a topic's name may begin with `__debezium-heartbeat.`.
+- 21: the owners of jobs keep their output.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""

@@ -218,6 +218,8 @@ class JobHistory:
         """The `expired` entries of each step, which may have no other entry yet."""
         self.generation = 0
         """How often the job was retried from a step, or has begun a new run."""
+        self.run_number = 0
+        """The generation with which the current run has begun."""
         self.dropped = ""
         """The step from which the job was last retried."""
         self.dropped_ms = 0
@@ -300,6 +302,8 @@ class JobHistory:
                 facts.pop(name, None)
         self.expiries = {name: entries for name, entries in self.expiries.items() if name in self.steps}
         self.generation = entry.index + 1
+        if not entry.name:  # a new run
+            self.run_number = self.generation
         self.dropped = entry.name
         self.dropped_ms = entry.at_ms
 

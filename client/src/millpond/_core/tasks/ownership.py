@@ -11,6 +11,7 @@ from typing import Literal, TypedDict
 from msgspec import Raw, Struct
 
 from millpond._core.tasks.call import NULL, Member
+from millpond._core.tasks.output.stored import Output
 from millpond.wire.companions import Priority
 from millpond.wire.trace_context import TraceContext
 
@@ -167,3 +168,5 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """The job's history, if that is small and the job sleeps or has ended. A history with a key of its own
     takes precedence (see `owner.steps`).
     """
+    output: Output | None = None
+    """What the job has emitted: all of it, or its name and perhaps its first lines (rule J15)."""

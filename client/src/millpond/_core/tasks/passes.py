@@ -30,7 +30,9 @@ from millpond._core.tasks.history import (
     result_of,
 )
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.owner.commands import Delivery, Page, Peek, Peeked, Store
+from millpond._core.tasks.output.reading import all_lines
+from millpond._core.tasks.output.writing import OutputWriter
+from millpond._core.tasks.owner.commands import Delivery, Done, Emit, Page, Peek, Peeked, Store
 from millpond._core.tasks.owner_client import ask
 from millpond._core.tasks.released.histories import close_signal, fence_released_pass, import_history
 from millpond._core.tasks.status import Status
@@ -70,6 +72,11 @@ class Admission(NamedTuple):
     is_repeat: bool = False
     """Whether a handler may have begun the message before, as far as the worker knew when it took it."""
 
+    @property
+    def has_output(self) -> bool:
+        """Whether earlier passes are known to have emitted something."""
+        return self.timed_page is not None and self.timed_page.page.has_output
+
 
 class Pass:
     """The steps of one pass. Its coroutines must not run side by side, and each can be repeated after an
@@ -92,6 +99,9 @@ class Pass:
         """The held failures by their step, also those of earlier passes."""
         self.pending: list[Entry] = []
         """The entries that the next write stores. Any thread may append to the list."""
+        self.output = OutputWriter()
+        self.has_output = False
+        """Whether earlier passes are known to have emitted something."""
         self.waits: dict[str, Pause] = {}
         """The waits that are not over, by their step."""
         self.dates: set[str] = set()
@@ -126,6 +136,9 @@ class Pass:
         """The entries of a `Store` whose answer has not come. They are sent again as they are."""
         self._stores = 0
         """The `Store.number` of the latest command with new entries."""
+        self._unanswered_emit: Emit | None = None
+        self._has_emit_counted = False
+        """Whether the owner has taken an `Emit` of this pass, and so knows its delivery."""
         self._latest_expiry = 0
         self._page: Page | None = None
         """The owner's latest answer."""
@@ -150,6 +163,7 @@ class Pass:
         page, asked_ms, answered_ms = timed_page
         self._page = page
         self._heard_ms = asked_ms
+        self.has_output |= page.has_output
         # The owner has read its clock between the two times. Only what lies outside them is certainly skew.
         nearest_own_ms = min(max(page.now_ms, asked_ms), answered_ms)
         self.skew_ms = page.now_ms - nearest_own_ms
@@ -381,6 +395,7 @@ class Pass:
                 del self.pending[: len(taken)]
                 self._unanswered = _without_replaced(taken)
                 self._stores += 1
+            await self.flush_output(jobs)  # what a step has emitted is durable before its outcome (rule J15)
             await self._store(jobs, self._unanswered)
             self._unanswered = ()
 
@@ -400,6 +415,50 @@ class Pass:
     def seen_signals(self) -> int:
         """How many signals the job had at the owner's latest answer."""
         return self._latest.signals
+
+    # --- output -----------------------------------------------------------------------------------------
+
+    async def flush_output(self, jobs: Jobs) -> None:
+        """Store what the body has emitted so far, after the restart mark for what earlier passes have left
+        unfinished (rule J15).
+        """
+        output = self.output
+        if not output.has_begun:
+            if not (output.events or self.has_output):
+                return
+            await self._begin_output(jobs)
+        try:
+            output.take_events()
+        finally:  # the items below the output's bound count
+            await self._send_lines(jobs)
+
+    async def _begin_output(self, jobs: Jobs) -> None:
+        if self._page is None:
+            is_first_pass = not (self._is_redelivery or self._delivery.is_redriven or self._call.token)
+        else:
+            is_first_pass = not (self._page.length or self.has_output)
+        if not is_first_pass:
+            await self.load(jobs)
+        lines = await all_lines(jobs.port, self._call.id) if self.has_output else []
+        self.output.begin(lines, self.history)
+
+    async def _send_lines(self, jobs: Jobs) -> None:
+        output = self.output
+        while self._unanswered_emit is not None or output.unsent:
+            if self._unanswered_emit is None:
+                self._unanswered_emit = Emit(
+                    self._call.id,
+                    self._delivery.id,
+                    output.position,
+                    output.next_lines(),
+                    tuple(output.unfinished),
+                    None if self._has_emit_counted else self._delivery,
+                )
+            if not isinstance(await ask(jobs.port, self._unanswered_emit), Done):
+                raise Overtaken
+            output.position += len(self._unanswered_emit.lines)
+            self._unanswered_emit = None
+            self._has_emit_counted = True
 
     # --- waits ------------------------------------------------------------------------------------------
 

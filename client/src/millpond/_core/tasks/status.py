@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.tasks.call import NULL, TaskCall, encode
+from millpond._core.tasks.output.stored import Output
 from millpond._core.tasks.ownership import Owned
 from millpond._core.tasks.port import Found, Put, Stored
 from millpond.wire.errors import JobFailed
@@ -284,6 +285,11 @@ class Status(Struct, frozen=True, omit_defaults=True):
     def has_history_inside(self) -> bool:
         """Whether the record has the job's history, and not only a key of its own (see `owner.steps`)."""
         return self.owned is not None and self.owned.journal != NULL
+
+    @property
+    def output(self) -> Output | None:
+        """What the record has of the job's output. None if the job has emitted nothing."""
+        return None if self.owned is None else self.owned.output
 
     @property
     def stamp(self) -> str:

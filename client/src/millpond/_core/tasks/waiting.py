@@ -6,7 +6,7 @@ message, so the caller also asks the queue now and then. `tasks.job` and `tasks.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from millpond._core.tasks.jobs import Jobs
@@ -24,10 +24,16 @@ OUTAGE_MS: Final = 60_000
 
 
 async def wait(
-    jobs: Jobs, job: str, lane: str | None, until_ms: int | None, *, is_coming: bool = False
+    jobs: Jobs,
+    job: str,
+    lane: str | None,
+    until_ms: int | None,
+    *,
+    is_coming: bool = False,
+    is_enough: Callable[[Status], bool] = lambda _: False,
 ) -> View:
     """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, the job is known to exist,
-    unless it `is_coming` from an outbox.
+    unless it `is_coming` from an outbox. An unfinished job is returned as soon as its status `is_enough`.
     """
     view: View | None = None
     if lane is None:
@@ -36,7 +42,7 @@ async def wait(
     polls = 0
     answered_ms = jobs.port.now_ms()
     is_outdated = False  # whether the job has changed since `view` was made
-    while view is None or not view.status.is_final:
+    while view is None or not (view.status.is_final or is_enough(view.status)):
         if view is not None:
             lane = view.status.call.lane
         poll_s = POLL_SECONDS[min(polls, len(POLL_SECONDS) - 1)]
@@ -58,6 +64,8 @@ async def wait(
                         raise UnknownJob(id=job)
                     return View(status)
                 if status is not None and _ends_by_owner(status):  # so the queue need not be asked
+                    if is_enough(status):
+                        return View(status)
                     is_outdated = True
                     answered_ms = jobs.port.now_ms()
                     continue

@@ -476,7 +476,8 @@ class StepCall:
 
             self._started_ms = self.stepper.now_ms()
             step = RunningStep(self._job, self.name)
-            result, error = await self.branch.run(function, step)
+            with self.stepper.emitter.running(step):
+                result, error = await self.branch.run(function, step)
             is_no_failure = not isinstance(error, Exception) or isinstance(error, Snooze)
             if error is not None and is_no_failure:  # such as Suspended or SystemExit, which are not stored
                 raise error

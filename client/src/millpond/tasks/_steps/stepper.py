@@ -25,6 +25,7 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.passes import Admission, Overtaken, Pass
 from millpond.tasks._raised import JobCancelled, Snooze, Suspended, leaves_of
 from millpond.tasks._steps.activity import Activity
+from millpond.tasks._steps.emitting import Emitter
 from millpond.tasks._steps.failures import Failures
 from millpond.tasks._steps.order import Order
 from millpond.tasks._steps.undoing import Undoing
@@ -127,6 +128,7 @@ class Stepper:
         self.activity = Activity()
         self.failures = Failures(self.rules, self.call.task)
         self.undoing = Undoing(environment.body_task, environment.body_thread, environment.outer_error)
+        self.emitter = Emitter(self)
         self.loops: dict[object, OnLoop] = {}
         """The helpers of each event loop on which the body has called a step."""
         self.stop: Stop | None = None
@@ -231,10 +233,17 @@ class Stepper:
         """End the pass, and raise Suspended. The first reason counts, unless it was orderly and this one is
         not.
         """
+        self._note_stop(stop)
+        self.raise_suspended()
+
+    def note_error(self, error: Exception) -> None:
+        """End the pass because a rule has raised in the background. The body learns it at its next call."""
+        self._note_stop(_stop_for(error))
+
+    def _note_stop(self, stop: Stop) -> None:
         with self._lock:
             if self.stop is None or (self.stop.is_orderly and not stop.is_orderly):
                 self.stop = stop
-        self.raise_suspended()
 
     def raise_suspended(self) -> NoReturn:
         """Unwind the calling branch of a pass that has ended."""
@@ -422,21 +431,21 @@ class Stepper:
         the body, which would take it for its step's own.
         """
         try:
-            return self.session.call(self._with_retries(work))
+            return self.session.call(self.with_retries(work))
         except (Overtaken, MillpondError) as error:
             self.end(_stop_for(error))
 
     async def aask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         """The same as `ask`, in a coroutine."""
         try:
-            return await self.session.acall(self._with_retries(work))
+            return await self.session.acall(self.with_retries(work))
         except (Overtaken, MillpondError) as error:
             self.end(_stop_for(error))
 
-    def _with_retries(self, work: Callable[[Jobs], Awaitable[T]]) -> Work[T]:
+    def with_retries(self, work: Callable[[Jobs], Awaitable[T]]) -> Work[T]:
         """Return a work that runs a rule under the pass's lock, and again after each retriable error."""
 
-        async def with_retries(jobs: Jobs) -> Any:
+        async def retrying(jobs: Jobs) -> Any:
             import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
 
             until_ms = jobs.port.now_ms() + OUTAGE_MS
@@ -453,7 +462,7 @@ class Stepper:
                         raise
                 await asyncio.sleep(AGAIN_SECONDS)
 
-        return with_retries
+        return retrying
 
 
 def _not_after(pause: Pause, wake_ms: int) -> Pause:

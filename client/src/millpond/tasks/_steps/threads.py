@@ -9,7 +9,6 @@ The blocking calls of `current()` each make a `ThreadBranch`, and run their `Ste
 from __future__ import annotations
 
 import math
-import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
@@ -20,6 +19,7 @@ from millpond._core.tasks.history import Cancellation, Entry
 from millpond._core.tasks.jobs import Jobs
 from millpond.tasks._raised import RunningStep, running_step
 from millpond.tasks._steps.call import Function, Ran
+from millpond.tasks._steps.emitting import is_on_event_loop
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.undoing import Parent
 
@@ -128,9 +128,7 @@ class ThreadBranch:
         """Whether to keep the pass open by blocking this thread. That is only of use if the body has other
         threads, and the thread of an event loop must not block.
         """
-        asyncio = sys.modules.get("asyncio")
-        has_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - documented
-        return self._stepper.has_threads and not has_loop
+        return self._stepper.has_threads and not is_on_event_loop()
 
     def _block(
         self, keep_open_s: float, is_over: Callable[[], bool], next_pass_ms: int | None = None

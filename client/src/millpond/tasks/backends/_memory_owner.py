@@ -113,7 +113,7 @@ class MemoryKeys:
     def check_space(self, size_bytes: int, need: Need) -> None:
         """Memory has no reserve."""
 
-    def check_room(self) -> None:
+    def check_room(self, share: float = 1.0) -> None:
         pass  # memory is the only bound
 
 

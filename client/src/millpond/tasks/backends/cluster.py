@@ -70,7 +70,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
-from millpond.wire.jobs import STEPS_LEVEL
+from millpond.wire.jobs import OUTPUT_LEVEL, STEPS_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond.wire.record import Record, TopicPartition
 from millpond.wire.trace_context import TraceContext
@@ -429,7 +429,9 @@ class ClusterPort(RealPort):
         """
         connection = self._client.connection
         if connection.view.feature_level < STEPS_LEVEL:
-            await self._wait_for_level(STEPS_LEVEL)
+            await self._wait_for_level(STEPS_LEVEL, "all but enqueueing and finishing a plain job")
+        if connection.view.feature_level < OUTPUT_LEVEL and any(_is_emit(command) for _, command in commands):
+            await self._wait_for_level(OUTPUT_LEVEL, "the output of a job")
         for lane in list(self._half_made):
             await self._create_queue(lane)
         deadline = connection.deadline(None)
@@ -449,7 +451,7 @@ class ClusterPort(RealPort):
                 await self._create_for_owner(topic)
             unanswered = list(missing)
 
-    async def _wait_for_level(self, level: int) -> None:
+    async def _wait_for_level(self, level: int, feature: str) -> None:
         """Wait for a feature level, which rises some seconds after the last broker was upgraded. Raises
         UnsupportedFormat if it does not.
         """
@@ -457,9 +459,7 @@ class ClusterPort(RealPort):
         try:
             await connection.until(lambda view: view.feature_level >= level, connection.deadline(None), "")
         except OperationTimeout:
-            what = (
-                "all but enqueueing and finishing a plain job needs newer brokers: upgrade all of them first"
-            )
+            what = f"{feature} needs newer brokers: upgrade all of them first"
             raise UnsupportedFormat(what=what) from None
 
     async def _create_for_owner(self, full_name: str) -> None:
@@ -549,6 +549,10 @@ async def withdraw_unheld(client: Client, group: str, records: Iterable[Record[A
         for partition, settled in answers.items()
         for offset, never_ran in settled.items()
     }
+
+
+def _is_emit(command: bytes) -> bool:
+    return command.startswith(b'{"command":"emit"')
 
 
 def _unknown_topic_in(answer: bytes) -> str | None:

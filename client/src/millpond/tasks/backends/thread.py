@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -213,6 +213,18 @@ class ThreadSession(AppSession):
         while True:
             with self._used(repeats=repeats) as connection:
                 return await connection.thread.run_async(lambda: connection.run(work))
+
+    def start(self, work: Work[None], on_interrupt: Callable[[], None]) -> None:
+        async def run() -> None:
+            try:
+                await connection.run(work)
+            except (_Interrupted, MillpondError):  # the backend has closed, or could not be opened
+                on_interrupt()
+
+        with self._used(repeats=True) as connection:
+            connection.thread.start(run)
+            return
+        on_interrupt()
 
     def enqueue(self, call: TaskCall, work: Work[Enqueued]) -> Enqueued:
         with self._used(repeats=False) as connection:

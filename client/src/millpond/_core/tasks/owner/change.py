@@ -87,8 +87,8 @@ class Partition(Protocol):
     def is_local(self, key: str) -> bool:
         """Whether commands for this key belong to this partition."""
 
-    def check_room(self) -> None:
-        """Raise TooManyKeys if the partition takes no new work."""
+    def check_room(self, share: float = 1.0) -> None:
+        """Raise TooManyKeys if the partition has this share of the keys that it may have."""
 
     def check_space(self, size_bytes: int, need: Need) -> None:
         """Raise StorageFull if the disk has no room for such a write (rule 73)."""

@@ -243,6 +243,19 @@ class Store(_Command, frozen=True):
     """The step whose unfinished children are to be cancelled."""
 
 
+class Emit(_Command, frozen=True):
+    """Append lines to the job's output, which has `position` lines so far (rule J15)."""
+
+    writer: str
+    """The id of the delivery."""
+    position: int
+    lines: tuple[Raw, ...]
+    unfinished: tuple[int, ...] = ()
+    """As in `Output`."""
+    delivery: Delivery | None = None
+    """Left out once an `Emit` has made this delivery the one that has the job."""
+
+
 class Suspend(_Command, frozen=True):
     """Let a job wait in a step. Its message no longer counts then."""
 
@@ -377,7 +390,8 @@ class MemberEnded(_Command, frozen=True):
 
 Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJobs
 OfCaller: TypeAlias = Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep
-OfClient: TypeAlias = Reading | OfCaller | Begin | Store | Suspend | Continue | Finish | Import | Wake
+OfWorker: TypeAlias = Begin | Store | Emit | Suspend | Continue | Finish
+OfClient: TypeAlias = Reading | OfCaller | OfWorker | Import | Wake
 Command: TypeAlias = OfClient | Overwrite | Take | Free | Offer | OpenClaim | Watch | MemberEnded
 
 
@@ -473,6 +487,7 @@ class Page(_Answer, frozen=True):
     """How often the job was retried by hand."""
     is_undoing: bool = False
     """Whether the job is cancelled, and runs only to undo its steps."""
+    has_output: bool = False
 
 
 class Peeked(_Answer, frozen=True):

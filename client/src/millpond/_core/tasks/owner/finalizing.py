@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from millpond._core.tasks.call import encode
+from millpond._core.tasks.owner import output
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import (
     Answer,
@@ -62,9 +63,9 @@ def is_void(change: Change, job: str, watcher: Watcher) -> bool:
 
 
 def end(change: Change, status: Status) -> Status:
-    """Store a status that has just become final. The job's history is to be removed with its record, and the
-    children of a cancelled job are cancelled too. The effects of the new record free the job's unique key and
-    tell its watchers.
+    """Store a status that has just become final. The job's history and output are to be removed with its
+    record, and the children of a cancelled job are cancelled too. The effects of the new record free the
+    job's unique key and tell its watchers.
     """
     status = replace(status, withdraw_ms=None)
     if status.is_plain:
@@ -80,7 +81,7 @@ def end(change: Change, status: Status) -> Status:
         status = steps.moved_into(status)
         if status.phase == "cancelled":
             status = with_uncancelled(status, steps.children())
-    return save(change, status)
+    return save(change, output.closed(change, status))
 
 
 def with_uncancelled(status: Status, children: tuple[Children, ...]) -> Status:

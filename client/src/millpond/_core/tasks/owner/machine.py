@@ -16,7 +16,17 @@ from msgspec.structs import replace
 
 from millpond._core.tasks.call import check_call, is_id
 from millpond._core.tasks.delays import is_delayed_by_clock_ahead
-from millpond._core.tasks.owner import batches, catalog, finalizing, overwriting, running, starting, unique
+from millpond._core.tasks.output.stored import OUTPUT
+from millpond._core.tasks.owner import (
+    batches,
+    catalog,
+    finalizing,
+    output,
+    overwriting,
+    running,
+    starting,
+    unique,
+)
 from millpond._core.tasks.owner import commands as c
 from millpond._core.tasks.owner.change import Change, Cold, Rights, allow_all
 from millpond._core.tasks.owner.commands import Answer, Command, Later, Refused, Sighting
@@ -219,7 +229,10 @@ def checks_for(change: Change, key: str) -> list[Effect]:
 
 
 def _tick(change: Change, tick: Tick) -> None:
-    """Wake or expire a job whose time has come, or clean up a history."""
+    """Wake or expire a job whose time has come, or clean up a history or an output."""
+    if tick.key.startswith(OUTPUT):
+        output.handle_timer(change, tick.key)
+        return
     if tick.key.startswith(HEAD):
         Steps(change, "", tick.key.removeprefix(HEAD)).handle_timer()
         return
@@ -452,6 +465,7 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Free: unique.free,
     c.Begin: running.begin,
     c.Store: running.store,
+    c.Emit: running.emit,
     c.ReadSteps: running.read_steps,
     c.Import: running.import_steps,
     c.Suspend: running.suspend,

@@ -103,11 +103,11 @@ def described(status: Status) -> Described:
 
 
 def without_values(status: Status) -> Status:
-    """Leave out the arguments, the result and the history. They may be large, and the sender of a command has
-    them already or does not need them.
+    """Leave out the arguments, the result, the history and the output. They may be large, and the sender of
+    a command has them already or does not need them.
     """
-    if status.has_history_inside:
-        status = with_owned(status, journal=NULL)
+    if status.has_history_inside or status.output is not None:
+        status = with_owned(status, journal=NULL, output=None)
     return replace(status, call=replace(status.call, arguments=NULL), result=NULL)
 
 

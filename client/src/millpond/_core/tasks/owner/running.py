@@ -21,6 +21,7 @@ from millpond._core.tasks.history import (
     late_signal,
 )
 from millpond._core.tasks.outcomes import after_attempt
+from millpond._core.tasks.owner import output
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.channels import Channels
 from millpond._core.tasks.owner.commands import (
@@ -31,6 +32,7 @@ from millpond._core.tasks.owner.commands import (
     Delivered,
     Delivery,
     Done,
+    Emit,
     Finish,
     Import,
     Later,
@@ -274,6 +276,25 @@ def _is_repeat(steps: Steps, command: Store) -> bool:
     if delivery_id != command.delivery.id:
         return False
     return (command.number or command.seen) <= int(last_number)
+
+
+def emit(change: Change, command: Emit) -> Answer:
+    """Add lines to the output, if this delivery still has the job. A cancelled job may add its last ones."""
+    delivery = command.delivery
+    if delivery is None:
+        stored = status = load(change, command.job)
+    else:
+        stored, status = _statuses_for(change, delivery)
+        if status is not None and _may_change(status, delivery):
+            status = _held_by(with_owned(status), delivery)
+    if status is None or status.phase != "open" or status.holder_id != command.writer:
+        return Overtaken()
+    status = output.append(change, status, command)
+    if status is None:
+        return Overtaken()
+    if status != stored:
+        save(change, status)
+    return Done()
 
 
 def read_steps(change: Change, command: ReadSteps) -> Answer:
@@ -561,6 +582,8 @@ def finish(change: Change, command: Finish) -> Answer:
     change.partition.check_space(len(status.call.arguments) + len(outcome.result), "results")
     if outcome.entries:
         status = _appended(change, status, outcome.entries, delivery)
+    if outcome.kind == "done":
+        status = output.withdraw_strays(change, status, delivery.id)
     status = after_attempt(status, outcome, delivery.attempt)
     if status.is_final:
         return described(end(change, status))

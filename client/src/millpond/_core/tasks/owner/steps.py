@@ -300,6 +300,7 @@ class Steps:
             unread=head.unread,
             retries=owned.retries,
             is_undoing=bool(owned.undoing),
+            has_output=owned.output is not None,
         )
 
     # --- signals ----------------------------------------------------------------------------------------
