@@ -436,8 +436,8 @@ class Pass:
         if self._page is None:
             is_first_pass = not (self._is_redelivery or self._delivery.is_redriven or self._call.token)
         else:
-            is_first_pass = not (self._page.length or self.has_output)
-        if not is_first_pass:
+            is_first_pass = not self._page.length
+        if self.has_output or not is_first_pass:
             await self.load(jobs)
         lines = await all_lines(jobs.port, self._call.id) if self.has_output else []
         self.output.begin(lines, self.history)

@@ -284,7 +284,8 @@ async def _lines_around(
     lines = _decoded(decode_lines, stored.value, job)
     if chunk.start.position + len(lines) <= position:
         return None
-    return chunk.start, lines
+    # A merge may have appended to the chunk since. A reader must not get beyond the head that it knows.
+    return chunk.start, lines[: head.start.position - chunk.start.position]
 
 
 async def all_lines(port: Port, job: str) -> list[Line]:

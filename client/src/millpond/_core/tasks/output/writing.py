@@ -164,15 +164,19 @@ class OutputWriter:
     # --- this pass --------------------------------------------------------------------------------------
 
     def take_events(self) -> None:
-        """Turn the events so far into `unsent` lines. Raises InvalidRequest at the bound of an output."""
+        """Turn the events so far into `unsent` lines.
+
+        Raises InvalidRequest at the bound of an output. That item stays queued, so a repeat raises too.
+        """
         for _ in range(len(self.events)):
-            event = self.events.popleft()
+            event = self.events[0]
             if isinstance(event, Emitted):
                 self._add_item(event)
             elif isinstance(event, Called):
                 self._add_call(event)
             elif event.step in self._step_parts:
                 self._withdraw([self._step_parts.pop(event.step)])
+            self.events.popleft()
 
     def _add_item(self, item: Emitted) -> None:
         if not item.step and self._is_repeat(item):
