@@ -115,7 +115,7 @@ func (j *Job) awaitResult(ctx context.Context, result any) error {
 		return successor.awaitResult(ctx, result)
 	}
 	askedMs := time.Now().UnixMilli()
-	status, err := j.awaitEnd(ctx)
+	status, err := j.awaitStatus(ctx, func(*jobStatus) bool { return false })
 	switch {
 	case err != nil:
 		return err
@@ -146,9 +146,10 @@ func (j *Job) awaitSuccessor(ctx context.Context) (*Job, error) {
 	}
 }
 
-// awaitEnd returns the job's final status. It watches the stored one, and asks the queue whenever that has
-// stood still for keyWait, since a job can also end there: by a purge, or by killing its workers.
-func (j *Job) awaitEnd(ctx context.Context) (*jobStatus, error) {
+// awaitStatus returns the job's final status, or an earlier one that isEnough. It watches the stored one, and
+// asks the queue whenever that has stood still for keyWait, since a job can also end there: by a purge, or by
+// killing its workers.
+func (j *Job) awaitStatus(ctx context.Context, isEnough func(*jobStatus) bool) (*jobStatus, error) {
 	var unless *uint64
 	if j.sent != nil { // it is known to exist, so the first read may wait
 		unless = new(uint64(0))
@@ -162,7 +163,7 @@ func (j *Job) awaitEnd(ctx context.Context) (*jobStatus, error) {
 		unless = &version
 		hasFailed := status != nil && (status.Phase == phaseFailing || status.Phase == phaseFailed)
 		if status != nil && !hasFailed {
-			if status.isFinal() {
+			if status.isFinal() || isEnough(status) {
 				return status, nil
 			}
 			if hasChanged || !status.hasMessage() {
@@ -181,7 +182,7 @@ func (j *Job) awaitEnd(ctx context.Context) (*jobStatus, error) {
 		case err != nil && hasFailed: // without the right to ask, or without an answer, the status decides
 			status.Phase = phaseFailed
 			return status, nil
-		case err == nil && view.status.isFinal():
+		case err == nil && (view.status.isFinal() || isEnough(view.status)):
 			return view.status, nil
 		case err == nil && view.status.Phase == phaseFailing:
 			// The message is about to become a dead letter, which need not change the status.

@@ -50,6 +50,7 @@ type ownedPart struct {
 	AwaitsBatch bool   `json:"awaits_batch"`
 	EditMs      *int64 `json:"edit_ms"` // when the debounced call was made that waits for this job's end
 	Successor   string // the job that this call has got
+	Output      *outputHead
 }
 
 func newStatus(call jobCall) *jobStatus {

@@ -50,13 +50,15 @@ func TestJobsWithOwners(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
 	s.runApp("office", "approve")
 	for name, test := range map[string]func(*scene, *Tasks){
-		"a job that waits has no message, and goes on under a token": testWaiting,
-		"an id or a unique key finds the job, in Go and in Python":   testFinding,
-		"the last debounced call runs":                               testDebounce,
-		"a job is cancelled, retried and signalled by its id":        testChanging,
-		"messages come in order and once, through new runs":          testMessages,
-		"a cancelled job undoes its steps, unless that is forced":    testGracefulCancel,
-		"what cannot be done is refused":                             testRefusals,
+		"a job that waits has no message, and goes on under a token":  testWaiting,
+		"an id or a unique key finds the job, in Go and in Python":    testFinding,
+		"the last debounced call runs":                                testDebounce,
+		"a job is cancelled, retried and signalled by its id":         testChanging,
+		"messages come in order and once, through new runs":           testMessages,
+		"a cancelled job undoes its steps, unless that is forced":     testGracefulCancel,
+		"an output is read live and late, with the cursors of Python": testOutput,
+		"an output ends with its job, and refuses other cursors":      testOutputEnds,
+		"what cannot be done is refused":                              testRefusals,
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newScene(t, Topic{Partitions: 1})

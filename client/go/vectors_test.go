@@ -46,6 +46,10 @@ var vectors = func() (v struct {
 		Given, Filled json.RawMessage
 		Refused       string
 	}
+	Outputs []struct {
+		Head    string
+		Cursors []string
+	}
 	Errors []struct {
 		Number        int32
 		Name, Outcome string

@@ -60,3 +60,25 @@ def save(page: int, text: str) -> str:
     if text == "b":
         current().wait("go")
     return text
+
+
+drafted = set()
+
+
+@app.task(retries=0)
+def speak(count: int, size: int) -> None:
+    """Emit a greeting, and wait for a signal. Then emit a draft, start again, and emit numbered texts."""
+    job = current()
+
+    def answer() -> None:
+        if job.id not in drafted:
+            drafted.add(job.id)
+            job.emit("draft")
+            raise OSError
+        for number in range(count):
+            job.emit({"number": number, "text": "x" * size})
+
+    job.emit("<é\u2028>")
+    if not job.wait("go", bool):
+        raise ValueError("no")
+    job.using(retries=[0.001]).step("answer", answer)

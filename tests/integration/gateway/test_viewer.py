@@ -136,6 +136,7 @@ def nothing_changes(world):
 def call(world, operation):
     path = re.sub(r"{(\w+)}", lambda it: NAMES.get(it[1], "later"), operation.path)
     path = path.replace("late/retry", "broken/retry")
+    path = path.replace("late/output", "broken/output")  # the stream of an unfinished job would stay open
     query = QUERIES.get(operation.path, "")
     if path.startswith("/v1/queues/orders") and not path.endswith("receive"):
         query = "group=mailer"

@@ -26,6 +26,7 @@ from millpond.tracing import continuing
 from millpond_gateway.http.bodies import Body, BodyBudget
 from millpond_gateway.http.callers import Callers, add_challenges
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, error_object, status_of
+from millpond_gateway.http.events import MEDIA_TYPE, reconnect_response, should_reconnect
 from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.openapi import describe
@@ -37,6 +38,7 @@ from millpond_gateway.http.routes import (
     consuming,
     demand,
     groups,
+    job_output,
     job_search,
     overview,
     producing,
@@ -64,6 +66,7 @@ OPERATIONS: Final = (
     *browsing.OPERATIONS,
     *scheduled.OPERATIONS,
     *tasks.OPERATIONS,
+    *job_output.OPERATIONS,
     *topics.OPERATIONS,
     *tracing.OPERATIONS,
     *job_search.OPERATIONS,
@@ -220,6 +223,8 @@ def _make_endpoint(
                     with continuing(parent, state, ",".join(request.headers.getlist("baggage"))):
                         answer = await operation.run(gateway, call)
         except (MillpondError, Refusal) as error:
+            if operation.answer_type == MEDIA_TYPE and should_reconnect(request, error):
+                return reconnect_response(error)
             return error_response(request, error)
         except (ValueError, OverflowError) as error:  # this is how the SDK refuses an argument
             return error_response(request, InvalidRequest(reason=str(error)))

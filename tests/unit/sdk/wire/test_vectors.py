@@ -7,6 +7,8 @@ import pytest
 from msgspec import Raw
 
 from millpond._core.tasks.call import TaskInfo, key_of
+from millpond._core.tasks.output.lines import Note, decode_line, first_cursor
+from millpond._core.tasks.output.stored import decode_output
 from millpond._core.tasks.schemas import Declaration, check_types
 from millpond.wire.batch import Producer, decode_batch, encode_batch, parse_batch
 from millpond.wire.companions import companion_id
@@ -79,6 +81,18 @@ def test_schemas_refuse_these_arguments(vector):
     except InvalidArguments as error:
         refused = error.argument + error.reason.partition("`$")[2].rstrip("`")
     assert refused == vector.get("refused")
+
+
+@pytest.mark.parametrize("vector", VECTORS["outputs"])
+def test_the_items_and_marks_of_an_output_have_these_cursors(vector):
+    head = decode_output(vector["head"].encode())
+    assert head.start == first_cursor(head.name)
+    cursors = [
+        str(head.start.after(head.lines[:count]))
+        for count, line in enumerate(map(decode_line, head.lines), 1)
+        if not isinstance(line, Note) or line.withdrawn
+    ]
+    assert cursors == vector["cursors"]
 
 
 def test_every_error_is_listed_with_what_a_client_does_about_it():

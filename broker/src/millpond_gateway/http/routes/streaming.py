@@ -8,18 +8,24 @@ last id, continues where it was. If the topic was recreated since, it gets the n
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack
 from typing import Final, Literal
 
 import msgspec
-from starlette.responses import Response, StreamingResponse
-from starlette.types import Receive, Scope, Send
+from starlette.responses import Response
 
 from millpond import Client, Consumer, TopicPartition
 from millpond.errors import MillpondError, UnknownTopic
 from millpond.gateways import TopicView, find_topic, seek_with_epoch, view_of
-from millpond_gateway.http.errors import encode, error_object
+from millpond_gateway.http.errors import encode
+from millpond_gateway.http.events import (
+    KEEP_ALIVE,
+    KEEP_ALIVE_SECONDS,
+    MEDIA_TYPE,
+    EventStream,
+    failure_event,
+)
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.operations import HttpCall, Operation, Partition
@@ -38,11 +44,10 @@ from millpond_gateway.http.values import messages_of
 
 POLL_SECONDS: Final = 0.5
 """How often an idle stream checks whether the gateway is stopping."""
-KEEP_ALIVE_POLLS: Final = 30
+KEEP_ALIVE_POLLS: Final = round(KEEP_ALIVE_SECONDS / POLL_SECONDS)
 """An idle stream sends a comment after this many empty polls, so that no proxy closes it."""
 PIECE: Final = 500
 """The most records that one poll takes."""
-MEDIA_TYPE: Final = "text/event-stream"
 
 
 class Stream(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -50,19 +55,6 @@ class Stream(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     start: Literal["beginning", "end"] = "beginning"
     partition: Partition | None = None
-
-
-class _EventStream(StreamingResponse):
-    """A streaming response that closes its consumer, even if the caller has gone before the first event."""
-
-    def __init__(self, events: AsyncIterator[bytes], stack: AsyncExitStack) -> None:
-        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-        super().__init__(events, media_type=MEDIA_TYPE, headers=headers)
-        self._stack = stack
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with self._stack:
-            await super().__call__(scope, receive, send)
 
 
 async def stream(gateway: Gateway, call: HttpCall) -> Response:
@@ -93,7 +85,7 @@ async def stream(gateway: Gateway, call: HttpCall) -> Response:
         _check_not_deleted(client, topic)
         events = _generate_events(gateway, client, topic, consumer, positions)
         # From here on, the response owns the consumer and the stream's place among the readers.
-        return _EventStream(events, stack.pop_all())
+        return EventStream(events, stack.pop_all())
 
 
 async def _resume(
@@ -132,7 +124,7 @@ async def _generate_events(
     topic: TopicView,
     consumer: Consumer[bytes | None, bytes | None],
     positions: dict[int, Position],
-) -> AsyncIterator[bytes]:
+) -> AsyncGenerator[bytes]:
     """Yield the stream's events until the gateway stops. An error ends it with an event `failure`."""
     event_id = EventId(topic_mark_of(topic.topic_id), positions)
     # An id before the first message, so that a client that reconnects early still continues from here.
@@ -146,7 +138,7 @@ async def _generate_events(
             empty_polls = 0 if records else empty_polls + 1
             if empty_polls >= KEEP_ALIVE_POLLS:
                 empty_polls = 0
-                yield b": nothing new\n\n"
+                yield KEEP_ALIVE
             events = []
             for (record, after), message in zip(polled, await messages_of(gateway, records), strict=True):
                 event_id.positions[record.partition] = after
@@ -156,7 +148,7 @@ async def _generate_events(
             if events:
                 yield b"".join(events)
     except MillpondError as error:
-        yield b"event: failure\ndata: %s\n\n" % encode(error_object(error))
+        yield failure_event(error)
 
 
 OPERATIONS = (

@@ -18,6 +18,7 @@ from millpond.cli import reloading
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import is_default_cluster
 from millpond.cli.importing import import_named
+from millpond.cli.job_output import print_output
 from millpond.cli.output import counted, print_table, printable, say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
 from millpond.cli.terminal import lift_guard
@@ -221,20 +222,26 @@ def _last_error(job: JobInfo) -> str:
     metavar="SECONDS",
     help="First wait up to this long for the job to end.",
 )
+@click.option("--follow", is_flag=True, help="First print what the job emits, until it has ended.")
 @click.option("--all-results", is_flag=True, help="Read large results too, if the steps have over 1 MiB.")
 @common
 def show(
-    common: CommonOptions, job: tuple[str | None, str], *, wait: float | None, all_results: bool
+    common: CommonOptions, job: tuple[str | None, str], *, wait: float | None, follow: bool, all_results: bool
 ) -> None:
     """Show a job: its state, why it waits, its arguments, result, time line and steps, and its errors.
 
     Examples:
       millpond tasks show shop 18c5e0a3f2b7d4109a4c1e7f03b2d865
       millpond tasks show order-17 --wait 30 -o json | jq .result
+      millpond tasks show shop answer-17 --follow
     """
     app, name = job
+    if follow and wait is not None:
+        raise click.UsageError("--follow waits until the job has ended; leave out --wait")
 
     async def describe(tasks: JobCalls) -> JobInfo:
+        if follow:
+            await print_output(common, tasks.output(name))
         ended = None if wait is None else await tasks.wait(name, wait)
         if ended is not None and ended.is_final and not all_results:
             return ended

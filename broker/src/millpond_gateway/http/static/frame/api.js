@@ -51,7 +51,7 @@ function withPlainNumbers(node) {
   return node;
 }
 
-function refusalOf(answer, text) {
+export function refusalOf(answer, text) {
   try {
     const found = JSON.parse(text);
     const error = found.error ?? found; // the schema registry has a format of its own

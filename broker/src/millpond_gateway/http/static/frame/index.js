@@ -3,6 +3,7 @@ export * from "./actions.js";
 export * from "./address.js";
 export * from "./api.js";
 export * from "./chart.js";
+export * from "./events.js";
 export * from "./format.js";
 export * from "./icons.js";
 export * from "./libraries.js";

@@ -10,7 +10,7 @@ const rounds = store(0);
 // Loads all data again at once.
 export const refresh = () => rounds.set(rounds.get() + 1);
 
-const mayPass = (error) => error.status === 0 || error.status === 429 || error.status >= 500;
+export const mayPass = (error) => error.status === 0 || error.status === 429 || error.status >= 500;
 
 // Runs `load(signal, show)` now, after each `refresh`, and `every` so many milliseconds after it has ended.
 // `every` may be a function of the data, and 0 means never. `show` displays a part of the first result.

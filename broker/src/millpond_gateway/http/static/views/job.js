@@ -1,7 +1,8 @@
-// One job: why it waits or has failed, its run, its arguments and result, its time line, and its trace.
+// One job: why it waits or has failed, its output, its run, its arguments and result, its time line, and its trace.
 import { Card, Code, count, duration, Facts, href, html, Loaded, Meter, Notice, Page, Time, url, useData, useState, Value } from "../frame/index.js";
 import { Bulk } from "./bulk.js";
 import { capitalized, JobActions, progressOf, useMayChange } from "./jobs.js";
+import { Output } from "./output.js";
 import { barsOfJob } from "./run-bars.js";
 import { lengthOf, Run } from "./run.js";
 import { State, stateOf } from "./states.js";
@@ -83,6 +84,7 @@ function Details({ app, job }) {
       actions=${job.state === "failed" && html`<a href=${alike}>Show all like it</a>`}>
       ${job.errors.toReversed().map((error, at) => html`<${Attempt} key=${`${error.attempt} ${error.at}`} error=${error} isOpen=${at === 0 && job.state !== "done"} />`)}
     <//>`}
+    <${Output} key=${`output ${job.id}`} app=${app} job=${job} />
     ${(job.steps.length > 0 || job.attempts > 0) && html`<${Run} key=${job.id} app=${app} job=${job} />`}
     ${job.steps.length > 0 && html`<${Steps} app=${app} job=${job} />`}
     <div class="columns">
