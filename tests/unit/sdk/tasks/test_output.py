@@ -11,11 +11,12 @@ from itertools import count
 import pytest
 from msgspec import Raw
 
+from millpond._core.tasks.output import writing
 from millpond._core.tasks.owner import output as owners_output
 from millpond._core.tasks.owner.commands import Delivery, Emit, Overtaken
 from millpond._core.tasks.owner_client import ask
 from millpond.errors import InvalidRecord, InvalidRequest, OperationTimeout, RecordTooLarge, TooManyKeys
-from millpond.tasks import App, Fail, JobFailed, Snooze, UnknownJob, current
+from millpond.tasks import App, Fail, JobCancelled, JobFailed, Snooze, UnknownJob, current
 from tests.support.output import RESTART, shown, stream_of
 
 
@@ -315,3 +316,65 @@ def test_a_snoozed_job_begins_its_output_again(app):
             raise Snooze(5)
 
     assert stream_of(answer.enqueue().output()) == [1, RESTART, 2]
+
+
+def test_items_stay_before_those_of_a_branch_that_was_started_after_them(app):
+    """The body's own step is called first, and only the other one is stored."""
+    passes = count(1)
+
+    @app.task
+    async def answer() -> None:
+        async def own():
+            await beside
+            if next(passes) == 1:
+                raise Snooze(5)
+
+        emit("heading")
+        beside = asyncio.create_task(current().astep("beside", emit, "text"))
+        await current().astep("own", own)
+
+    assert stream_of(answer.enqueue().output()) == ["heading", "text"]
+
+
+def test_an_item_beyond_the_bound_is_refused_again_when_a_write_is_repeated(monkeypatch):
+    monkeypatch.setattr(writing, "OUTPUT_BYTES_MAX", 20)
+    writer = writing.OutputWriter()
+    writer.events.extend(writing.Emitted(value, "", "") for value in (b"1", b"2" * 20, b"3"))
+    for _ in range(2):
+        with pytest.raises(InvalidRequest, match="emit references"):
+            writer.take_events()
+    assert bytes(writer.unsent[-1]) == b"[1,1]"
+
+
+def test_a_debounced_call_that_replaces_a_failed_attempt_withdraws_its_items(app):
+    @app.task(retries=[60])
+    def answer(word: str) -> None:
+        emit("heading", word)
+        if word == "old":
+            raise OSError
+
+    job = answer.using(id="draft", debounce=1).enqueue("old")
+    output = job.output(timeout=10)
+    items = [next(output), next(output)]
+    answer.using(id="draft", debounce=1).enqueue("new")
+    assert shown([*items, *output]) == ["heading", "new"]
+
+
+def test_a_cancelled_job_keeps_its_items_and_adds_those_of_its_undoing(app, millpond_tasks):
+    @app.task(graceful_cancel=True)
+    def answer() -> None:
+        emit("heading")
+        try:
+            current().step("book", emit, "booked")
+            current().wait("paid")
+        except JobCancelled:
+            emit("cancelled")
+            current().step("refund", emit, "refunded")
+            raise
+
+    job = answer.enqueue()
+    millpond_tasks.drain()
+    job.cancel()
+    output = job.output()
+    assert stream_of(output) == ["heading", "booked", "cancelled", "refunded"]
+    assert output.state == "cancelled"

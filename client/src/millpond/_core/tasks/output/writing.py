@@ -95,8 +95,10 @@ class OutputWriter:
         """The part of each step's latest try in this run."""
         self._body_parts: dict[str | None, int] = {}
         """The parts that take the next items outside steps, by their `after`."""
-        self._needs_calls = False
+        self._has_new_items = False
         """Whether there are items outside steps since the latest call of the body's own branch."""
+        self._needs_calls = False
+        """Whether there are such items since the call before that one. No stored call may follow them yet."""
         self._passed: set[str | None] = set()
         """The `after` of the stretches that the body's own branch has gone through in earlier passes."""
         self._repeats = Counter[tuple[str | None, bytes]]()
@@ -213,6 +215,7 @@ class OutputWriter:
             part = self._begin_part(after=item.after)
             self._body_parts[item.after] = part
             self.unfinished.append(part)
+            self._has_new_items = True
             self._needs_calls = True
         return self._body_parts[item.after]
 
@@ -223,13 +226,17 @@ class OutputWriter:
         return self._latest_part
 
     def _add_call(self, call: Called) -> None:
+        """Nobody knows which call will be stored first. So each is noted, until the body's own branch has
+        come back from one.
+        """
+        if call.after is not None:
+            self._needs_calls = self._has_new_items
+            self._has_new_items = False
         if not self._needs_calls:
             return
         self.unsent.append(note_line(Note(call=call.step, after=call.after)))
         self._body_parts.clear()
         self.unfinished.clear()
-        # Nobody knows which call of another branch will be stored first, so each of them is noted.
-        self._needs_calls = call.after is None
 
     def _withdraw(self, parts: Sequence[int]) -> None:
         if parts:
