@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond._core.tasks import children
+from millpond._core.tasks.output.writing import OutputWriter
 from millpond._core.tasks.passes import Pass
 from millpond.tasks._steps import children as matching
 from millpond.tasks._steps import coroutines, failures, values
@@ -45,6 +46,9 @@ BUGS = {
         "while False:",
     ),
     "a late child counts as in time": (children.outcome_of, "if done.until_ms is not None:", "if False:"),
+    "a branch emits its items again": (OutputWriter._is_repeat, "if self._repeats[key] == 0:", "if True:"),
+    "the body emits its items again": (OutputWriter._is_repeat, "item.after in self._passed", "False"),
+    "a failed try keeps its items": (OutputWriter.take_events, "event.step in self._step_parts", "False"),
 }
 
 

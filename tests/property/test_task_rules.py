@@ -1,11 +1,17 @@
-"""The simulation of tasks is clean, repeats itself, and finds each planted bug (rules J1 to J14)."""
+"""The simulation of tasks is clean, repeats itself, and finds each planted bug (rules J1 to J15)."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.sim.tasks import failing_steps, steps, workflows
-from tests.sim.tasks.mutants import FAILING_STEP_MUTANTS, MUTANTS, STEP_MUTANTS, WORKFLOW_MUTANTS
+from tests.sim.tasks import failing_steps, outputs, steps, workflows
+from tests.sim.tasks.mutants import (
+    FAILING_STEP_MUTANTS,
+    MUTANTS,
+    OUTPUT_MUTANTS,
+    STEP_MUTANTS,
+    WORKFLOW_MUTANTS,
+)
 from tests.sim.tasks.run import run
 
 pytestmark = pytest.mark.simulated
@@ -42,7 +48,16 @@ def test_channels_new_runs_and_graceful_cancellations_survive_all_that():
     assert [(seed, broken) for seed in range(60) if (broken := workflows.report_of(seed).broken)] == []
 
 
-STORIES = {steps: STEP_MUTANTS, failing_steps: FAILING_STEP_MUTANTS, workflows: WORKFLOW_MUTANTS}
+def test_readers_end_with_exactly_the_output_of_their_jobs():
+    assert [(seed, broken) for seed in range(40) if (broken := outputs.report_of(seed).broken)] == []
+
+
+STORIES = {
+    steps: STEP_MUTANTS,
+    failing_steps: FAILING_STEP_MUTANTS,
+    workflows: WORKFLOW_MUTANTS,
+    outputs: OUTPUT_MUTANTS,
+}
 
 
 @pytest.mark.parametrize("name", [name for mutants in STORIES.values() for name in mutants])

@@ -88,6 +88,7 @@ class Body(NamedTuple):
     is_async: bool
     is_calm: bool
     cancelled_at: float | None = None
+    emits: bool = False
 
 
 class _Generator:
@@ -233,7 +234,8 @@ def body_of(seed, *, is_calm=True, has_new_calls=True):
             generator.node("sleep", seconds=1.0),
             last,
         )
-    return Body(nodes, is_async, is_calm, generator.seconds(8.0) if generator.is_cancelled else None)
+    cancelled_at = generator.seconds(8.0) if generator.is_cancelled else None
+    return Body(nodes, is_async, is_calm, cancelled_at, emits=has_new_calls and random.random() < 0.5)
 
 
 def without_pauses(nodes):

@@ -45,11 +45,18 @@ class Interpreter:
         self.timeouts = 0
         self.is_cancelled = False
         outside.open_sagas = set()
+        outside.emitted.begin_pass()
 
     async def run(self, nodes, view):
         for node in nodes:
+            self.emit(f"before {node.name}")
             await getattr(self, node.kind)(node, view)
+            self.emit(f"after {node.name}")
         return view
+
+    def emit(self, place):
+        if self.outside.is_alive():
+            self.outside.emitted.emit_outside_steps(self.job, place)
 
     def see(self, view, name, what):
         view[name] = repr(what)
@@ -77,10 +84,12 @@ class Interpreter:
                 raise error
             return VALUES[index]
 
+        emit = self.outside.emitted.emitter_of(self.job, node.name)
         function = self.outside.function_of(
-            node, dict(view), outcome or returned, is_after_cancellation=self.is_cancelled
+            node, dict(view), outcome or returned, emit, is_after_cancellation=self.is_cancelled
         )
         self.see(view, node.name, await self.call(node, view, ("step", "astep"), function, options=options))
+        self.outside.emitted.note_return(node.name)
 
     async def retried(self, node, view):
         """Its service is down for a moment, or for good."""

@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 from random import Random
 from typing import NamedTuple
 
+from tests.sim.bodies.emitted import Emitted
 from tests.sim.bodies.generate import body_of, may_drop_cancellation, nodes_in
 from tests.sim.bodies.interpret import Interpreter, seen_of
 from tests.sim.bodies.outside import Outside, VirtualLoop
@@ -38,18 +39,18 @@ class Report(NamedTuple):
 
 
 @contextmanager
-def _surroundings(seed):
+def _surroundings(body, seed):
     logging.disable(logging.CRITICAL)
     try:
         with closing(VirtualLoop()) as loop:
             loop.set_exception_handler(lambda *_: None)  # bodies leave branches behind
-            yield Outside(loop, Random(seed))
+            yield Outside(loop, Random(seed), Emitted(seed, emits=body.emits))
     finally:
         logging.disable(logging.NOTSET)
 
 
 def _as_plain_python(body, seed):
-    with _surroundings(seed) as outside:
+    with _surroundings(body, seed) as outside:
         outside.child = lambda number, seconds=0: (number, seconds)
         signals = {node.name: node for node in nodes_in(body.nodes)}
         job = PlainJob(outside.loop, signals, is_async=body.is_async)
@@ -75,7 +76,7 @@ def _difference(expected, found):
 
 
 def _judge(body, seed, faults, expected, counts):
-    with _surroundings(seed) as outside:
+    with _surroundings(body, seed) as outside:
         world = World(body, outside, faults)
         info = outside.loop.run_until_complete(world.play())
     counts.update({"passes": world.passes, "crashes": world.crashes})
@@ -98,10 +99,23 @@ def _judge(body, seed, faults, expected, counts):
         counts["jobs that stopped"] += 1
         return NEVER_STOPS, errors[0].message, errors[0].traceback[-600:]
     if expected is None:
-        return ()
+        return _judge_output(world, info, None, counts)
     if info.result != expected[0]:
         return RESULT, _difference(expected[0], info.result)
-    return (EFFECTS, outside.effects ^ expected[1]) if outside.effects != expected[1] else ()
+    if outside.effects != expected[1]:
+        return EFFECTS, outside.effects ^ expected[1]
+    return _judge_output(world, info, expected[2], counts)
+
+
+def _judge_output(world, info, expected, counts):
+    counts.update("marks" if item.is_restart else "items" for item in world.items)
+    has_failed_tries = any(node.kind == "retried" for node in nodes_in(world.body.nodes))
+    return world.outside.emitted.breach_in(
+        world.items,
+        is_done=info.state == "done",
+        expected=expected,
+        may_have_marks=world.faults != "none" or has_failed_tries,
+    )
 
 
 def report_of(seed, *, is_calm=True, has_new_calls=True):
@@ -110,7 +124,7 @@ def report_of(seed, *, is_calm=True, has_new_calls=True):
     if is_calm:
         result, outside = _as_plain_python(body, seed)
         counts["with a tie" if outside.has_tie else "compared"] += 1
-        expected = None if outside.has_tie else (result, outside.effects)
+        expected = None if outside.has_tie else (result, outside.effects, outside.emitted.all_items())
     for faults in ("none", "stores") if is_calm else ("any",):
         if broken := _judge(body, seed, faults, expected, counts):
             return Report(seed, (*broken, f"with the faults {faults!r}"), counts)

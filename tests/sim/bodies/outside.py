@@ -72,8 +72,9 @@ class Dead(BaseException):
 class Outside:
     """The surroundings of one run of a body."""
 
-    def __init__(self, loop, random):
+    def __init__(self, loop, random, emitted):
         self.loop = loop
+        self.emitted = emitted
         self.random = random
         self.effects = set()
         """The names of the functions that have begun."""
@@ -114,7 +115,7 @@ class Outside:
         if self.is_alive() and self._relied_on.get(name, seen) != seen:
             self.breaches.append((SAME, name, self._relied_on[name], seen))
 
-    def _begin(self, node, view):
+    def _begin(self, node, view, emit):
         """Returns for how long the function has yet to run. A negative length begins anew at each start."""
         if not self.is_alive():
             return 0
@@ -123,26 +124,29 @@ class Outside:
         for name, seen in view.items():
             self.note_seen(name, seen)
         self._relied_on |= view
+        emit("begins")
         self.effects.add(node.name)
         self._first_starts.setdefault(node.name, self.loop.now)
         return (
             -node.seconds if node.seconds < 0 else max(0, node.seconds - self.seconds_since_first(node.name))
         )
 
-    def function_of(self, node, view, outcome, *, is_after_cancellation):
+    def function_of(self, node, view, outcome, emit, *, is_after_cancellation):
         def end():
             if is_after_cancellation and node.name in self.forward_steps and self.is_alive():
                 self.breaches.append((NO_FURTHER, node.name))
+            if self.is_alive():
+                emit("ends")
             self.has_fresh_outcome = True
             return outcome()
 
         async def coroutine():
-            self.note_end(seconds := self._begin(node, view))
+            self.note_end(seconds := self._begin(node, view, emit))
             await asyncio.sleep(seconds)
             return end()
 
         def plain():
-            self.loop.thread_seconds = seconds = self._begin(node, view)
+            self.loop.thread_seconds = seconds = self._begin(node, view, emit)
             if not self.is_alive():  # another thread's last write would store its result
                 raise Dead
             self.note_end(seconds)

@@ -43,6 +43,9 @@ class PlainJob:
         twin = getattr(PlainJob, "await_signal" if name == "wait" else f"a{name}")
         return lambda *args, **kwargs: at_once(twin(self, *args, **kwargs))
 
+    def emit(self, _item):
+        """`Emitted` has noted it."""
+
     async def asleep(self, _name, seconds):
         if self._is_async:
             await asyncio.sleep(seconds)

@@ -6,8 +6,9 @@ It uses only what the last release has too, so that it can show that release's f
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
+from unittest.mock import patch
 
 from millpond._core.tasks import attempts
 from millpond.errors import InvalidRequest
@@ -53,7 +54,11 @@ class World:
         self.body, self.outside, self.faults = body, outside, faults
         self.loop, self.random = outside.loop, outside.random
         self.passes = self.crashes = 0
+        self.items = []
+        """What a reader gets of the job's output."""
         self._own = self._worker = None
+        self._output_writers = set()
+        """The tasks whose latest call has only stored output."""
         self.app = App("generated")
         apps.discard(self.app)
         self._task = self._declare()
@@ -126,6 +131,9 @@ class World:
         port = self.app.session.port
         has_written = version is None or version != port.owner.keys.version
         has_stored = own is not None and has_written and self.outside.has_fresh_outcome
+        if (task := asyncio.current_task(self.loop)) in self._output_writers:
+            self._output_writers.remove(task)
+            has_stored = own is not None and self.faults == "any" and self.random.random() < 0.1
         if has_stored and self.random.random() < {"none": 0, "stores": 1, "any": 0.3}[self.faults]:
             self._crash(own)
         if own is not None and own.is_dead:
@@ -172,6 +180,26 @@ class World:
 
         return {"call": crashing_call, "acall": crashing_acall, "_run": crashing_run}
 
+    def _late_writers(self):
+        """Let the writer in the background be late for half of the items, as a real one is."""
+        if not self.outside.emitted.emits:
+            return nullcontext()
+        from millpond.tasks._steps.emitting import Emitter  # noqa: PLC0415 - the last release lacks it
+
+        start_writer = Emitter._start_writer
+        store = Emitter.store
+
+        async def noted_store(emitter, jobs):
+            self._output_writers.add(asyncio.current_task(self.loop))
+            await store(emitter, jobs)
+
+        def start_or_not(emitter):
+            emitter._is_writing = False
+            if self.random.random() < 0.5:
+                start_writer(emitter)
+
+        return patch.multiple(Emitter, _start_writer=start_or_not, store=noted_store)
+
     def _plan_fault(self, own, job):
         draw, after_s = self.random.random(), self.random.choice([0.0005, 1.0, self.random.uniform(0, 8)])
         if draw < 0.3:
@@ -208,7 +236,7 @@ class World:
     async def play(self):
         """Return the description of the job when it has ended, or is stuck."""
         self._worker = asyncio.current_task()
-        with in_memory.TasksInMemory() as fixture:
+        with in_memory.TasksInMemory() as fixture, self._late_writers():
             fixture._clock = _Clock(self.loop)
             session = self.app.session
             for name, replacement in self._patches(session).items():
@@ -222,6 +250,7 @@ class World:
             while self.loop.now < SECONDS_MAX:
                 await self._work(fixture, job)
                 if (info := job.info()).is_final:
+                    self.items = list(job.output()) if self.outside.emitted.emits else []
                     return info
                 timers = [at for at, *_ in self.outside.answers[:1]]
                 if self.body.cancelled_at is not None and self.loop.now < self.body.cancelled_at:

@@ -1,12 +1,14 @@
-"""Jobs of tasks on the simulated brokers, with purges and a restore (rules J1 to J7).
+"""Jobs of tasks on the simulated brokers, with purges and a restore (rules J1 to J7, and J15).
 
 An order stores a step, sleeps, calls a child and waits for a signal. Its body drives the real `Pass`.
+Some orders emit before their step, in it, and at their end.
 
 job-unfinished  every job whose caller has got an answer ends, also in the restored copy of its app
 job-lost        it is done, unless its queue was purged
 step-changed    all passes and the result have the value of a step that was acknowledged
 child-doubled   an order has one child
 job-unlisted    an order that is done is in the list of those
+output-wrong    a reader that goes on from its cursor shows what an order that is done has emitted, once
 """
 
 from __future__ import annotations
@@ -26,6 +28,9 @@ from millpond._core.tasks.call import Options, TaskCall, call_of, decode_call
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.listing import newest_in_catalogs
+from millpond._core.tasks.output.lines import parse_cursor
+from millpond._core.tasks.output.reading import OutputItem, OutputReader
+from millpond._core.tasks.output.writing import Called, Emitted, Tried
 from millpond._core.tasks.passes import Admission, Overtaken, Pass
 from millpond._core.tasks.selection import Position, Selection
 from millpond.backup import back_up, restore
@@ -34,16 +39,23 @@ from millpond.tasks.backends.base import LOST_WAITS
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
-from millpond.wire.errors import InvalidRequest, MillpondError, TopicExists, UnknownJob
+from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError, TopicExists, UnknownJob
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.keepers import Keeper, MemoryStore
 from tests.sim.mixed.stage import POLL_SECONDS, Phase, Program, Stage, Troupe
 from tests.sim.mixed.watch import UNWATCHED
 from tests.sim.tasks.steps import the_app
+from tests.support.output import shown
 
 TOPICS: Final = ("state", "queue-default")
 LISTED_SHARE: Final = 0.2
+LONG_WORD: Final = "." * 1100
+"""It moves the lines before it to a chunk."""
+
+
+def emits(job: str) -> bool:
+    return job[-1] in "01234"
 
 
 @dataclass
@@ -55,6 +67,8 @@ class Book:
     charges: dict[str, bytes] = field(default_factory=dict)
     children: dict[int, str] = field(default_factory=dict)
     """By the number of their order."""
+    items: dict[str, list[OutputItem]] = field(default_factory=dict)
+    """What was read of each job's output."""
     may_be_purged: bool = False
     is_open: bool = True
     """Whether its topics may be used."""
@@ -133,16 +147,39 @@ class Approver(_User):
             status = (await jobs.inspect(job, "default")).status
         except UnknownJob:
             raise Anomaly("job-lost", f"job {job} of {book.app} is unknown") from None
+        if emits(job):
+            await self._read_on(jobs, job, to_the_end=status.is_final)
         if not status.is_final:
             return
         if status.phase == "done":
             book.charged(job, bytes(status.result))
+            if emits(job):
+                self._check_output(job, int(bytes(status.result)))
             if self.random.random() < LISTED_SHARE:
                 await self._check_listed(jobs, status.call)
         elif not (book.may_be_purged and status.phase == "expired"):
             raise Anomaly("job-lost", f"job {job} of {book.app} is {status.phase}")
         book.unfinished.remove(job)
         self.world.count(f"orders {status.phase} in {book.app}")
+
+    async def _read_on(self, jobs: Jobs, job: str, *, to_the_end: bool) -> None:
+        items = self.book.items.setdefault(job, [])
+        reader = OutputReader(job, "default", parse_cursor(items[-1].cursor) if items else None)
+        while reader.state is None:
+            try:
+                await reader.read(jobs, jobs.port.now_ms() + 50)
+            except (InvalidRequest, InvalidRecord, UnknownJob) as error:
+                raise Anomaly("output-wrong", f"job {job} of {self.book.app}: {error}") from None
+            items += reader.items
+            reader.items.clear()
+            if not to_the_end:
+                return
+
+    def _check_output(self, job: str, charge: int) -> None:
+        values = shown(self.book.items.pop(job))
+        if values != ["charging", charge, LONG_WORD, "shipped"]:
+            raise Anomaly("output-wrong", f"job {job} of {self.book.app} shows {values!r:.200}")
+        self.world.count(f"outputs read in {self.book.app}")
 
     async def _check_listed(self, jobs: Jobs, call: TaskCall) -> None:
         """A page is short if an owner has to wait for its disk, and other jobs may have the same time."""
@@ -207,10 +244,18 @@ class Clerk(_User):
         def has_outcome(name: str, kind: Any) -> bool:
             return (known := steps.begin(name, kind)) is not None and known.is_outcome
 
+        async def emit(*events: Emitted | Called | Tried) -> None:
+            if emits(job):
+                steps.output.events.extend(events)
+                await steps.flush_output(jobs)
+
+        await emit(Emitted(b'"charging"', "", ""), Called("charge", ""))
         await steps.load(jobs)
         if not has_outcome("charge", "step"):
             await steps.fence(jobs)
             value = Raw(b"%d" % self.random.getrandbits(40))
+            await emit(Tried("charge"), Emitted(bytes(value), "charge", None))
+            await emit(Emitted(json.encode(LONG_WORD), "charge", None))
             steps.pending.append(Entry("charge", "done", jobs.port.now_ms(), value=value))
             await steps.flush(jobs)
         self.book.charged(job, charge := bytes(steps.history.steps["charge"].value))
@@ -226,6 +271,7 @@ class Clerk(_User):
                 if (outcome := await rule(jobs, name)) is None:
                     return False
                 steps.add(replace(outcome, state="done"))
+        await emit(Emitted(b'"shipped"', "", "approved"))
         return True
 
 

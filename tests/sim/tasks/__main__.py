@@ -7,7 +7,7 @@ import multiprocessing
 import sys
 from collections import Counter
 
-from tests.sim.tasks import failing_steps, steps, workflows
+from tests.sim.tasks import failing_steps, outputs, steps, workflows
 from tests.sim.tasks.run import run as run_rules
 from tests.support.history import NoHistory
 from tests.support.results import print_result
@@ -25,8 +25,14 @@ def main() -> int:
         "--failing-steps", action="store_true", help="the same, with failures, cancels and retries"
     )
     parser.add_argument("--workflows", action="store_true", help="channels, new runs, graceful cancellations")
+    parser.add_argument("--outputs", action="store_true", help="jobs that emit, and their readers")
     options = parser.parse_args()
-    stories = {steps: options.steps, failing_steps: options.failing_steps, workflows: options.workflows}
+    stories = {
+        steps: options.steps,
+        failing_steps: options.failing_steps,
+        workflows: options.workflows,
+        outputs: options.outputs,
+    }
     run = next((story.report_of for story, is_chosen in stories.items() if is_chosen), run_rules)
     if options.replay is not None:
         report = run(options.replay, trace := [])

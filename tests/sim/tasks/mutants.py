@@ -8,13 +8,24 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from millpond._core.tasks import children, schedules, schemas, ticks
-from millpond._core.tasks.owner import batches, finalizing, overwriting, records, running, starting, unique
+from millpond._core.tasks.output import reading
+from millpond._core.tasks.output.writing import OutputWriter
+from millpond._core.tasks.owner import (
+    batches,
+    finalizing,
+    output,
+    overwriting,
+    records,
+    running,
+    starting,
+    unique,
+)
 from millpond._core.tasks.owner.channels import Channels
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.passes import Pass
 from millpond.tasks import Task
 from millpond.wire.job_index import JobIndex
-from tests.sim.tasks import failing_steps, judge, steps, workflows
+from tests.sim.tasks import failing_steps, judge, outputs, steps, workflows
 
 
 class Mutant(NamedTuple):
@@ -129,4 +140,19 @@ WORKFLOW_MUTANTS = {
     "a retry starts no child again": Mutant(
         workflows.ENDS, starting.watch, "is_new_round and has_no_result", "False"
     ),
+}
+OUTPUT_MUTANTS = {
+    "a reader gets beyond its head": Mutant(
+        outputs.EXACT, reading._lines_around, "lines[: head.start.position - chunk.start.position]", "lines"
+    ),
+    "a repeated write is appended": Mutant(
+        outputs.SHOWN, output.append, "if command.position != head.length:", "if False:"
+    ),
+    "an outcome is stored before its output": Mutant(
+        outputs.SHOWN, Pass.flush, "await self.flush_output(jobs)", "pass"
+    ),
+    "an unfinished part stays": Mutant(
+        outputs.SHOWN, OutputWriter.begin, "self._withdraw(unfinished)", "pass"
+    ),
+    "a merged chunk stays": Mutant(outputs.GONE, output._flushed, "change.delete(emptied.key)", "pass"),
 }
