@@ -5,6 +5,7 @@ Each `type: ignore` marks a mistake that must be found: mypy reports an ignore t
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import assert_type
 
 from millpond.tasks import App, Backoff, Job
@@ -33,3 +34,34 @@ async def calls() -> None:
     greet.later(user="ann")  # type: ignore[arg-type] # not an int
     add.using(dealy=1)  # type: ignore[call-arg] # misspelt
     app.task(retrys=1)  # type: ignore[call-overload] # misspelt
+
+
+@app.bulk_task(size=64, by="{texts}")
+def embed(texts: list[str]) -> list[list[float]]:
+    return [[float(len(text))] for text in texts]
+
+
+@app.bulk_task
+async def parse(lines: Sequence[str]) -> Sequence[int | ValueError]:
+    return [int(line) if line.isdigit() else ValueError(line) for line in lines]
+
+
+@app.bulk_task(wait=1)
+def halve(numbers: list[int]) -> list[float | Exception]:
+    return [number / 2 for number in numbers]
+
+
+@app.bulk_task
+async def store(_rows: list[int]) -> None:
+    pass
+
+
+async def bulk_calls() -> None:
+    assert_type(embed.enqueue("one").result(), list[float])
+    assert_type(await parse.using(delay=1).aenqueue("1"), Job[int])
+    assert_type(halve.enqueue_many([(1,)], then=embed.later("one")).results(), list[float])
+    assert_type(store.enqueue(1), Job[None])
+    embed(["one"])
+    embed("one")  # type: ignore[arg-type] # the plain function takes a list
+    embed.enqueue(["one"])  # type: ignore[arg-type] # a job has one item
+    app.bulk_task(cron="* * * * *")  # type: ignore[call-overload] # a periodic job has no item

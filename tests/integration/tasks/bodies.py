@@ -25,6 +25,13 @@ def count(word: str) -> int:
     return current().step("count", len, word)
 
 
+def lengths(words: list[str]) -> list[int | KeyError]:
+    if "crash" in words:
+        os._exit(9)
+    block_until(lambda: "hang" not in words)
+    return [KeyError(word) if word == "error" else len(word) for word in words]
+
+
 TASKS = {}
 """The tasks that a trip calls, by the names of their functions."""
 
@@ -90,7 +97,8 @@ async def trip_in_coroutine(directory: str) -> None:
 def in_pool(app, function, monkeypatch, **options):
     monkeypatch.setenv("APP_OF_POOL", app.name)
     monkeypatch.setenv("DIRECTORY_OF_POOL", str(app.directory or ""))
-    return app.task(run_in="process", **options)(function)
+    declare = app.bulk_task if "size" in options else app.task
+    return declare(run_in="process", **options)(function)
 
 
 if "APP_OF_POOL" in os.environ:
@@ -98,4 +106,5 @@ if "APP_OF_POOL" in os.environ:
     of_pool.task(render)
     of_pool.task(misbehave)
     of_pool.task(count)
+    of_pool.bulk_task(lengths)
     TASKS |= {"ticket": of_pool.task(ticket), "trip": of_pool.task(run_in="process")(trip)}

@@ -118,6 +118,8 @@ class WorkerState:
         """Whether the worker's leaving is stored."""
         self.wanted = terms.concurrency
         """How many messages the worker can use at once."""
+        self.handlers = terms.concurrency
+        """How many of its handlers the worker wants to use at present."""
         self.is_fair = False
         """Whether the queue lets keys take turns, which lowers the limit for prefetching."""
         self._fills: deque[tuple[int, int]] = deque()
@@ -135,9 +137,7 @@ class WorkerState:
     @property
     def is_idle(self) -> bool:
         """Whether the worker could start a message, and has none ready."""
-        return (
-            not (self.ready or self.is_ending or self.is_paused) and len(self.begun) < self.terms.concurrency
-        )
+        return not (self.ready or self.is_ending or self.is_paused) and len(self.begun) < self.handlers
 
     def room(self, now: float) -> int:
         """How many more messages to prefetch. The limit doubles while the worker takes them quickly."""
@@ -152,7 +152,10 @@ class WorkerState:
             self._room = max(self.wanted, min(2 * self._room, most) if is_fast else 0)
         elif now - self._filled_at > READY_SECONDS:
             return 0
-        return max(0, self._room - len(self.ready))
+        room = self._room
+        if self.handlers < self.terms.concurrency:  # the spare handlers would begin whatever is ready
+            room = min(room, self.handlers - len(self.begun))
+        return max(0, room - len(self.ready))
 
     def fill(self, jobs: Sequence[Job], size_bytes: int, now: float) -> None:
         """Add ready messages, and wake the worker."""

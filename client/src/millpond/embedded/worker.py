@@ -139,6 +139,13 @@ class Worker(Generic[Key, Value]):
         self._state.is_paused = is_paused
         self._group.wake()
 
+    def _hold_at_most(self, messages: int) -> None:
+        """Take no more messages than keep this many handlers busy."""
+        has_grown = messages > self._state.handlers
+        self._state.handlers = messages
+        if has_grown:
+            self._group.wake()
+
     def _flush(self) -> None:
         """Wait until the outcomes so far are durable. Raises OperationTimeout, and the group's failure."""
         # Three steps of the group: the current one may have missed the outcomes, the next one stores them,

@@ -30,8 +30,9 @@ from millpond.tasks._schedules import Schedules
 from millpond.tasks._stored import send_prepared
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
+from millpond.tasks.bulk import BulkTask
 from millpond.tasks.job import Batch, Job, job_of, look_up_batch
-from millpond.tasks.options import TaskOptions
+from millpond.tasks.options import BulkOptions, TaskOptions
 from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
 from millpond.wire.errors import InvalidConfig
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TIMEOUT_SECONDS: Final = 4.0
@@ -75,6 +77,21 @@ class _Decorator(Protocol):
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+
+class _BulkDecorator(Protocol):
+    """For type checkers: what `@app.bulk_task(…)` returns."""
+
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, None] | None], /
+    ) -> BulkTask[T, None]: ...
+    @overload
+    def __call__(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, Sequence[R | BaseException]]], /
+    ) -> BulkTask[T, R]: ...
+    @overload
+    def __call__(self, function: Callable[[list[T]], Sequence[R | BaseException]], /) -> BulkTask[T, R]: ...
 
 
 class App:
@@ -183,19 +200,53 @@ class App:
         """
 
         def register(function: Callable[..., Any]) -> Task[Any, Any]:
-            task = Task[Any, Any](self, function, options)
-            names = (task.name, *task.settings.info.aliases)
-            for name in names:
-                other = self._by_any_name.get(name)
-                if other is not None and _origin(other) != _origin(task):
-                    raise InvalidConfig(key="name", reason=f"app {self.name} already has a task {name!r}")
-            self.tasks[task.name] = task
-            self._by_any_name |= dict.fromkeys(names, task)
-            return task
+            return self._register(Task(self, function, options))
 
         if function is None:  # called with options, so the function comes next
             return register
         return register(function)
+
+    @overload
+    def bulk_task(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, None] | None], /
+    ) -> BulkTask[T, None]: ...
+    @overload
+    def bulk_task(
+        self, function: Callable[[list[T]], Coroutine[Any, Any, Sequence[R | BaseException]]], /
+    ) -> BulkTask[T, R]: ...
+    @overload
+    def bulk_task(self, function: Callable[[list[T]], Sequence[R | BaseException]], /) -> BulkTask[T, R]: ...
+    @overload
+    def bulk_task(self, /, **options: Unpack[BulkOptions]) -> _BulkDecorator: ...
+    def bulk_task(self, function: Callable[..., Any] | None = None, /, **options: Unpack[BulkOptions]) -> Any:
+        """Make a task of a function that takes a list of items, and returns a list with a result or an
+        exception for each. Callers enqueue one item, and get one result.
+
+        size: the most items in a call; by default 100, and at most 1000.
+        wait: how long a job waits in a worker for others; by default 0.05 seconds.
+        by: a template such as "{tenant}", over the item's fields. Only items with the same values share a
+            call.
+
+        It also takes the options of `task`, except for `graceful_cancel` and those of periodic tasks. If a
+        call fails, its items are tried in halves, so an item can run again even with `retries=0`.
+        """
+
+        def register(function: Callable[..., Any]) -> Task[Any, Any]:
+            return self._register(BulkTask[Any, Any](self, function, options))
+
+        if function is None:  # called with options, so the function comes next
+            return register
+        return register(function)
+
+    def _register(self, task: Task[Any, Any]) -> Task[Any, Any]:
+        names = (task.name, *task.settings.info.aliases)
+        for name in names:
+            other = self._by_any_name.get(name)
+            if other is not None and _origin(other) != _origin(task):
+                raise InvalidConfig(key="name", reason=f"app {self.name} already has a task {name!r}")
+        self.tasks[task.name] = task
+        self._by_any_name |= dict.fromkeys(names, task)
+        return task
 
     def find_task(self, name: str) -> Task[Any, Any] | None:
         """Return the task with this name or alias, or None."""

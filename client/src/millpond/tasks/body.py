@@ -19,12 +19,12 @@ from contextvars import copy_context
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from msgspec import Raw, json
 
 from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.call import VALUE_BYTES_MAX
+from millpond._core.tasks.call import VALUE_BYTES_MAX, TaskCall
 from millpond._core.tasks.owner.commands import Delivery
 from millpond._core.tasks.passes import Admission
 from millpond._runner.job import (
@@ -37,10 +37,12 @@ from millpond._runner.job import (
 )
 from millpond._runner.variables import free_variables
 from millpond._runtime import process
+from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._raised import Snooze, Suspended, described
 from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps
+from millpond.tasks.bulk import BulkTask
 from millpond.tasks.context import Current, Fail, running
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.task import Task
@@ -63,8 +65,7 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
         if job.cancelled:
             return _CANCELLED
         running.set(job)
-        is_strict = job.message.is_strict and task.settings.is_strict
-        args, kwargs = task.signature.decode(arguments, is_strict=is_strict)
+        args, kwargs = _decoded(task, job, arguments)
 
         def call(_job: object) -> Any:
             with _Passing(job):
@@ -75,10 +76,10 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
 
         started_ms = task.app.session.now_ms()
         if not (trackers or task.app.arounds):
-            outcome = _done(task, call(job))
+            outcome = _returned(task, job, call(job))
         else:
             hooks = [partial(_synchronous_hook, loop, hook) for hook in _arounds(task.app)]
-            outcome = _done(task, call_with_hooks(call, hooks, job))  # type: ignore[arg-type] # only passed on
+            outcome = _returned(task, job, call_with_hooks(call, hooks, job))  # type: ignore[arg-type] # only passed on
     except BaseException as error:  # the job's failure
         if process.forks != forks:
             end_forked_child(error)
@@ -89,6 +90,41 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
         end_forked_child(None)
     outcome = outcome._replace(started_ms=started_ms, progress=job.last_progress)
     return _conclude(job, outcome, is_awaited=not job.is_stopped)
+
+
+def _decoded(task: Task[Any, Any], job: Current, arguments: Raw) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments for the task's function. Raises InvalidArguments.
+
+    A bulk task gets the items that can be decoded. The jobs of the others have their outcomes from here on.
+    """
+    if not isinstance(job, BulkCall):
+        return task.signature.decode(arguments, is_strict=job.message.is_strict and task.settings.is_strict)
+    items = []
+    for index, call in enumerate(job.calls):
+        try:
+            is_strict = call.is_strict and task.settings.is_strict
+            args, kwargs = task.signature.decode(call.arguments, is_strict=is_strict)
+        except InvalidArguments as error:
+            job.of_items[index] = outcome_of_error("unfit", error)
+        else:
+            items += [*args, *kwargs.values()]
+    if not items:
+        raise InvalidArguments(task=task.name, reason="no item of the call can be decoded")
+    return (items,), {}
+
+
+def _returned(task: Task[Any, Any], job: Current, returned: object) -> AttemptOutcome:
+    """Return the outcome of a function that has returned. Raises if a bulk task's list is not right."""
+    if not isinstance(job, BulkCall):
+        return _done(task, returned)
+    passed = [index for index, outcome in enumerate(job.of_items) if outcome is None]
+    results = cast("BulkTask[Any, Any]", task).results_in(returned, len(passed))
+    for index, result in zip(passed, results, strict=True):
+        if isinstance(result, BaseException):
+            job.of_items[index] = _failed(task, result, has_begun=True)
+        else:
+            job.of_items[index] = _done(task, result)
+    return AttemptOutcome("done")
 
 
 def _arounds(app: App) -> list[Callable[..., Any]]:
@@ -111,8 +147,7 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Attem
         if job.cancelled:
             return _CANCELLED
         running.set(job)
-        is_strict = job.message.is_strict and task.settings.is_strict
-        args, kwargs = task.signature.decode(arguments, is_strict=is_strict)
+        args, kwargs = _decoded(task, job, arguments)
         started_ms = task.app.session.now_ms()
         hooks = [partial(manager_of, hook) for hook in _arounds(task.app)]
 
@@ -121,7 +156,7 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Attem
                 return await task.function(*args, **kwargs)
 
         call_in_hooks: Callable[[Any], Any] = surrounded(call, hooks) if hooks else call
-        outcome = _done(task, await call_in_hooks(job))
+        outcome = _returned(task, job, await call_in_hooks(job))
     except GeneratorExit:
         raise
     except BaseException as error:  # the job's failure; also a cancellation, since its caller no longer waits
@@ -218,6 +253,9 @@ def _conclude(job: Current, body_outcome: AttemptOutcome, *, is_awaited: bool) -
     `is_awaited`: the worker still waits for this outcome, and will report its exception.
     """
     outcome = _after_steps(job, body_outcome)
+    if isinstance(job, BulkCall):
+        is_refused = job.refusal is not None and outcome.exception is job.refusal
+        outcome = outcome._replace(kind="fail" if is_refused else outcome.kind, of_items=tuple(job.of_items))
     errors = [] if job.stepper is None else job.stepper.failures.errors()
     if body_outcome.exception is not None:
         errors.append(body_outcome.exception)
@@ -376,19 +414,42 @@ class InProcess(NamedTuple):
     has_output: bool = False
 
 
-def run_in_process(given: InProcess) -> AttemptOutcome:
-    """In a process of the pool: run an attempt, and return its outcome without the exception object."""
-    from millpond.runner import Runner  # noqa: PLC0415 - tests in memory do not need it
+class BulkInProcess(NamedTuple):
+    """What a process of the pool gets for one call of a bulk task."""
 
+    calls: bytes
+    """The JSON of a list with each job's `TaskCall`."""
+    attempt: int
+    is_last_attempt: bool
+
+
+def run_in_process(given: InProcess | BulkInProcess) -> AttemptOutcome:
+    """In a process of the pool: run an attempt, and return its outcome without the exception objects."""
     assert _pool is not None, "the process has started"
     app, loop = _pool
-    delivery = json.decode(given.delivery, type=Delivery)
-    call = delivery.call
-    task = app.find_task(call.task)
+    job = _job_in_process(app, given)
+    task = app.find_task(job.task)
     assert task is not None, "its module was imported at the start"
+    if task.is_async:
+        outcome = loop.run(run_async(task, job, job.message.arguments))
+    else:
+        outcome = run_plain(task, job, job.message.arguments, loop)
+    if outcome.exception is not None:
+        free_variables(outcome.exception)
+    of_items = tuple(own and own._replace(raised=None) for own in outcome.of_items)
+    return outcome._replace(raised=None, of_items=of_items)
+
+
+def _job_in_process(app: App, given: InProcess | BulkInProcess) -> Current:
+    from millpond.runner import Runner  # noqa: PLC0415 - tests in memory do not need it
+
+    if isinstance(given, BulkInProcess):
+        calls = json.decode(given.calls, type=list[TaskCall])
+        return BulkCall(app, calls, given.attempt, given.is_last_attempt)
+    delivery = json.decode(given.delivery, type=Delivery)
     job = Current(
         app,
-        call,
+        delivery.call,
         given.attempt,
         given.is_last_attempt,
         given.deliveries,
@@ -398,10 +459,4 @@ def run_in_process(given: InProcess) -> AttemptOutcome:
         has_output=given.has_output,
     )
     job._place(Path(given.stop_flag).exists, None)  # noqa: SLF001 - not for users
-    if task.is_async:
-        outcome = loop.run(run_async(task, job, call.arguments))
-    else:
-        outcome = run_plain(task, job, call.arguments, loop)
-    if outcome.exception is not None:
-        free_variables(outcome.exception)
-    return outcome._replace(raised=None)
+    return job

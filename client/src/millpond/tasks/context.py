@@ -87,6 +87,7 @@ class Current(StepCalls):
         "is_stopped",
         "last_progress",
         "limit_at",
+        "shared_call",
         "stepper",
     )
 
@@ -111,6 +112,7 @@ class Current(StepCalls):
         # The attempt as the job's message counts it. It is 0 if no earlier delivery can have begun.
         self.delivery = delivery
         self.stepper: Stepper | None = None  # from the first step on
+        self.shared_call: Current | None = None  # the call of a bulk task that has this job's item
         self._admission = admission
         self._has_output = has_output  # whether earlier passes have emitted something
         self._is_in_function = False  # whether the task's own function is running, and not only a hook

@@ -21,7 +21,7 @@ import logging
 import math
 import random
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import Context
@@ -41,9 +41,11 @@ from millpond._runner.job import JOBS_LOG
 from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
+from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._failure import FailedAttempt
-from millpond.tasks._working.abandoned import REMARK, detached_lease
-from millpond.tasks._working.budgets import Gate
+from millpond.tasks._working.abandoned import REMARK, detached_lease, was_abandoned
+from millpond.tasks._working.budgets import Budget, Gate
+from millpond.tasks._working.bulk import BulkLane, Seat
 from millpond.tasks._working.executors import is_at_work
 from millpond.tasks._working.failures import claim_report, failure_of_batch, failures_of, final_failures
 from millpond.tasks._working.fast_results import FastJob, FastResults
@@ -54,13 +56,14 @@ from millpond.tasks._working.spans import in_span, trace_of
 from millpond.tasks._working.stopping import Stopping
 from millpond.tasks._working.unreported import Unreported
 from millpond.tasks.app import App
+from millpond.tasks.bulk import BulkTask
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser
 from millpond.tasks.session import worker_name
 from millpond.tasks.task import Task
 from millpond.wire.companions import DUE
-from millpond.wire.errors import InvalidConfig, MillpondError, StorageFull
+from millpond.wire.errors import InvalidArguments, InvalidConfig, MillpondError, StorageFull
 
 THREADS_MAX: Final = 10_000
 """Threads start on demand, and the lanes' concurrency bounds how many are in use."""
@@ -165,6 +168,10 @@ class Dispatch:
         self._stopping = Stopping()
         self._step_threads = ThreadPoolExecutor(THREADS_MAX, "millpond-step")
         """Runs the plain functions that coroutines give to `astep`."""
+        self._bulk_calls = Tasks("worker")
+        self._bulk_lanes: dict[Gate, BulkLane] = {}
+        self._seats: dict[int, tuple[BulkLane, Seat]] = {}
+        """The jobs of bulk tasks that have a handler, by the `id` of their messages."""
 
     @asynccontextmanager
     async def running(self, pool: PoolOptions) -> AsyncIterator[None]:
@@ -194,12 +201,19 @@ class Dispatch:
                     max_memory=pool.max_memory,
                 )
                 self._pool = await stack.enter_async_context(processes)
+            stack.push_async_callback(self._bulk_calls.stop)
             yield
+
+    def add_lane(self, gate: Gate, queue: Budget, pool: Budget, hold: Callable[[int], None]) -> None:
+        """Prepare for the bulk jobs of a lane. The other arguments are those of `BulkLane`."""
+        self._bulk_lanes[gate] = BulkLane(self._bulk_calls, queue, pool, self._run_call, hold)
 
     def stop(self) -> None:
         """Note that the grace period has begun. A job with steps then goes back at its next step."""
         self.overruns.stop()
         self._stopping.set(has_pool=self._pool is not None)
+        for lane in self._bulk_lanes.values():
+            lane.close()
 
     def is_pool_starting(self) -> bool:
         """Whether a job waits for a process to start. The pool gets no more jobs than it has processes, so a
@@ -238,7 +252,7 @@ class Dispatch:
                 run=partial(self._run_in_span, message),
                 report=self._report_progress,
                 now_ms=self._port.now_ms,
-                enter=partial(gate.enter, message, call),
+                enter=partial(self._enter, gate, message, call),
                 trace=trace_of(message),
             )
         except MillpondError as error:  # the backend has failed, and a release counts no attempt
@@ -249,6 +263,9 @@ class Dispatch:
             return
         finally:
             gate.leave(message, has_run=ended is not None)
+            if self._seats and id(message) in self._seats:
+                lane, seat = self._seats.pop(id(message))
+                lane.leave(seat)
         if ended is None:  # the message is settled already
             return
 
@@ -279,6 +296,26 @@ class Dispatch:
         while self._must_wait_for_stores:
             self._has_stored.clear()
             await self._has_stored.wait()
+
+    def _enter(
+        self, gate: Gate, message: Message[Any, Any], call: TaskCall, task: Task[Any, Any]
+    ) -> Awaitable[bool]:
+        """Wait for the places of a job. The result is False if its message has gone back instead."""
+        if isinstance(task, BulkTask):
+            with suppress(InvalidArguments):  # such a job is unrunnable, and joins no call
+                return self._gather(gate, message, Seat(task), task.group_of(call))
+        return gate.enter(message, call, task.settings.is_in_process)
+
+    async def _gather(self, gate: Gate, message: Message[Any, Any], seat: Seat, group: str) -> bool:
+        lane = self._bulk_lanes[gate]
+        self._seats[id(message)] = lane, seat
+        has_place = False
+        try:
+            has_place = await lane.enter(seat, group)
+        finally:
+            if not has_place:
+                gate.put_back(message)
+        return has_place
 
     @property
     def _must_wait_for_stores(self) -> bool:
@@ -331,10 +368,12 @@ class Dispatch:
         self._has_starts.set()
         is_alone = self._fast_results.begin() and not self._unstored
         try:
+            if task.is_bulk:
+                lane, seat = self._seats[id(message)]
+                return await lane.outcome_of(seat, job, runs_alone=was_abandoned(admission.status))
             if task.settings.is_in_process:
                 if self._pool is None:
-                    reason = f"{task.name} was defined after the worker's start, so there is no pool for it"
-                    return body.outcome_of_error("unfit", InvalidConfig(key="run_in", reason=reason))
+                    return _without_pool(task)
                 request = body.InProcess(
                     encode(admission.delivery),
                     job.attempt,
@@ -350,9 +389,7 @@ class Dispatch:
                 fast = FastJob(message, admission) if is_alone else None
                 return await self._threads.call((task, job, call, fast), time_limit=limit_s)
             async with asyncio.timeout(limit_s):
-                coroutine = body.run_async(task, job, call.arguments)
-                future = asyncio.run_coroutine_threadsafe(coroutine, self._program_loop.loop)
-                outcome = await asyncio.wrap_future(future)
+                outcome = await self._run_on_loop(task, job)
             error_type, _, _ = outcome.error
             if not error_type:
                 return outcome
@@ -373,6 +410,8 @@ class Dispatch:
 
         # The body may still run. Tell it to stop, and wait until it has, or until the worker must end.
         job.is_stopped = True
+        if task.is_bulk:  # only a job's latest call can be late
+            job.limit_at = (job.shared_call or job).limit_at
         figures.running += 1
         await self.overruns.wait(job, message, is_last=outcome is None)
         figures.running -= 1
@@ -387,6 +426,49 @@ class Dispatch:
             raise asyncio.CancelledError
         has_steps = outcome.has_steps or job.stepper is not None
         return outcome._replace(started_ms=started_ms, progress=job.last_progress, has_steps=has_steps)
+
+    async def _run_call(self, task: BulkTask[Any, Any], call: BulkCall) -> AttemptOutcome:
+        """Run one call of a bulk task, and return its outcome when the function has really ended. Raises
+        TimeoutError if the worker has to end before that.
+        """
+        limit_s = task.settings.time_limit
+        started_ms = self._port.now_ms()
+        call.limit_at = self._loop.time() + (limit_s or math.inf)
+        try:
+            if task.settings.is_in_process:
+                outcome = await self._run_call_in_pool(task, call)
+            elif task.is_async:
+                async with asyncio.timeout(limit_s):
+                    outcome = await self._run_on_loop(task, call)
+            else:
+                outcome = await self._threads.call((task, call, call.message, None), time_limit=limit_s)
+        except TimeoutError:
+            outcome = body.time_limit_outcome(task)._replace(started_ms=started_ms)
+        except ChildProcessError as error:
+            outcome = body.outcome_of_error("error", error)._replace(cause="crash", started_ms=started_ms)
+        except asyncio.CancelledError:  # no job waits for the call any more, but it keeps its place
+            outcome = AttemptOutcome("cancelled")
+        if outcome.kind == "done":
+            return outcome
+        call.is_stopped = True
+        await self.overruns.wait(call, None, is_last=False)  # the halves must not run beside the function
+        if is_at_work(call):
+            raise TimeoutError
+        return outcome
+
+    async def _run_call_in_pool(self, task: BulkTask[Any, Any], call: BulkCall) -> AttemptOutcome:
+        if self._pool is None:
+            return _without_pool(task)
+        request = body.BulkInProcess(encode(call.calls), call.attempt, call.is_last_attempt)
+        call.is_running = True  # a cancelled job keeps its slot and its key until the process has ended
+        try:
+            return await self._pool.call(request, time_limit=task.settings.time_limit)
+        finally:
+            call.is_running = False
+
+    def _run_on_loop(self, task: Task[Any, Any], job: Current) -> Awaitable[AttemptOutcome]:
+        coroutine = body.run_async(task, job, job.message.arguments)
+        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._program_loop.loop))
 
     def _run_in_thread(
         self, request: tuple[Task[Any, Any], Current, TaskCall, FastJob | None]
@@ -528,6 +610,11 @@ class Dispatch:
                 writes = [Put(key, encode(progress), None, PROGRESS_MS) for key, progress in latest.items()]
                 await self._port.put(writes)
             await asyncio.sleep(PROGRESS_SECONDS)
+
+
+def _without_pool(task: Task[Any, Any]) -> AttemptOutcome:
+    reason = f"{task.name} was defined after the worker's start, so there is no pool for it"
+    return body.outcome_of_error("unfit", InvalidConfig(key="run_in", reason=reason))
 
 
 def _is_exclusive(message: Message[Any, Any], call: TaskCall) -> bool:

@@ -105,7 +105,7 @@ async def attempt(
     run: RunBody,
     report: Callable[[Current, Progress], None],
     now_ms: Callable[[], int],
-    enter: Callable[[bool], Awaitable[bool]] | None = None,
+    enter: Callable[[Task[Any, Any]], Awaitable[bool]] | None = None,
     trace: TraceContext | None = None,
 ) -> Ended | None:
     """Run a job, unless it has to wait or is over. Returns what is to be stored, or None if the message is
@@ -113,8 +113,8 @@ async def attempt(
 
     run: runs the body.
     report: gets the body's progress.
-    enter: waits for the job's places in the worker, given whether it needs a process. It returns False if it
-        has given the message back instead.
+    enter: waits for the job's places in the worker, given its task. It returns False if it has
+        given the message back instead.
     """
     if purpose_of(call):  # a control message in the form of a job
         await attempts.handle_other(call, lease, call.due_ms or 0)
@@ -133,7 +133,7 @@ async def attempt(
         outcome = outcome_of_error("unfit", error)
     if slot is not None and not _take(lease, slot):
         return None
-    may_enter = enter is None or task is None or await enter(task.settings.is_in_process)
+    may_enter = enter is None or task is None or await enter(task)
     if not may_enter:
         return None
 

@@ -44,8 +44,8 @@ class ScheduleOptions(TypedDict, total=False):
     overlap: Literal["allow", "skip"]
 
 
-class TaskOptions(ScheduleOptions, total=False):
-    """The options of `@app.task`; `App.task` describes them."""
+class _CommonOptions(TypedDict, total=False):
+    """The options that both kinds of tasks have."""
 
     name: str
     aliases: Sequence[str]
@@ -61,7 +61,20 @@ class TaskOptions(ScheduleOptions, total=False):
     limit: int | tuple[int, str]
     rate: float | tuple[float, str]
     fair: str
+
+
+class TaskOptions(_CommonOptions, ScheduleOptions, total=False):
+    """The options of `@app.task`; `App.task` describes them."""
+
     graceful_cancel: bool
+
+
+class BulkOptions(_CommonOptions, total=False):
+    """The options of `@app.bulk_task`; `App.bulk_task` describes them."""
+
+    size: int
+    wait: Duration
+    by: str
 
 
 class KeyLimit(NamedTuple):
@@ -157,10 +170,10 @@ def _info_of(signature: inspect.Signature, name: str, options: TaskOptions) -> T
     if rate is not None and not (is_number(rate) and rate > 0):
         raise InvalidConfig(key="rate", reason=f"must be a number of jobs a second above 0, not {rate!r}")
     if unique not in (None, True, False):
-        _check_template("unique", signature, unique)
+        check_template("unique", signature, unique)
     fair = options.get("fair")
     if fair is not None:
-        _check_template("fair", signature, fair)
+        check_template("fair", signature, fair)
         if not fields_of(fair):
             raise InvalidConfig(key="fair", reason=f'{fair!r} names no parameter, as "{{tenant}}" does')
     cron, every, timezone = _schedule_of(signature, options)
@@ -229,7 +242,7 @@ def _limit_of(signature: inspect.Signature, limit: object) -> KeyLimit | None:
         case int() if not isinstance(limit, bool) and limit >= 1:
             return KeyLimit(limit, "all")
         case (int() as number, str() as template) if not isinstance(number, bool) and number >= 1:
-            _check_template("limit", signature, template)
+            check_template("limit", signature, template)
             return KeyLimit(number, template)
     raise InvalidConfig(
         key="limit", reason=f'{limit!r} is not a number from 1, nor such as (2, "{{tenant}}")'
@@ -244,7 +257,7 @@ def _with_rate(signature: inspect.Signature, limit: KeyLimit | None, rate: objec
         reason = f'{rate!r} is not such as (5, "{{tenant}}"), with a number from {RATE_MIN} to {RATE_MAX}'
         raise InvalidConfig(key="rate", reason=reason)
     per_second, template = rate
-    _check_template("rate", signature, template)
+    check_template("rate", signature, template)
     if limit is None:
         return KeyLimit(None, template, per_second)
     if limit.key != template:
@@ -252,7 +265,7 @@ def _with_rate(signature: inspect.Signature, limit: KeyLimit | None, rate: objec
     return KeyLimit(limit.slots, template, per_second)
 
 
-def _check_template(option: str, signature: inspect.Signature, template: object) -> None:
+def check_template(option: str, signature: inspect.Signature, template: object) -> None:
     """Raise InvalidConfig unless this is a template, such as "{user}", whose fields are parameters."""
     try:
         if not isinstance(template, str) or template in ("", ALL_ARGUMENTS):

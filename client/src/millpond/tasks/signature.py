@@ -30,7 +30,15 @@ _decode_object: Final = json.Decoder(dict[str, Raw]).decode
 class Signature:
     """The parameters and the result of a function. Raises TypeError if one of them cannot be JSON."""
 
-    def __init__(self, task: str, function: Callable[..., Any], *, is_strict: bool = False) -> None:
+    def __init__(
+        self,
+        task: str,
+        function: Callable[..., Any],
+        *,
+        is_strict: bool = False,
+        adapt: Callable[[dict[str, Any]], dict[str, Any]] = dict,
+    ) -> None:
+        """`adapt` turns the function's annotations into those of a job, where the two differ."""
         self._is_strict = is_strict
         """Whether workers refuse a field that the annotation lacks."""
         self._warned: set[str] = set()
@@ -42,6 +50,7 @@ class Signature:
         except NameError as error:
             reason = f"{error}; define or import it at the top of the module, and not only for type checkers"
             raise TypeError(f"an annotation of task {task} cannot be resolved: {reason}") from None
+        hints = adapt(hints)
         self._hints: dict[str, Any] = {}
         """The type of each parameter's stored value."""
         for name, parameter in self._signature.parameters.items():

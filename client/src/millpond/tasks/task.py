@@ -311,6 +311,8 @@ class Bound(Generic[P, R]):
 class Task(Bound[P, R]):
     """A function that workers run, as `@app.task` returns it. Calling it runs the plain function."""
 
+    is_bulk = False
+
     def __init__(self, app: App, function: Callable[P, Any], options: TaskOptions) -> None:
         super().__init__(self, _PLAIN)
         if not (inspect.isfunction(function) or inspect.ismethod(function)):

@@ -441,10 +441,21 @@ class Worker:
         fair = None
         if any(task.info.fair for task in own_tasks):
             fair = BY_HEADER + FAIR
-        async with backend.open_worker(lane, concurrency, rate, fair) as lane_worker:
+        # Each gathered job has a handler. `hold` keeps the lane from using more of those than it needs.
+        has_bulk = any(task.is_bulk for task in own_tasks)
+        handlers = CONCURRENCY_MAX if has_bulk else concurrency
+        async with backend.open_worker(lane, handlers, rate, fair) as lane_worker:
+
+            def hold(further: int) -> None:
+                if has_bulk:
+                    lane_worker.hold_at_most(min(concurrency + further, handlers))
+
+            hold(0)
             gate = Gate(queue, pool, lane_worker, is_mixed=is_mixed, has_rate=rate is not None)
             self._lane_workers[lane] = lane_worker
             self._gates[lane] = gate
+            assert self._dispatch is not None, "it is made before the lanes"
+            self._dispatch.add_lane(gate, queue, pool, hold)
             yield lane_worker, gate
 
     async def _keep_declared(self, release: Declarer, open_lanes: Callable[[], Awaitable[None]]) -> None:

@@ -19,7 +19,7 @@ from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
 
 from millpond._core.durations import Duration, delay_ms, in_seconds
-from millpond._core.tasks.attempts import AttemptOutcome, Attempts
+from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
 from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.describing import progress_key
 from millpond._core.tasks.jobs import Jobs
@@ -40,12 +40,14 @@ from millpond.tasks._working.failures import (
 from millpond.tasks.app import App, apps
 from millpond.tasks.backends._memory_owner import driven
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
+from millpond.tasks.bulk import BulkTask
 from millpond.tasks.context import Current
-from millpond.tasks.handling import attempt
+from millpond.tasks.handling import RunBody, attempt
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows
 from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import Task, declaration_of
+from millpond.testing._bulk import companions_of, run_together
 from millpond.wire.errors import InvalidRequest, OperationTimeout
 
 T = TypeVar("T")
@@ -106,7 +108,8 @@ class TasksInMemory:
     """Within its `with` block, all apps keep their jobs in memory, and no worker runs them.
 
     `job.result()` runs jobs and moves the clock as far as it has to, also past the sleeps of steps. `run_in`,
-    `rate` and the time limit of a plain function have no effect.
+    `rate` and the time limit of a plain function have no effect. The due jobs of a bulk task share calls,
+    without any `wait`.
     """
 
     def __init__(self) -> None:
@@ -184,7 +187,7 @@ class TasksInMemory:
                     return list(ran)
                 each, message = taken
                 await self._begin_lifespans(each, lifespans)
-                if (job := await each.handle(message)) is not None:
+                for job in await each.handle(message):
                     ran[each, job] = None
         raise InvalidRequest(reason=f"jobs were still due after {ATTEMPTS_MAX} attempts")
 
@@ -357,31 +360,35 @@ class _MemorySession(AppSession):
         ]
         return sorted([*calls, *held], key=lambda call: call.enqueued_ms) if held else calls
 
-    async def handle(self, message: MemoryMessage) -> str | None:
-        """Handle a message as a worker does. Returns the job's id if an attempt has ended."""
+    async def handle(self, message: MemoryMessage) -> list[str]:
+        """Handle a message as a worker does, and with a bulk task's job all that share its call. Returns the
+        ids of the jobs that have ended an attempt.
+        """
         call = decode_call(message.sent.value)
+        attempts: list[Ended | None] = []
         if call.kind != "job":
             await self._attempts.handle_other(call, message, 0)
-            ended = None
+        elif isinstance(task := self.app.find_task(call.task), BulkTask):
+            messages = [message, *companions_of(task, call, self.port)]
+            attempts = await run_together(task, messages, self._attempt, partial(self._run_body, task))
         else:
-            ended = await attempt(
-                self.app,
-                self._attempts,
-                call,
-                message,
-                run=self._run,
-                report=self._report,
-                now_ms=self.now_ms,
-            )
-        if self._expired:
+            attempts = [await self._attempt(message, self._run)]
+        while self._expired:
             await self._tell(*failure_of_batch(self.app.name, self._expired.pop()))
-        if ended is None:
-            return None
-        number = message.attempt
-        await self._attempts.finish([ended])
-        for failure, context in failures_of(self.app.name, ended, number):
-            await self._tell(failure, context)
-        return call.id
+        ids = []
+        for ended in filter(None, attempts):
+            number = ended.lease.attempt
+            await self._attempts.finish([ended])
+            for failure, context in failures_of(self.app.name, ended, number):
+                await self._tell(failure, context)
+            ids.append(ended.call.id)
+        return ids
+
+    async def _attempt(self, message: MemoryMessage, run: RunBody) -> Ended | None:
+        call = decode_call(message.sent.value)
+        return await attempt(
+            self.app, self._attempts, call, message, run=run, report=self._report, now_ms=self.now_ms
+        )
 
     async def _tell(self, failure: FailedAttempt, context: Context) -> None:
         context.run(log_failure, failure)
@@ -391,8 +398,11 @@ class _MemorySession(AppSession):
             else:
                 call_plain(hook, failure, self._loop())
 
-    async def _run(self, task: Task[Any, Any], job: Current, admission: Admission) -> AttemptOutcome:
-        call = admission.delivery.call
+    async def _run(self, task: Task[Any, Any], job: Current, _admission: Admission) -> AttemptOutcome:
+        return await self._run_body(task, job)
+
+    async def _run_body(self, task: Task[Any, Any], job: Current) -> AttemptOutcome:
+        call = job.message
         if not task.is_async:
             return copy_context().run(body.run_plain, task, job, call.arguments, self._loop())
 

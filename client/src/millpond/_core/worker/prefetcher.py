@@ -74,6 +74,8 @@ class Prefetcher:
     ) -> None:
         """`hurry`: see `Inbox`. `weights`: the weight of each priority, the most urgent first."""
         self.concurrency = concurrency
+        self.handlers = concurrency
+        """How many of its handlers the worker wants to use at present."""
         self.inbox = Inbox(loop, wake, hurry or wake)
         self.tiers = [
             Tier(priority, weight, reading, self.inbox, order, keyless_order=keyless_order)
@@ -431,11 +433,12 @@ class Prefetcher:
             self._is_suspended = False
         if self.is_paused or self._is_suspended:
             return 0
-        free_handlers = max(self.asked, self.concurrency - self.working)
+        free_handlers = max(self.asked, self.handlers - self.working)
         # This tier, and those that have messages here or at their brokers.
         competing = [other for other in self.tiers if other is tier or other.ready.count or other.has_backlog]
         ready_elsewhere = sum([other.ready.count for other in competing if other is not tier])
-        if not self.looks_ahead:
+        has_spare_handlers = self.handlers < self.concurrency  # they would begin what is prefetched
+        if has_spare_handlers or not self.looks_ahead:
             ahead_max = 0
         elif tier.is_fair:
             ahead_max = FAIR_AHEAD_MAX
@@ -518,7 +521,7 @@ class Prefetcher:
 
         The tier's streams then check again after HUNGRY_SECONDS, when another broker may be asked.
         """
-        has_room = self.asked > 0 or self.working < self.concurrency
+        has_room = self.asked > 0 or self.working < self.handlers
         if self.is_paused or self._is_suspended:
             return False
         return has_room and any(tier.is_hungry for tier in self.tiers)

@@ -213,6 +213,13 @@ class MessageSource:
         """Say whether to ask for messages before a handler is free for them."""
         self._prefetcher.looks_ahead = is_wanted
 
+    def hold_at_most(self, messages: int) -> None:
+        """Ask for no more messages than keep this many handlers busy."""
+        has_grown = messages > self._prefetcher.handlers
+        self._prefetcher.handlers = messages
+        if has_grown:
+            self._streams.wake()
+
     def pause(self, is_paused: bool) -> None:
         """With True, release the messages that have not started, and ask for no more. With False,
         ask again.

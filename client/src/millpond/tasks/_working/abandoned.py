@@ -33,15 +33,18 @@ def detached_lease(lease: Lease) -> Lease:
     return message
 
 
+def was_abandoned(status: Status | None) -> bool:
+    """Whether a job's last failure was that of an abandoned attempt."""
+    return status is not None and bool(status.errors) and status.errors[-1].message.endswith(REMARK)
+
+
 def waits_for_retry(status: Status, lease: Lease, waits: Sequence[float], now_ms: int) -> bool:
     """If a job's last attempt was abandoned, give its message back until its retry is due. Returns whether
     the message is settled. `waits`: the seconds before each retry.
     """
-    if not status.errors:
+    if not was_abandoned(status):
         return False
     last = status.errors[-1]
-    if not last.message.endswith(REMARK):
-        return False
     attempt = last.attempt - status.earlier_attempts  # as the queue counts it
     if attempt < 1:  # the job has been retried by hand since
         return False

@@ -192,13 +192,19 @@ class Gate:
             return not self._is_closed
         finally:
             if id(message) not in self._inside:
-                # Parking returns the token of a rate, and keeps the job first among those of its key. It does
-                # nothing to a message that `_turn_away` has given back already.
-                if limit is None and self._has_rate:
-                    limit = _UNLIMITED
-                message.put_back(limit)
+                self.put_back(message)
                 for budget in taken:
                     budget.release()
+
+    def put_back(self, message: Message[Any, Any]) -> None:
+        """Give back a job that has not begun, unless its message is settled.
+
+        Parking returns the token of a rate, and keeps the job first among those of its key.
+        """
+        limit = message.granted
+        if limit is None and self._has_rate:
+            limit = _UNLIMITED
+        message.put_back(limit)
 
     def _turn_away(
         self, message: Message[Any, Any], call: TaskCall, full: Budget, *, has_rare_token: bool

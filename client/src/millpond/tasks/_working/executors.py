@@ -25,6 +25,7 @@ _calls: Final[dict[object, Current]] = {}
 
 def is_at_work(job: Current) -> bool:
     """Whether a job's body is running, or a call that it has passed to a thread. Any thread may ask."""
+    job = job.shared_call or job
     return job.is_running or job in _calls.copy().values()
 
 

@@ -45,14 +45,14 @@ class Overruns:
         self._is_stopping = True
         self._ends_at = self._now() + self._grace_s + LAST_SECONDS
 
-    async def wait(self, job: Current, message: Message[Any, Any], *, is_last: bool) -> None:
+    async def wait(self, job: Current, message: Message[Any, Any] | None, *, is_last: bool) -> None:
         """Wait until a body has ended, or until its worker has to end. `is_last`: the grace period is over.
 
         A body that is far past its time limit is marked as stuck. A worker that stops does not wait for a
-        stuck body.
+        stuck body. The call of a bulk task has no `message`.
         """
         stuck_after_s = max(self._grace_s, STUCK_SECONDS_MIN)
-        was_cancelled = message.is_cancelled
+        was_cancelled = message is not None and message.is_cancelled
         until = self._now() + LAST_SECONDS if is_last else math.inf
         while is_at_work(job) and self._now() < min(until, self._ends_at):
             if job not in self.stuck and self._now() >= job.limit_at + stuck_after_s:
@@ -66,9 +66,10 @@ class Overruns:
                 await asyncio.sleep(POLL_SECONDS)
             except asyncio.CancelledError:  # raising it would release the message; the handler ends soon
                 # Unless somebody has just cancelled the job, this means that the grace period is over.
-                if message.is_cancelled == was_cancelled:
+                is_cancelled = message is not None and message.is_cancelled
+                if is_cancelled == was_cancelled:
                     until = min(until, self._now() + LAST_SECONDS)
-                was_cancelled = message.is_cancelled
+                was_cancelled = is_cancelled
         self.stuck.pop(job, None)
 
     def keep(self, job: Current, message: Message[Any, Any]) -> None:

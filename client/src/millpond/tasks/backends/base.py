@@ -55,6 +55,9 @@ class LaneWorker(Protocol):
     def look_ahead(self, is_wanted: bool, /) -> None:
         """Say whether to prefetch, although the worker's death may then cost waiting jobs an attempt."""
 
+    def hold_at_most(self, messages: int, /) -> None:
+        """Ask for no more messages than keep this many handlers busy. It is at most the `concurrency`."""
+
     async def flush(self) -> None:
         """Wait for a limited time until the outcomes so far are durable. Unsettled messages keep their
         leases.

@@ -577,3 +577,4 @@ class _ClusterWorker:
         self.pause = source.pause
         self.flush = source.flush
         self.look_ahead = source.look_ahead
+        self.hold_at_most = source.hold_at_most

@@ -505,6 +505,9 @@ class _DirectoryWorker:
     def look_ahead(self, is_wanted: bool, /) -> None:
         """Prefetching is harmless here, since the directory records which messages have begun."""
 
+    def hold_at_most(self, messages: int, /) -> None:
+        self._worker._hold_at_most(messages)  # noqa: SLF001 - as above
+
     async def flush(self) -> None:
         await self._in_thread(self._worker._flush)  # noqa: SLF001 - as above
 

@@ -8,7 +8,7 @@ The fixture in `millpond.testing.tasks` makes a `MemoryPort` for each app, and a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import count
@@ -89,6 +89,10 @@ class MemoryMessage:
         due_ms = self.due_ms if self.place == "waiting" else None
         is_leased = self.place == "leased"
         return Found(self.place, self.sent.value, self.failures, self.reason, due_ms, "test", is_leased)
+
+    def lease(self) -> None:
+        self.place = "leased"
+        self.outcome = None
 
     def take_slot(self, _limit: int, _key: str) -> bool:
         return True  # one job runs at a time
@@ -198,10 +202,16 @@ class MemoryPort:
             _, _, name = heappop(self._ready)
             message = self.messages.get(name)
             if message is not None and message.place == "ready":
-                message.place = "leased"
-                message.outcome = None
+                message.lease()
                 return message
         return None
+
+    def ready(self) -> Iterator[MemoryMessage]:
+        """Yield the messages that are due, the most urgent first."""
+        for _, _, name in sorted(self._ready):
+            message = self.messages.get(name)
+            if message is not None and message.place == "ready":
+                yield message
 
     def ticks(self) -> list[tuple[MemoryMessage, int]]:
         """Return the runs of schedules that have become due, each with its time."""
