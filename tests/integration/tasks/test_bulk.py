@@ -72,7 +72,7 @@ def test_tenants_and_tasks_do_not_shrink_each_others_calls(world):
 def test_a_limit_counts_jobs_and_a_parent_gets_its_childrens_results(world):
     sizes = []
 
-    @world.app.bulk_task(size=8, wait=0.01, limit=(2, "{tenant}"), unique="{tenant}{number}")
+    @world.app.bulk_task(size=8, wait=0.01, limit=(2, "{tenant}"))
     def number_of(texts: list[Text]) -> list[int]:
         sizes.append(len(texts))
         return [text.number for text in texts]
@@ -133,7 +133,7 @@ def test_a_worker_holds_few_jobs_and_gives_them_back_when_it_stops(real):
 
     jobs = enqueue_all(hold, range(40))
     worker = real.start(concurrency=1, grace=WAIT_SECONDS)
-    held_max = 1 + 4 + 2 * 4
+    held_max = 1 + 4 + 3 * 4  # the broker may have got credit just before a call was full
     block_until(lambda: len(worker._dispatch._seats) >= 8)
     assert jobs[-1].info().state == "queued"
     assert len(worker._dispatch._seats) <= held_max
