@@ -20,6 +20,7 @@ CALL_SECONDS: Final = 0.02
 ITEM_SECONDS: Final = 0.0002
 SIZE: Final = 64
 PLAIN_JOBS: Final = 150
+AT_ONCE: Final = 500
 POISON: Final = -1
 WAIT_SECONDS: Final = 600.0
 
@@ -52,9 +53,17 @@ def crashing(numbers: list[int]) -> list[int]:
     return numbers
 
 
-async def work_off(task: Task[Any, Any], numbers: list[int]) -> tuple[list[Job[int]], float]:
+async def work_off(
+    task: Task[Any, Any], numbers: list[int], *, as_batches: bool = False
+) -> tuple[list[Job[int]], float]:
     """Return the jobs, and how many ended each second from the first to the last."""
-    jobs = await app.asend_many([task.prepare(number) for number in numbers])
+    jobs: list[Job[int]] = []
+    for start in range(0, len(numbers), AT_ONCE):
+        some = numbers[start : start + AT_ONCE]
+        if as_batches:
+            jobs += (await task.aenqueue_many([(number,) for number in some])).jobs
+        else:
+            jobs += await asyncio.gather(*map(task.aenqueue, some))
     async with app.running(queues=[task.info.queue], concurrency=1, processes=1) as worker:
         figures = worker.metrics.tasks[task.name]
 
@@ -70,9 +79,11 @@ async def work_off(task: Task[Any, Any], numbers: list[int]) -> tuple[list[Job[i
 
 
 async def rates(count: int) -> None:
-    _, of_plain = await work_off(plain, list(range(PLAIN_JOBS)))
-    _, of_bulk = await work_off(bulk, list(range(count)))
-    print(f"plain {of_plain:.0f} jobs/s, bulk {of_bulk:.0f} jobs/s: {of_bulk / of_plain:.1f} times (bar: 25)")
+    for call, as_batches in (("enqueue", False), ("enqueue_many", True)):
+        _, of_plain = await work_off(plain, list(range(PLAIN_JOBS)), as_batches=as_batches)
+        _, of_bulk = await work_off(bulk, list(range(count)), as_batches=as_batches)
+        figures = f"plain {of_plain:.0f} jobs/s, bulk {of_bulk:.0f} jobs/s"
+        print(f"{call}: {figures}, {of_bulk / of_plain:.1f} times as many (bar: 25)")
 
 
 async def poison(count: int) -> None:
@@ -81,8 +92,8 @@ async def poison(count: int) -> None:
     for task in (raising, crashing):
         jobs, _ = await work_off(task, numbers)
         infos: list[JobInfo] = []
-        for start in range(0, count, 500):
-            infos += await asyncio.gather(*(job.ainfo() for job in jobs[start : start + 500]))
+        for start in range(0, count, AT_ONCE):
+            infos += await asyncio.gather(*(job.ainfo() for job in jobs[start : start + AT_ONCE]))
         failed = sum(info.state == "failed" for info in infos)
         done = [info for info in infos if info.state == "done"]
         charged = sum(bool(info.errors) or info.attempts != 1 for info in done)

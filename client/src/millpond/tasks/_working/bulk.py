@@ -65,6 +65,7 @@ class BulkLane:
         self._has_changed: dict[BulkTask[Any, Any], asyncio.Event] = {}
         """Wakes the starter of a task's calls."""
         self._in_calls: set[Seat] = set()
+        self._is_adjusting = False
         self._is_closed = False
 
     # --- for the handler of a job -----------------------------------------------------------------------
@@ -109,6 +110,13 @@ class BulkLane:
                     seat.has_place.set_result(False)
 
     def _adjust(self) -> None:
+        """Tell the lane how many jobs to hold, once for all that have come or gone in this turn of the loop."""
+        if not self._is_adjusting:
+            self._is_adjusting = True
+            asyncio.get_running_loop().call_soon(self._tell_lane)
+
+    def _tell_lane(self) -> None:
+        self._is_adjusting = False
         self._hold(further_jobs(list(self._gatherings.values()), len(self._in_calls), self._now()))
 
     # --- calls ------------------------------------------------------------------------------------------
