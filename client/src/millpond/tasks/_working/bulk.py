@@ -110,7 +110,7 @@ class BulkLane:
                     seat.has_place.set_result(False)
 
     def _adjust(self) -> None:
-        """Tell the lane how many jobs to hold, once for all that have come or gone in this turn of the loop."""
+        """Tell the lane how many jobs to hold, once for all changes in this turn of the loop."""
         if not self._is_adjusting:
             self._is_adjusting = True
             asyncio.get_running_loop().call_soon(self._tell_lane)
