@@ -133,9 +133,10 @@ def test_a_worker_holds_few_jobs_and_gives_them_back_when_it_stops(real):
 
     jobs = enqueue_all(hold, range(40))
     worker = real.start(concurrency=1, grace=WAIT_SECONDS)
+    real.stack.callback(may_end.set)
     held_max = 1 + 4 + 3 * 4  # the broker may have got credit just before a call was full
     block_until(lambda: len(worker._dispatch._seats) >= 8)
-    assert jobs[-1].info().state == "queued"
+    assert [job.info().state for job in jobs].count("queued") >= len(jobs) - held_max
     assert len(worker._dispatch._seats) <= held_max
     worker.stop()
     block_until(lambda: len(worker._dispatch._seats) == 4)
