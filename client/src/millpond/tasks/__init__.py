@@ -14,7 +14,7 @@ Importing this package loads neither gRPC nor asyncio.
 Where to read on:
 
 - Declaring: `app` and `task`, with `options` for what `@app.task` takes and `signature` for the arguments.
-  `bulk` has the tasks whose function gets many jobs in one call.
+  `_bulk` has the tasks whose function gets many jobs in one call.
 - Enqueueing: `task` makes a job's message, `session` takes it to the backend, and `job` has the handles.
   `_output` follows what a job emits.
 - Working: `worker` opens the queues, `dispatch` handles each message, `handling` decides whether its job
@@ -39,6 +39,7 @@ from millpond._core.tasks.status import (
     StepInfo,
     StepTry,
 )
+from millpond.tasks._bulk import BulkTask
 from millpond.tasks._demand import AppDemand
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._output import JobOutput
@@ -48,7 +49,6 @@ from millpond.tasks._steps.api import StepCalls
 from millpond.tasks.admin import TaskAdmin, list_apps
 from millpond.tasks.app import App
 from millpond.tasks.backends.names import app_in, app_of_queue
-from millpond.tasks.bulk import BulkTask
 from millpond.tasks.context import Current, Fail, Snooze, current
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.scans import ScannedJob

@@ -25,12 +25,12 @@ from millpond._core.tasks.listing import list_jobs
 from millpond._core.tasks.status import JobInfo, State
 from millpond._system import at_fork
 from millpond.tasks import session as sessions
+from millpond.tasks._bulk import BulkTask
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._schedules import Schedules
 from millpond.tasks._stored import send_prepared
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.names import check_app_name
-from millpond.tasks.bulk import BulkTask
 from millpond.tasks.job import Batch, Job, job_of, look_up_batch
 from millpond.tasks.options import BulkOptions, TaskOptions
 from millpond.tasks.session import AppSession, Work

@@ -37,12 +37,12 @@ from millpond._runner.job import (
 )
 from millpond._runner.variables import free_variables
 from millpond._runtime import process
+from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._raised import Snooze, Suspended, described
 from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps
-from millpond.tasks.bulk import BulkTask
 from millpond.tasks.context import Current, Fail, running
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.task import Task

@@ -41,6 +41,7 @@ from millpond._runner.job import JOBS_LOG
 from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
+from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._working.abandoned import REMARK, detached_lease, was_abandoned
@@ -56,7 +57,6 @@ from millpond.tasks._working.spans import in_span, trace_of
 from millpond.tasks._working.stopping import Stopping
 from millpond.tasks._working.unreported import Unreported
 from millpond.tasks.app import App
-from millpond.tasks.bulk import BulkTask
 from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
 from millpond.tasks.hooks import LoopUser

@@ -29,7 +29,9 @@ from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare_alone
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, status_in, time_of
 from millpond.tasks import body, session
+from millpond.tasks._bulk import BulkTask
 from millpond.tasks._failure import FailedAttempt
+from millpond.tasks._working.bulk_in_memory import companions_of, run_together
 from millpond.tasks._working.failures import (
     call_async,
     call_plain,
@@ -40,14 +42,12 @@ from millpond.tasks._working.failures import (
 from millpond.tasks.app import App, apps
 from millpond.tasks.backends._memory_owner import driven
 from millpond.tasks.backends.memory import Clock, MemoryMessage, MemoryPort
-from millpond.tasks.bulk import BulkTask
 from millpond.tasks.context import Current
 from millpond.tasks.handling import RunBody, attempt
 from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows
 from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import Task, declaration_of
-from millpond.testing._bulk import companions_of, run_together
 from millpond.wire.errors import InvalidRequest, OperationTimeout
 
 T = TypeVar("T")

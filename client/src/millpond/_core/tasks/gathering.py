@@ -5,7 +5,7 @@ Invariants:
 - A call has at most `size` jobs, all with one key, in the order in which they came.
 - A failure of a whole call reaches a job only if the job was alone in that call.
 
-It has no clock and does no I/O. `tasks._working.bulk` and the fixture in `testing.tasks` are the callers.
+It has no clock and does no I/O. `tasks._working.bulk` and `tasks._working.bulk_in_memory` are the callers.
 """
 
 from __future__ import annotations

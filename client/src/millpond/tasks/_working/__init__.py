@@ -1,7 +1,7 @@
 """The parts of a worker of tasks, which `worker` and `dispatch` put together.
 
 - Admitting jobs: `budgets` bounds how many run at once, and `overflow` delays those for a full pool.
-- Bulk tasks: `bulk` gathers their jobs into calls.
+- Bulk tasks: `bulk` gathers their jobs into calls, and `bulk_in_memory` does so for the fixture.
 - Ending bodies: `stopping` tells them that the worker stops. `overruns`, `executors` and `abandoned` deal
   with bodies that go on.
 - Storing: `fast_results` writes the result of a job that runs alone.

@@ -22,9 +22,9 @@ from typing import Any, Final
 from millpond._core.tasks.attempts import AttemptOutcome
 from millpond._core.tasks.gathering import Gathering, Halving, further_jobs
 from millpond._runtime.tasks import Tasks
+from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._working.budgets import Budget
-from millpond.tasks.bulk import BulkTask
 from millpond.tasks.context import Current
 
 RunCall = Callable[[BulkTask[Any, Any], BulkCall], Awaitable[AttemptOutcome]]

@@ -13,10 +13,10 @@ from typing import Any
 from millpond._core.tasks.attempts import AttemptOutcome, Ended
 from millpond._core.tasks.call import TaskCall, decode_call
 from millpond._core.tasks.gathering import Halving
+from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._working.bulk import log_halving
 from millpond.tasks.backends.memory import MemoryMessage, MemoryPort
-from millpond.tasks.bulk import BulkTask
 from millpond.tasks.context import Current
 from millpond.tasks.handling import RunBody
 from millpond.tasks.options import KeyLimit
