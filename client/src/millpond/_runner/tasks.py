@@ -91,6 +91,8 @@ class TaskHandlers(Handlers):
                 if now >= self._yield_at:
                     self._yield_at = now + YIELD_SECONDS
                     await asyncio.sleep(0)
+                    if self._is_finishing:  # `finish` has woken only the executors that were waiting
+                        return
                 message = source.take()
                 if message is None:
                     await source.wait()
