@@ -164,3 +164,38 @@ def test_a_backlog_of_plain_jobs_stays_in_the_queue_of_a_bulk_task(real):
     assert [job.info().state for job in jobs].count("running") == 2
     may_end.set()
     assert ends_of(jobs) == list(range(20))
+
+
+def test_a_call_that_outlasts_the_grace_period_is_stopped_and_counts_no_attempt(real):
+    calls = []
+
+    @real.app.bulk_task(size=2, wait=NEVER, retries=0)
+    async def first_hangs(numbers: list[int]) -> list[int]:
+        calls.append(numbers)
+        if len(calls) == 1:
+            await asyncio.sleep(NEVER)
+        return numbers
+
+    jobs = enqueue_all(first_hangs, [1, 2])
+    worker = real.start(grace=0)
+    block_until(lambda: calls)
+    worker.stop()
+    worker.block_until_drained()
+    real.start()
+    assert ends_of(jobs) == [1, 2]
+
+
+def test_the_halves_of_a_late_call_wait_until_its_thread_has_ended(real):
+    events = []
+
+    @real.app.bulk_task(size=2, wait=NEVER, time_limit=0.5)
+    def slow_together(numbers: list[int]) -> list[int]:
+        if len(numbers) == 2:
+            block_until(lambda: current().cancelled)
+        events.append(len(numbers))
+        return numbers
+
+    jobs = enqueue_all(slow_together, [1, 2])
+    real.start()
+    assert ends_of(jobs) == [1, 2]
+    assert events == [2, 1, 1]
