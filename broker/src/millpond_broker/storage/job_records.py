@@ -8,6 +8,7 @@ instead.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
@@ -69,8 +70,10 @@ class JobRecords:
         self._is_cached = is_cached
         self._no_room = no_room
         self._reader = RecordReader(read)
-        self._recent: dict[int, tuple[str, bytes]] = {}
-        """The key and the value of the records that the owner has written last, by their versions."""
+        self._recent: OrderedDict[str, tuple[int, bytes]] = OrderedDict()
+        """By key, the version and the value of the records that the owner has written last, oldest first."""
+        self._recent_keys: dict[int, str] = {}
+        """Their keys by version."""
         self._recent_bytes = 0
         self._preloaded: dict[int, None] = {}
         """The versions that `note_brought` has named, oldest first. It is used as an ordered set."""
@@ -88,9 +91,8 @@ class JobRecords:
         if not version:
             return None
         value: bytes | None
-        recent = self._recent.get(version)
-        if recent is not None:
-            _, value = recent
+        if version in self._recent_keys:
+            _, value = self._recent[self._recent_keys[version]]
         else:
             value = self._reader_of(version).value(version)
         if value is None:
@@ -98,10 +100,8 @@ class JobRecords:
         return KeyValue(value, self.index.is_protected(version), version)
 
     def key_at(self, version: int) -> str | None:
-        recent = self._recent.get(version)
-        if recent is not None:
-            key, _ = recent
-        else:
+        key = self._recent_keys.get(version)
+        if key is None:
             key = (self._reader_of(version).key(version) or b"").decode(errors="replace")
         if self._version(key) != version:
             return None
@@ -165,13 +165,20 @@ class JobRecords:
     def appended(self, writes: Sequence[Write], offset: int) -> None:
         """Note that a batch of `batch_of` is in the log from this offset on."""
         for version, write in enumerate(writes, offset + 1):
+            # A key that is written often, such as a job's output, must not push the others out.
+            self._forget(write.key)
             if write.mark is not None and write.value is not None:
-                self._recent[version] = write.key, write.value
+                self._recent[write.key] = version, write.value
+                self._recent_keys[version] = write.key
                 self._recent_bytes += len(write.value) + _RECORD_BYTES
-        if self._recent_bytes > RECENT_BYTES_MAX:  # the older half goes
-            newer = list(self._recent.items())[len(self._recent) // 2 + 1 :]
-            self._recent = dict(newer)
-            self._recent_bytes = sum(len(value) + _RECORD_BYTES for _, (_, value) in newer)
+        while self._recent_bytes > RECENT_BYTES_MAX:
+            self._forget(next(iter(self._recent)))
+
+    def _forget(self, key: str) -> None:
+        if key in self._recent:
+            version, value = self._recent.pop(key)
+            del self._recent_keys[version]
+            self._recent_bytes -= len(value) + _RECORD_BYTES
 
 
 def batch_of(writes: Sequence[Write], now_ms: int) -> Batch:

@@ -16,6 +16,8 @@ from msgspec import Raw, Struct, json
 from millpond._core.tasks.call import encode
 from millpond.wire.errors import InvalidRequest
 
+CURSOR_TEXT: Final = "%d-%08x"
+"""How users get a cursor."""
 _CURSOR: Final = re.compile(r"([0-9]{1,12})-([0-9a-f]{8})")
 
 
@@ -61,7 +63,7 @@ class Cursor(NamedTuple):
     """The CRC-32 of the output's name and of those lines."""
 
     def __str__(self) -> str:
-        return f"{self.position}-{self.checksum:08x}"
+        return CURSOR_TEXT % self
 
     def after(self, lines: Iterable[Raw]) -> Cursor:
         """Return the cursor behind these lines, which begin here."""

@@ -8,6 +8,7 @@ record. The owner changes the one that readers wait for whenever the output grow
 
 from __future__ import annotations
 
+import zlib
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -19,7 +20,7 @@ from msgspec import Raw, json
 
 from millpond._core.as_dict import AsDict
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.output.lines import Cursor, Line, Note, decode_line, first_cursor
+from millpond._core.tasks.output.lines import CURSOR_TEXT, Cursor, Line, Note, decode_line, first_cursor
 from millpond._core.tasks.output.stored import Output, decode_lines, decode_output
 from millpond._core.tasks.owner_client import read_status
 from millpond._core.tasks.port import ROUNDS_MAX, Port, Stored, too_many_conflicts
@@ -33,6 +34,10 @@ MISSES_MAX: Final = 10
 """How often in a row a reader may find no head. That takes a job that ends and is retried each time."""
 
 T = TypeVar("T")
+
+_decode_with_value: Final[Callable[[Raw], tuple[int, Any] | Note]] = json.Decoder(
+    tuple[int, Any] | Note
+).decode
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,14 +222,8 @@ class OutputReader:
         skipped = cursor.position - start.position
         if start.after(lines[:skipped]) != cursor:
             raise self._expired()
-        items = []
-        for raw in lines[skipped:]:
-            cursor = cursor.after((raw,))
-            item = _decoded(partial(_item_of, cursor), raw, self.job)
-            if item is not None:
-                items.append(item)
+        items, self._cursor = _decoded(partial(_items_after, cursor), lines[skipped:], self.job)
         self.items += items
-        self._cursor = cursor
 
     async def _read_later_head(self, port: Port, head: Output) -> None:
         (stored,) = await port.get([head.key])
@@ -247,18 +246,24 @@ class OutputReader:
         )
 
 
-def _item_of(cursor: Cursor, raw: Raw) -> OutputItem | None:
-    """Return what a reader gets for a line that ends at `cursor`. None for a note that only workers need."""
-    line = decode_line(raw)
-    if not isinstance(line, Note):
-        part, value = line
-        return OutputItem(json.decode(value), str(cursor), part)
-    if line.withdrawn:
-        return OutputItem(None, str(cursor), is_restart=True, withdrawn=line.withdrawn)
-    return None
+def _items_after(cursor: Cursor, lines: Sequence[Raw]) -> tuple[list[OutputItem], Cursor]:
+    """Return the items in the lines after a cursor, and the cursor behind them. Raises ValueError."""
+    items = []
+    position, checksum = cursor
+    for raw in lines:
+        position += 1
+        checksum = zlib.crc32(raw, checksum)
+        line = _decode_with_value(raw)
+        if isinstance(line, tuple):
+            part, value = line
+            items.append(OutputItem(value, CURSOR_TEXT % (position, checksum), part))
+        elif line.withdrawn:  # only workers need the other notes
+            text = CURSOR_TEXT % (position, checksum)
+            items.append(OutputItem(None, text, is_restart=True, withdrawn=line.withdrawn))
+    return items, Cursor(position, checksum)
 
 
-def _decoded(decode: Callable[[Any], T], data: bytes | Raw, job: str) -> T:
+def _decoded(decode: Callable[[Any], T], data: object, job: str) -> T:
     """Decode something of an output, which any writer of the app's state can have damaged."""
     try:
         return decode(data)
