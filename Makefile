@@ -363,6 +363,10 @@ bench-steps: $(VENV)/.installed-dev .tools/postgresql/.installed .peers/temporal
 	$(BIN)/python $(PIP_INSTALL) 'dbos>=3.9,<4' 'temporalio>=1.10,<2'
 	PATH="$$PATH:$(CURDIR)/.tools/postgresql/bin:$(CURDIR)/.peers/temporal/bin" $(BIN)/python -m bench.steps $(BENCH_ARGS)
 
+bench-streams: $(VENV)/.installed-dev .tools/postgresql/.installed ## the output of jobs: its delay, and many streams beside DBOS. BENCH_ARGS=--help
+	$(BIN)/python $(PIP_INSTALL) 'dbos>=3.9,<4'
+	PATH="$$PATH:$(CURDIR)/.tools/postgresql/bin" $(BIN)/python -m bench.streams $(BENCH_ARGS)
+
 failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read
 	$(BIN)/python -m bench.failover --kills $(KILLS)
 

@@ -74,10 +74,8 @@ async def millpond(_directory: Path) -> AsyncIterator[RunJob]:
 
 
 @contextmanager
-def configured_dbos(directory: Path) -> Iterator[Any]:
-    """Yield the class `DBOS`, on a PostgreSQL of its own. The caller declares workflows, and launches it."""
-    from dbos import DBOS  # noqa: PLC0415 - `make bench-steps` installs it
-
+def postgresql(directory: Path) -> Iterator[str]:
+    """Run a PostgreSQL, and yield its URL."""
     (port,), data, user = free_ports(1), directory / "postgresql", None if os.geteuid() else "nobody"
     data.mkdir()
     if user:  # PostgreSQL does not run as root
@@ -88,7 +86,15 @@ def configured_dbos(directory: Path) -> Iterator[Any]:
     with running("postgres", "-D", str(data), "-h", "127.0.0.1", "-p", str(port), "-k", "", **options):
         until_listening(port)
         time.sleep(1)
-        url = f"postgresql://bench@127.0.0.1:{port}/bench"
+        yield f"postgresql://bench@127.0.0.1:{port}/bench"
+
+
+@contextmanager
+def configured_dbos(directory: Path) -> Iterator[Any]:
+    """Yield the class `DBOS`, on a PostgreSQL of its own. The caller declares workflows, and launches it."""
+    from dbos import DBOS  # noqa: PLC0415 - `make bench-steps` installs it
+
+    with postgresql(directory) as url:
         DBOS(config={"name": "bench", "system_database_url": url, "log_level": "ERROR"})
         try:
             yield DBOS
