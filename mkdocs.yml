@@ -42,6 +42,7 @@ nav:
       - use/tasks.md
       - use/steps.md
       - use/workflow-patterns.md
+      - use/models.md
       - use/watching-tasks.md
       - use/work-queues.md
       - use/scheduling.md
@@ -99,6 +100,7 @@ nav:
           - reference/behaviour/consuming.md
           - reference/behaviour/tasks.md
           - reference/behaviour/steps.md
+          - reference/behaviour/output.md
           - reference/behaviour/watching-tasks.md
           - reference/behaviour/work-queues.md
           - reference/behaviour/scheduling.md

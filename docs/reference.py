@@ -142,6 +142,8 @@ PAGES: Final = (
             Part("tasks.backends.names.app_of_queue", "millpond.tasks"),
             Part("tasks.scans.ScannedJob"),
             Part("sqlalchemy.add_outbox", "millpond.sqlalchemy"),
+            Part("tasks._output.JobOutput", "output"),
+            Part("_core.tasks.output.reading.OutputItem"),
             Part("_core.tasks.status.JobInfo"),
             Part("_core.tasks.status.JobError"),
             Part("_core.tasks.status.JobEvent"),

@@ -18,6 +18,7 @@ import pytest
 
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
+from tests.support.assistant import copy_example
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
 WAIT_SECONDS = 60
@@ -164,3 +165,22 @@ def test_readings_of_sensors_wait_until_they_are_stored(example: Example, sync_c
             assert dead.reason.startswith("sensors/kitchen/temperature: Expecting value")
         finally:
             gateway.terminate()
+
+
+@pytest.mark.parametrize("example", ["assistant"], indirect=True)
+def test_an_import_gathers_its_texts_and_leaves_out_the_one_that_the_model_cannot_take(
+    example: Example,
+) -> None:
+    copy_example(example.directory)
+    (example.directory / "texts").write_text(
+        "\n".join([*(f"text {number}" for number in range(200)), "poison"])
+    )
+    with example.running("-m", "millpond", "tasks", "run", "assistant:app"):
+        left_out, stored = example.run("load.py", "texts").splitlines()
+    assert left_out.startswith("left out 'poison'")
+    assert stored == "stored 200 of 201"
+    vectors = {
+        text: json.loads(vector) for text, vector in example.query("vectors.db", "SELECT * FROM vectors")
+    }
+    assert all(length == len(text) for text, (length, _) in vectors.items())
+    assert max(gathered for _, gathered in vectors.values()) > 1
