@@ -176,7 +176,7 @@ def test_an_import_gathers_its_texts_and_leaves_out_the_one_that_the_model_canno
         "\n".join([*(f"text {number}" for number in range(200)), "poison"])
     )
     with example.running("-m", "millpond", "tasks", "run", "assistant:app"):
-        left_out, stored = example.run("load.py", "texts").splitlines()
+        left_out, stored = example.run("embed_lines.py", "texts").splitlines()
     assert left_out.startswith("left out 'poison'")
     assert stored == "stored 200 of 201"
     vectors = {

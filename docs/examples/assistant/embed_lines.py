@@ -1,4 +1,4 @@
-"""Store an embedding of each line of a file: `python load.py FILE`."""
+"""Store an embedding of each line of a file: `python embed_lines.py FILE`."""
 
 import json
 import sqlite3
