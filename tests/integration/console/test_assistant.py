@@ -34,7 +34,7 @@ def test_the_page_has_one_whole_answer_after_its_site_and_the_worker_were_killed
         return process
 
     def start_site():
-        process = start("uvicorn", "website:site", "--port", str(port), "--log-level", "warning")
+        process = start("uvicorn", "chat_site:site", "--port", str(port), "--log-level", "warning")
         block_until(lambda: is_listening(port))
         return process
 

@@ -1,4 +1,4 @@
-"""A page that shows an answer word by word: `uvicorn website:site`."""
+"""A page that shows an answer word by word: `uvicorn chat_site:site`."""
 
 import json
 from collections.abc import AsyncIterator
