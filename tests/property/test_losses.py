@@ -13,7 +13,7 @@ import pytest
 from millpond._transport.admin.work import ask_leaders
 from millpond._transport.gateways.consumer import GroupOffset, set_offsets
 from millpond.backup import back_up, restore
-from millpond.backup.writing import _BackupRun
+from millpond.backup._copying import Copier
 from millpond.errors import OffsetOutOfRange, TransactionAborted
 from millpond.wire.record import TopicPartition
 from millpond_broker.queues.dead_letters import DeadLetters
@@ -653,7 +653,7 @@ def test_a_backup_reads_the_queues_again_after_a_loss_while_it_copies(monkeypatc
         end, new = end_of_file(world), []
         await send(client, "lost", 10)
         await work(client, 1)
-        copy_all = _BackupRun._copy_all
+        copy_all = Copier._copy_all
 
         async def after_a_loss(*arguments):
             if not new:
@@ -661,7 +661,7 @@ def test_a_backup_reads_the_queues_again_after_a_loss_while_it_copies(monkeypatc
                 new.extend(await send(client, "new", 20))
             return await copy_all(*arguments)
 
-        monkeypatch.setattr(_BackupRun, "_copy_all", after_a_loss)
+        monkeypatch.setattr(Copier, "_copy_all", after_a_loss)
         await back_up(client, store := MemoryStore())
         await restored(client, store)
         assert await work(client) == new

@@ -131,8 +131,8 @@ async def test_a_run_that_was_interrupted_is_continued(
 ) -> None:
     """A disk that fills in the middle costs only what had not been written."""
     monkeypatch.setattr("millpond.backup._pieces.FILE_BYTES", 2000)
-    monkeypatch.setattr("millpond.backup.writing.PIECE_BYTES", 1000)
-    monkeypatch.setattr("millpond.backup.writing.SAVE_SECONDS", 0.0)
+    monkeypatch.setattr("millpond.backup._copying.PIECE_BYTES", 1000)
+    monkeypatch.setattr("millpond.backup._copying.SAVE_SECONDS", 0.0)
     async with opened(str(tmp_path / "backup"), is_new=True) as store:
         with pytest.raises(ExceptionGroup) as raised:
             await back_up(source, Failing(store, writes=6), topics=["orders"])

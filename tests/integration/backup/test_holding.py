@@ -8,8 +8,8 @@ import pytest
 
 import millpond
 from millpond._transport.backup import holding
+from millpond.backup import _copying, back_up, opened, restore
 from millpond.backup import _moment as moment
-from millpond.backup import back_up, opened, restore, writing
 from millpond.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.transactions import commit_gate, coordinator
 from millpond_broker.transactions.commit_gate import CommitGate
@@ -98,7 +98,7 @@ async def test_positions_are_read_again_if_a_hold_runs_out(shop, store, monkeypa
 
 
 async def test_what_a_later_transaction_schedules_is_left_out_with_it(shop, store, monkeypatch):
-    find_cut = writing.find_cut
+    find_cut = _copying.find_cut
 
     async def after_producing(*arguments):
         async with shop.producer(transactional_id="billing") as producer, producer.transaction():
@@ -107,7 +107,7 @@ async def test_what_a_later_transaction_schedules_is_left_out_with_it(shop, stor
             assert await consumer.poll(timeout=60)
         return await find_cut(*arguments)
 
-    monkeypatch.setattr(writing, "find_cut", after_producing)
+    monkeypatch.setattr(_copying, "find_cut", after_producing)
     await back_up(shop, store)
     await restore_all(shop, store)
     assert await values(shop, "invoices") == []

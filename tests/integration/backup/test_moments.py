@@ -8,7 +8,7 @@ import pytest
 
 from millpond._transport.admin import ends
 from millpond._transport.backup import cut
-from millpond.backup import back_up, opened, restore, writing
+from millpond.backup import _copying, back_up, opened, restore, writing
 from millpond.errors import InvalidRequest, OperationTimeout, TopicExists
 from tests.support.cluster import values
 
@@ -95,7 +95,7 @@ async def test_a_backup_has_every_key_although_compaction_passes_its_end(
     """Half way, compaction also joins batches that are copied with others that are not."""
     topic, keys = f"balances-{is_half_copied}", [b"%d" % number for number in range(100)]
     await served_client.admin.create_topic(topic, partitions=1, config={"cleanup_policy": "compact"})
-    copy, copies = writing._BackupRun._copy, []
+    copy, copies = _copying.Copier._copy, []
 
     async def overtaken(run, key, end, at):
         if not copies:
@@ -107,7 +107,7 @@ async def test_a_backup_has_every_key_although_compaction_passes_its_end(
     async with opened(str(tmp_path), is_new=True) as store, served_client.producer() as producer:
         for start in range(0, 100, 5):
             await producer.send_many(topic, [b"old"] * 5, keys=keys[start : start + 5])
-        monkeypatch.setattr(writing._BackupRun, "_copy", overtaken)
+        monkeypatch.setattr(_copying.Copier, "_copy", overtaken)
         await back_up(served_client, store, topics=[topic])
         await restored(served_client, store, topic)
     async with served_client.table(topic) as table:
@@ -176,7 +176,7 @@ async def test_a_backup_outlasts_a_topic_that_is_made_anew_with_fewer_partitions
     await served_client.admin.create_topic("shrinks", partitions=3)
     async with served_client.producer() as producer:
         await producer.send("shrinks", b"old", partition=2)
-    copy_all = writing._BackupRun._copy_all
+    copy_all = _copying.Copier._copy_all
 
     async def too_late(run, *arguments):
         monkeypatch.undo()
@@ -184,7 +184,7 @@ async def test_a_backup_outlasts_a_topic_that_is_made_anew_with_fewer_partitions
         await served_client.admin.create_topic("shrinks", partitions=1)
         return await copy_all(run, *arguments)
 
-    monkeypatch.setattr(writing._BackupRun, "_copy_all", too_late)
+    monkeypatch.setattr(_copying.Copier, "_copy_all", too_late)
     async with opened(str(tmp_path / "store"), is_new=True) as store:
         saved = await back_up(served_client, store, topics=["shrinks"])
     assert saved.records == 0

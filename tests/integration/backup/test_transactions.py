@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from millpond.backup import back_up, opened, restore, writing
+from millpond.backup import _copying, back_up, opened, restore, writing
 from millpond.testing import LocalCluster
 
 
@@ -42,19 +42,19 @@ async def test_the_lag_in_a_restored_topic_counts_neither_markers_nor_what_was_a
 async def test_a_transaction_is_whole_in_a_backup_during_which_its_topic_grows(
     millpond_cluster: LocalCluster, millpond_topic: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic, find_cut = millpond_topic, writing.find_cut
+    topic, find_cut = millpond_topic, _copying.find_cut
     async with millpond_cluster.client() as client:
         await client.admin.create_topic(topic, partitions=1)
 
         async def after_growth(*arguments):
-            monkeypatch.setattr(writing, "find_cut", find_cut)
+            monkeypatch.setattr(_copying, "find_cut", find_cut)
             await client.admin.alter_topic(topic, partitions=2)
             async with client.producer(transactional_id=topic) as producer, producer.transaction():
                 await producer.send(topic, b"Ann -5", partition=0)
                 await producer.send(topic, b"Bob +5", partition=1)
             return await find_cut(*arguments)
 
-        monkeypatch.setattr(writing, "find_cut", after_growth)
+        monkeypatch.setattr(_copying, "find_cut", after_growth)
         async with opened(str(tmp_path / "backup"), is_new=True) as store:
             await back_up(client, store, topics=[topic])
             await client.admin.delete_topic(topic)
@@ -75,12 +75,12 @@ async def test_a_transaction_is_whole_in_a_backup_during_which_one_of_its_topics
     own_cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_all: bool
 ) -> None:
     """A backup of some topics gets their new priority topics."""
-    topic, find_cut = "payments", writing.find_cut
+    topic, find_cut = "payments", _copying.find_cut
     async with own_cluster.client() as client:
         await client.admin.create_topic(topic, partitions=1)
 
         async def after_creation(*arguments):
-            monkeypatch.setattr(writing, "find_cut", find_cut)
+            monkeypatch.setattr(_copying, "find_cut", find_cut)
             await client.admin.create_topic(f"{topic}-new", partitions=1)
             async with client.producer(transactional_id=topic) as producer, producer.transaction():
                 await producer.send(topic, b"Ann -5")
@@ -88,7 +88,7 @@ async def test_a_transaction_is_whole_in_a_backup_during_which_one_of_its_topics
                 await producer.send(f"{topic}-new", b"Bob +3")
             return await find_cut(*arguments)
 
-        monkeypatch.setattr(writing, "find_cut", after_creation)
+        monkeypatch.setattr(_copying, "find_cut", after_creation)
         async with opened(str(tmp_path / "backup"), is_new=True) as store:
             saved = await back_up(client, store, topics=[] if is_all else [topic])
             snapshot = await writing.read_snapshot(store, saved.id)

@@ -6,7 +6,7 @@ commits of transactions (rule 60).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from millpond._core.backup.planning import lost_note
@@ -24,7 +24,6 @@ from millpond._transport.backup.queue_states import QueueStates
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond.backup._losses import find_losses, marks_of
-from millpond.backup._pieces import PieceWriter
 from millpond.backup._scope import Scope
 from millpond.backup._side_by_side import side_by_side
 from millpond.wire.errors import MillpondError
@@ -52,16 +51,22 @@ class Moment(NamedTuple):
 
 
 class MomentFinder:
-    """Reads moments. Scheduled messages are written to `writer`. If a queue's progress cannot be read, it is
+    """Reads moments. Scheduled messages go to `add_scheduled`. If a queue's progress cannot be read, it is
     taken from the `earlier` snapshots, which come newest first.
     """
 
     def __init__(
-        self, connection: Connection, scope: Scope, writer: PieceWriter, earlier: Sequence[Snapshot]
+        self,
+        connection: Connection,
+        scope: Scope,
+        add_scheduled: Callable[[bytes, int], Awaitable[Piece]],
+        earlier: Sequence[Snapshot],
     ) -> None:
         self._connection = connection
         self._scope = scope
-        self._writer = writer
+        self._add_scheduled = add_scheduled
+        self.held_s = 0.0
+        """For how long commits were held so far."""
         self._earlier = earlier
         self._states = QueueStates(connection)
 
@@ -100,7 +105,11 @@ class MomentFinder:
         if is_dry or self._scope.stopped:
             return await read(), None
         chosen = [topic.id for topic in self._scope.topics.values()] if self._scope.topic_names else []
-        return await between_commits(connection, self._scope.outage, chosen, read)
+        began = connection.loop.time()
+        try:
+            return await between_commits(connection, self._scope.outage, chosen, read)
+        finally:
+            self.held_s += connection.loop.time() - began
 
     async def resumed_positions(self, moment: Moment) -> dict[str, list[GroupPosition]]:
         """Return the offsets at which the groups continue, moved back where a log has lost records that they
@@ -191,7 +200,7 @@ class MomentFinder:
                 while key not in self._scope.outage.down:
                     data, messages, offset = await calls.read_scheduled(self._connection, number, offset, ids)
                     if messages:
-                        pieces.append(await self._writer.add([data], number, number + 1))
+                        pieces.append(await self._add_scheduled(data, number))
                         waiting += messages
                     if offset is None:
                         break

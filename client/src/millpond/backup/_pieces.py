@@ -1,10 +1,10 @@
-"""Writes the data files of a backup, for `writing` and `_moment`."""
+"""Writes the data files of a backup, for `writing`."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 from crc32c import crc32c
 
@@ -25,11 +25,10 @@ store.
 class PieceWriter:
     """Packs pieces of partitions into backup files of about FILE_BYTES."""
 
-    def __init__(self, store: Store, run: str, on_written: Callable[[], Any]) -> None:
+    def __init__(self, store: Store, run: str) -> None:
         self.written_bytes = 0
         self._store = store
         self._run = run
-        self._on_written = on_written
         self._number = 0
         self._parts: list[bytes] = []
         self._size = 0
@@ -63,4 +62,3 @@ class PieceWriter:
         self._number += 1
         self._parts = []
         self._size = 0
-        await self._on_written()

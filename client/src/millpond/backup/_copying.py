@@ -1,0 +1,425 @@
+"""Copies one moment of a running cluster to a `Destination`, for backups (`writing`) and for a mirror.
+
+A run works in *rounds*. Each round:
+
+- reads the positions of groups and queues, while transactions are kept from committing (`_moment`, rule 60);
+- finds the ends of the logs, the *cut*, so that no position lies past the snapshot's records;
+- copies the records up to the cut, as far as earlier snapshots, rounds and interrupted runs lack them.
+
+Transactions that commit later are left out. Another round follows if meanwhile a topic was created or has
+grown, compaction has passed the cut, or a log has lost records (rule 25).
+
+A partition that is down does not stop a backup: the snapshot keeps the earlier copy of it, and is marked as
+incomplete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+from millpond._core.backup.planning import fallback_copy, usable, within
+from millpond._core.backup.snapshot import (
+    NO_TERM,
+    Gap,
+    PartitionCopy,
+    Piece,
+    Snapshot,
+    TopicCopy,
+)
+from millpond._transport.admin.ends import Logs
+from millpond._transport.backup import calls
+from millpond._transport.backup.cut import Cut, find_cut
+from millpond._transport.backup.holding import Hold
+from millpond._transport.backup.records import Diverged, RecordReader
+from millpond.backup._losses import find_losses, marks_of
+from millpond.backup._moment import MomentFinder
+from millpond.backup._scope import Scope
+from millpond.backup._side_by_side import side_by_side
+from millpond.backup.schemas import read_schemas
+from millpond.client import Client
+from millpond.wire.errors import (
+    BrokerNotReady,
+    CorruptBatch,
+    DirectoryInUse,
+    OffsetOutOfRange,
+)
+from millpond.wire.record import TopicPartition
+from millpond.wire.schemas import SCHEMAS_TOPIC
+
+PIECE_BYTES: Final = 4 << 20
+SAVE_SECONDS: Final = 30.0
+"""The interval at which a run saves its progress."""
+LAST_NOTE_SECONDS: Final = 10.0
+"""How long a failed run may take to save its progress."""
+ROUNDS_MAX: Final = 20
+"""The most rounds of one run, as when compaction keeps passing the cut. Each round has less to copy."""
+
+
+class Progress(Protocol):
+    """Receives the progress of a backup or restore."""
+
+    def begin(self, records: int) -> None:
+        """Announce the total number of records."""
+
+    def add(self, records: int, size_bytes: int) -> None:
+        """Count records that are done."""
+
+
+class Silent:
+    """A `Progress` that discards all updates."""
+
+    def begin(self, records: int) -> None:
+        pass
+
+    def add(self, records: int, size_bytes: int) -> None:
+        pass
+
+
+class Records(NamedTuple):
+    """Whole batches that follow each other in one partition, from offset `start` up to `end`."""
+
+    key: TopicPartition
+    parts: Sequence[bytes]
+    start: int
+    end: int
+    epoch: int
+    """The leader epoch of the last batch."""
+    is_stable: bool
+    """Whether they lie below the last stable offset, so that no moment from now on leaves any of them out."""
+
+
+class Destination(Protocol):
+    """Where a run puts what it copies."""
+
+    async def begin_round(self, topics: Mapping[str, calls.StoredTopic]) -> None:
+        """Prepare for the records of these topics."""
+
+    async def add_records(self, records: Records) -> Piece:
+        """Store records. They are durable after the next `flush`, at the latest."""
+
+    async def add_scheduled(self, page: bytes, partition: int) -> Piece:
+        """Store a page of scheduled messages. It has to be quick, since commits may be held."""
+
+    async def flush(self) -> None:
+        """Make all pieces durable."""
+
+    async def save_progress(self, unfinished: Snapshot) -> None:
+        """Store how far a run has got, for the next. Some of its pieces may not be durable yet."""
+
+
+class Earlier(NamedTuple):
+    """What a run continues from."""
+
+    snapshots: Sequence[Snapshot] = ()
+    """The newest first."""
+    copies: Mapping[str, TopicCopy] = {}
+    """By topic id."""
+    files: Container[str] = ()
+    """The files of those that are intact."""
+
+
+class Copied(NamedTuple):
+    """The result of a run."""
+
+    snapshot: Snapshot
+    began_ms: int
+    """The snapshot has all that was acknowledged before this time."""
+    logs: Logs
+    """The offsets of the logs at the snapshot's moment."""
+    hold: Hold | None
+    held_s: float
+    """For how long the run has held commits in all."""
+    records: int
+    new_records: int
+    scheduled: int
+
+
+class _CopyPlan(NamedTuple):
+    """A partition to copy: the part that is copied already, and the offset up to which to copy."""
+
+    copy: PartitionCopy
+    end: int
+
+
+class Copier:
+    """One run: copies the records that earlier runs lack, and describes the moment as a snapshot."""
+
+    def __init__(
+        self,
+        client: Client,
+        destination: Destination,
+        scope: Scope,
+        *,
+        snapshot_id: str,
+        earlier: Earlier,
+        progress: Progress,
+    ) -> None:
+        self._client = client
+        self._scope = scope
+        self._connection = client.connection
+        self._destination = destination
+        self._progress = progress
+        self._id = snapshot_id
+        self._copies: dict[TopicPartition, PartitionCopy] = {}
+        self._begun: dict[TopicPartition, tuple[float, int]] = {}
+        """When each copy began, and how far its log was compacted then."""
+        self._noted_at = self._connection.loop.time()
+        self._earlier = earlier.snapshots
+        self._before = earlier.copies
+        self._files = earlier.files
+        self._logs: Logs = {}
+        """The offsets of the logs at the current round's moment."""
+
+    async def run(self, *, is_dry: bool = False) -> Copied:
+        """With `is_dry`, nothing reaches the destination. Raises as `back_up`."""
+        connection = self._connection
+        stored = await calls.read_metadata(connection, connection.deadline(None))
+        self._scope.begin(stored)
+        moments = MomentFinder(connection, self._scope, self._destination.add_scheduled, self._earlier)
+        new_records = 0
+        rounds = 0
+        has_begun = False
+        while True:
+            rounds += 1
+            began_ms = time.time_ns() // 1_000_000
+            moment, hold = await moments.find(is_dry=is_dry)
+            self._logs = moment.logs
+            cut = await self._scope.ask_readable(partial(find_cut, connection, moment.logs))
+            if await self._scope.add_new_partitions() or (not is_dry and await self._add_new_topics()):
+                if rounds >= ROUNDS_MAX:
+                    raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
+                continue
+            if hold is Hold.KEPT:
+                cut.end_at_first_reading()
+            wanted = self._plan_copies(cut)
+            new_records += sum(max(0, each.end - each.copy.end) for each in wanted.values())
+            if is_dry:
+                break
+            if not has_begun:
+                has_begun = True
+                self._progress.begin(new_records)
+            await self._destination.begin_round(self._scope.topics)
+            new_records -= await self._copy_all(wanted, cut)
+            has_lost = await self._drop_lost_records([*moment.marks, *marks_of(cut.ends)])
+            if not await self._scope.adopt_changed_policies() and not cut.is_invalidated and not has_lost:
+                break
+            if rounds >= ROUNDS_MAX:
+                await self._save_progress()
+                raise BrokerNotReady(
+                    reason="topics are compacted or trimmed faster than the backup reads them"
+                )
+        moments.report(hold)
+        positions = await moments.resumed_positions(moment)
+        requests = {**moment.stored.requests}
+        queues = moment.queues
+        if not is_dry:
+            self._scope.leave_out_deleted()
+            wanted = {key: each for key, each in wanted.items() if key.topic in self._scope.topics}
+            # Schemas are read last, so that the snapshot has every schema that its records name.
+            requests |= await self._read_schemas()
+        ends = {key: each.end for key, each in wanted.items()}
+        cut_short = {key: end for key, end in sorted(ends.items()) if not self._scope.is_readable(key)}
+        snapshot = replace(
+            self._snapshot(stored.cluster, self._copies),
+            groups=dict(within(positions, ends, self._scope.notes.append, cut_short)),
+            queues=tuple(each for each in queues if each.topic in self._scope.topics),
+            scheduled=moment.scheduled,
+            requests=requests,
+            left_out=cut.left_out(),
+            missing=(
+                *self._scope.describe_gaps(cut_short),
+                *(Gap("", text) for text in sorted(self._scope.missing_texts)),
+            ),
+        )
+        records = sum(each.end - each.copy.log_start for each in wanted.values())
+        return Copied(
+            snapshot, began_ms, moment.logs, hold, moments.held_s, records, new_records, moment.waiting
+        )
+
+    async def _drop_lost_records(self, marks: Sequence[calls.Mark]) -> bool:
+        """Return whether a log has lost records during this round. They are taken out of its copy."""
+        losses = await find_losses(self._connection, self._scope, marks)
+        for mark, start in losses.items():
+            if mark.key in self._copies and start < self._copies[mark.key].end:
+                self._copies[mark.key] = self._copies[mark.key].up_to(start)
+        return bool(losses)
+
+    async def _add_new_topics(self) -> bool:
+        """Return whether there are new topics. Copies of deleted ones with their names are dropped."""
+        new = await self._scope.add_new_topics()
+        self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
+        return bool(new)
+
+    def _plan_for_unreadable(self, key: TopicPartition) -> _CopyPlan:
+        before = self._before.get(self._scope.topics[key.topic].id.hex())
+        copy = fallback_copy(self._copies.get(key), before, key.partition, self._files)
+        return _CopyPlan(copy, copy.end)
+
+    async def _read_schemas(self) -> Mapping[str, Any]:
+        if SCHEMAS_TOPIC not in self._connection.view.topics:
+            return {}
+        if not self._scope.outage.affects(SCHEMAS_TOPIC):
+            with self._scope.outage.tolerated(SCHEMAS_TOPIC):
+                return await read_schemas(self._client)
+        self._scope.missing_texts.add(
+            f"{SCHEMAS_TOPIC} has no leader: schemas and their settings are missing"
+        )
+        return {}
+
+    def _plan_copies(self, cut: Cut) -> dict[TopicPartition, _CopyPlan]:
+        self._scope.leave_out_deleted()
+        known = self._connection.view.topics
+        wanted = {
+            key: self._plan_for_unreadable(key)
+            for name, topic in self._scope.topics.items()
+            for number in range(topic.request["partitions"])
+            if (key := TopicPartition(name, number)) not in cut.ends
+        }
+        for key, answer in sorted(item for item in cut.ends.items() if item[0].topic in self._scope.topics):
+            if (own := self._copies.get(key)) is not None and answer.log_start <= own.end:
+                wanted[key] = _CopyPlan(own.from_here_on(answer.log_start), answer.high_watermark)
+                continue
+            topic = known[key.topic]
+            copied = self._before.get(known[key.topic].topic_id.hex())
+            has_copy = copied is not None and key.partition < len(copied.partitions)
+            copy = usable(
+                copied.partitions[key.partition] if copied is not None and has_copy else None,
+                self._files,
+                log_start=answer.log_start,
+                end=answer.high_watermark,
+                term=topic.partitions[key.partition].leader_epoch,
+                is_compacted=topic.config.get("cleanup_policy", "delete") != "delete",
+            )
+            wanted[key] = _CopyPlan(copy, answer.high_watermark)
+        return wanted
+
+    # --- copying --------------------------------------------------------------------------------------
+
+    async def _copy_all(self, wanted: dict[TopicPartition, _CopyPlan], cut: Cut) -> int:
+        """Copy the `wanted` partitions. The plan of one that turns out to be unreadable is shortened to what
+        there is. Returns how many planned records were not copied.
+        """
+        self._copies = {key: each.copy for key, each in wanted.items()}
+
+        async def if_there(work: Callable[[TopicPartition], Any], key: TopicPartition) -> None:
+            if self._scope.is_deleted(key.topic) or not self._scope.is_readable(key):
+                # Another topic may have the deleted one's name by now, and fewer partitions.
+                return
+            try:
+                with self._scope.outage.tolerated(key), self._scope.unless_deleted(key.topic):
+                    await work(key)
+            except CorruptBatch as error:
+                self._scope.damaged[key] = f"is damaged ({error})"
+
+        try:
+            for work in (cut.scan, lambda key: self._copy(key, wanted[key].end, cut)):
+                await side_by_side(partial(if_there, work), wanted)
+            await self._destination.flush()
+        except BaseException:  # any failure, even an interrupt, saves the progress and is raised again
+            with suppress(OSError, DirectoryInUse):
+                async with asyncio.timeout(LAST_NOTE_SECONDS):
+                    await self._save_progress()
+            raise
+        fewer = 0
+        for key in [
+            key for key in wanted if key.topic in self._scope.topics and not self._scope.is_readable(key)
+        ]:
+            fewer += max(0, wanted[key].end - self._copies[key].end)
+            wanted[key] = self._plan_for_unreadable(key)
+            self._copies[key] = wanted[key].copy
+        return fewer
+
+    async def _copy(self, key: TopicPartition, end: int, cut: Cut) -> None:
+        """Copy what a partition lacks. Records that the log loses meanwhile are left out."""
+        topic = calls.topic_of(self._connection, key.topic)
+        term = topic.partitions[key.partition].leader_epoch
+        while True:
+            copy = self._copies[key]
+            now = self._connection.loop.time()
+            if copy.end >= end and copy.term == term:
+                return
+            try:
+                async with RecordReader(
+                    self._connection,
+                    topic,
+                    key.partition,
+                    start=copy.end,
+                    end=end,
+                    last_epoch=copy.last_epoch,
+                ) as reader:
+                    await self._read(key, reader)
+                cut.check(key, reader)
+                began, compacted_to = self._begun.setdefault(key, (now, reader.first_compacted_to))
+                kept_ms = int(topic.config.get("delete_retention_ms", -1))
+                took_ms = 1000 * (self._connection.loop.time() - began)
+                if reader.compacted_to > compacted_to and 0 <= kept_ms <= took_ms:
+                    # The tombstone of a value that was copied may have expired unread (rule 25).
+                    self._copies[key] = PartitionCopy(log_start=copy.log_start, end=copy.log_start, term=term)
+                    del self._begun[key]
+                    cut.is_invalidated = True
+                    return
+                self._copies[key] = replace(self._copies[key], end=max(end, reader.offset), term=term)
+            except Diverged as error:
+                self._copies[key] = self._copies[key].up_to(error.offset)
+            except OffsetOutOfRange as error:
+                if error.log_start > self._copies[key].end:
+                    self._copies[key] = PartitionCopy(
+                        log_start=error.log_start, end=error.log_start, term=term
+                    )
+                else:
+                    self._copies[key] = self._copies[key].up_to(error.log_end)
+
+    async def _read(self, key: TopicPartition, reader: RecordReader) -> None:
+        parts: list[bytes] = []
+        start = size = 0
+        while (taken := await reader.next()) is not None:
+            self._progress.add(taken.end - taken.start, len(taken.data))
+            start = start if parts else taken.start
+            parts.append(taken.data)
+            size += len(taken.data)
+            if size >= PIECE_BYTES:
+                await self._store_piece(key, parts, start, reader)
+                parts = []
+                size = 0
+        if parts:
+            await self._store_piece(key, parts, start, reader)
+
+    async def _store_piece(
+        self, key: TopicPartition, parts: Sequence[bytes], start: int, reader: RecordReader
+    ) -> None:
+        end = reader.offset
+        epoch = -1 if reader.last_epoch is None else reader.last_epoch
+        records = Records(key, parts, start, end, epoch, is_stable=end <= self._logs[key].stable_end)
+        piece = (await self._destination.add_records(records))._replace(epoch=epoch)
+        copy = self._copies[key]
+        self._copies[key] = replace(copy, end=end, pieces=(*copy.pieces, piece))
+        now = self._connection.loop.time()
+        if now - self._noted_at >= SAVE_SECONDS:
+            self._noted_at = now
+            await self._save_progress()
+
+    async def _save_progress(self) -> None:
+        """Save the run's progress, so that another run can continue from there."""
+        await self._destination.save_progress(replace(self._snapshot(b"", self._copies), is_whole=False))
+
+    def _snapshot(self, cluster: bytes, copies: Mapping[TopicPartition, PartitionCopy]) -> Snapshot:
+        by_topic: dict[str, list[PartitionCopy]] = {name: [] for name in self._scope.topics}
+        for key, copy in sorted(copies.items()):
+            if key.topic in by_topic:
+                by_topic[key.topic].append(replace(copy, term=NO_TERM) if self._scope.stopped else copy)
+        return Snapshot(
+            id=self._id,
+            created_ms=time.time_ns() // 1_000_000,
+            choice=self._scope.topic_names,
+            cluster=cluster.hex(),
+            topics={
+                name: TopicCopy(id=topic.id.hex(), request=topic.request, partitions=tuple(by_topic[name]))
+                for name, topic in self._scope.topics.items()
+            },
+        )
