@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from millpond._transport.admin import ends
-from millpond._transport.backup import cut
+from millpond._transport.backup import cut, holding
 from millpond.backup import _copying, back_up, opened, restore, writing
 from millpond.errors import InvalidRequest, OperationTimeout, TopicExists
 from tests.support.cluster import values
@@ -78,6 +78,7 @@ async def test_a_transaction_that_the_ends_divide_is_left_out_and_is_in_the_next
 
         await pay(b"before")
         with monkeypatch.context() as patched:
+            patched.setattr(holding, "HOLD_SECONDS", ())
             patched.setattr(cut, "find_ends", divided)
             first = await back_up(served_client, store, topics=topics)
         await back_up(served_client, store, topics=topics)

@@ -17,15 +17,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
+from millpond._core.backup import chains
 from millpond._core.backup.planning import fallback_copy, usable, within
 from millpond._core.backup.snapshot import (
     NO_TERM,
+    Chain,
     Gap,
     PartitionCopy,
     Piece,
@@ -36,11 +38,11 @@ from millpond._transport.admin.ends import Logs
 from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
 from millpond._transport.backup.holding import Hold
-from millpond._transport.backup.records import Diverged, RecordReader
+from millpond._transport.backup.records import CREDIT_BYTES, Diverged, RecordReader
 from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._moment import MomentFinder
 from millpond.backup._scope import Scope
-from millpond.backup._side_by_side import side_by_side
+from millpond.backup._side_by_side import SMALL_AT_ONCE, both, side_by_side
 from millpond.backup.schemas import read_schemas
 from millpond.client import Client
 from millpond.wire.errors import (
@@ -53,6 +55,10 @@ from millpond.wire.record import TopicPartition
 from millpond.wire.schemas import SCHEMAS_TOPIC
 
 PIECE_BYTES: Final = 4 << 20
+SHORT_RECORDS: Final = 2000
+"""Partitions that lack at most this many records are copied many at a time."""
+SHORT_BYTES: Final = 1 << 20
+"""The credit, and the size of a piece, for each of those. It bounds the memory if their records are large."""
 SAVE_SECONDS: Final = 30.0
 """The interval at which a run saves its progress."""
 LAST_NOTE_SECONDS: Final = 10.0
@@ -122,6 +128,8 @@ class Earlier(NamedTuple):
     """By topic id."""
     files: Container[str] = ()
     """The files of those that are intact."""
+    spent: Container[tuple[str, int]] = ()
+    """By topic id and partition, the copies that are to be made anew if their logs have ever grown since."""
 
 
 class Copied(NamedTuple):
@@ -147,6 +155,14 @@ class _CopyPlan(NamedTuple):
     end: int
 
 
+def _is_short(copy: PartitionCopy, end: int) -> bool:
+    return end - copy.end <= SHORT_RECORDS
+
+
+class _TombstoneLost(Exception):
+    """The tombstone of a value that was copied may have expired unread (rule 25)."""
+
+
 class Copier:
     """One run: copies the records that earlier runs lack, and describes the moment as a snapshot."""
 
@@ -167,12 +183,14 @@ class Copier:
         self._progress = progress
         self._id = snapshot_id
         self._copies: dict[TopicPartition, PartitionCopy] = {}
-        self._begun: dict[TopicPartition, tuple[float, int]] = {}
-        """When each copy began, and how far its log was compacted then."""
+        self._clock_offset_ms = time.time_ns() // 1_000_000 - round(1000 * self._connection.loop.time())
+        self._moment_ms = 0
+        """When the current round began."""
         self._noted_at = self._connection.loop.time()
         self._earlier = earlier.snapshots
         self._before = earlier.copies
         self._files = earlier.files
+        self._spent = earlier.spent
         self._logs: Logs = {}
         """The offsets of the logs at the current round's moment."""
 
@@ -188,15 +206,14 @@ class Copier:
         while True:
             rounds += 1
             began_ms = time.time_ns() // 1_000_000
+            self._moment_ms = self._now_ms()
             moment, hold = await moments.find(is_dry=is_dry)
             self._logs = moment.logs
-            cut = await self._scope.ask_readable(partial(find_cut, connection, moment.logs))
-            if await self._scope.add_new_partitions() or (not is_dry and await self._add_new_topics()):
+            cut = await self._scope.ask_readable(partial(find_cut, connection, moment.logs, hold))
+            if any(await both(self._scope.add_new_partitions(), self._add_new_topics(is_dry=is_dry))):
                 if rounds >= ROUNDS_MAX:
                     raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
                 continue
-            if hold is Hold.KEPT:
-                cut.end_at_first_reading()
             wanted = self._plan_copies(cut)
             new_records += sum(max(0, each.end - each.copy.end) for each in wanted.values())
             if is_dry:
@@ -206,8 +223,9 @@ class Copier:
                 self._progress.begin(new_records)
             await self._destination.begin_round(self._scope.topics)
             new_records -= await self._copy_all(wanted, cut)
-            has_lost = await self._drop_lost_records([*moment.marks, *marks_of(cut.ends)])
-            if not await self._scope.adopt_changed_policies() and not cut.is_invalidated and not has_lost:
+            marks = [*moment.marks, *marks_of(cut.ends)]
+            changes = await both(self._drop_lost_records(marks), self._scope.adopt_changed_policies())
+            if not any(changes) and not cut.is_invalidated:
                 break
             if rounds >= ROUNDS_MAX:
                 await self._save_progress()
@@ -242,6 +260,11 @@ class Copier:
             snapshot, began_ms, moment.logs, hold, moments.held_s, records, new_records, moment.waiting
         )
 
+    def _now_ms(self) -> int:
+        """The time since 1970. It goes on from the run's beginning, even if the clock is set back."""
+        steady_ms = self._clock_offset_ms + round(1000 * self._connection.loop.time())
+        return max(steady_ms, time.time_ns() // 1_000_000)
+
     async def _drop_lost_records(self, marks: Sequence[calls.Mark]) -> bool:
         """Return whether a log has lost records during this round. They are taken out of its copy."""
         losses = await find_losses(self._connection, self._scope, marks)
@@ -250,8 +273,10 @@ class Copier:
                 self._copies[mark.key] = self._copies[mark.key].up_to(start)
         return bool(losses)
 
-    async def _add_new_topics(self) -> bool:
+    async def _add_new_topics(self, *, is_dry: bool) -> bool:
         """Return whether there are new topics. Copies of deleted ones with their names are dropped."""
+        if is_dry:
+            return False
         new = await self._scope.add_new_topics()
         self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
         return bool(new)
@@ -288,13 +313,17 @@ class Copier:
             topic = known[key.topic]
             copied = self._before.get(known[key.topic].topic_id.hex())
             has_copy = copied is not None and key.partition < len(copied.partitions)
+            before = copied.partitions[key.partition] if copied is not None and has_copy else None
+            only_at_end = None
+            if before is not None and (topic.topic_id.hex(), key.partition) in self._spent:
+                only_at_end = before.chain.first_end or before.end
             copy = usable(
-                copied.partitions[key.partition] if copied is not None and has_copy else None,
+                before,
                 self._files,
                 log_start=answer.log_start,
                 end=answer.high_watermark,
                 term=topic.partitions[key.partition].leader_epoch,
-                is_compacted=topic.config.get("cleanup_policy", "delete") != "delete",
+                only_at_end=only_at_end,
             )
             wanted[key] = _CopyPlan(copy, answer.high_watermark)
         return wanted
@@ -307,19 +336,25 @@ class Copier:
         """
         self._copies = {key: each.copy for key, each in wanted.items()}
 
-        async def if_there(work: Callable[[TopicPartition], Any], key: TopicPartition) -> None:
+        async def copy_if_there(key: TopicPartition) -> None:
             if self._scope.is_deleted(key.topic) or not self._scope.is_readable(key):
                 # Another topic may have the deleted one's name by now, and fewer partitions.
                 return
             try:
                 with self._scope.outage.tolerated(key), self._scope.unless_deleted(key.topic):
-                    await work(key)
+                    await cut.scan(key)
+                    await self._copy(key, wanted[key].end, cut)
             except CorruptBatch as error:
                 self._scope.damaged[key] = f"is damaged ({error})"
 
+        # Compacted topics come first, so that compaction has little time to pass their ends.
+        topics = self._scope.topics
+        compacted = {name for name in topics if chains.is_compacted(topics[name].request.get("config", {}))}
+        keys = sorted(wanted, key=lambda key: key.topic not in compacted)
+        short = [key for key in keys if _is_short(*wanted[key])]
+        long = [key for key in keys if not _is_short(*wanted[key])]
         try:
-            for work in (cut.scan, lambda key: self._copy(key, wanted[key].end, cut)):
-                await side_by_side(partial(if_there, work), wanted)
+            await both(side_by_side(copy_if_there, short, SMALL_AT_ONCE), side_by_side(copy_if_there, long))
             await self._destination.flush()
         except BaseException:  # any failure, even an interrupt, saves the progress and is raised again
             with suppress(OSError, DirectoryInUse):
@@ -339,10 +374,15 @@ class Copier:
         """Copy what a partition lacks. Records that the log loses meanwhile are left out."""
         topic = calls.topic_of(self._connection, key.topic)
         term = topic.partitions[key.partition].leader_epoch
+        retention_ms = chains.tombstone_ms(topic.config)
+        is_short = _is_short(self._copies[key], end)
         while True:
             copy = self._copies[key]
-            now = self._connection.loop.time()
             if copy.end >= end and copy.term == term:
+                chain = chains.caught_up(
+                    copy.chain, end=copy.end, moment_ms=self._moment_ms, retention_ms=retention_ms
+                )
+                self._copies[key] = replace(copy, chain=chain)
                 return
             try:
                 async with RecordReader(
@@ -352,19 +392,15 @@ class Copier:
                     start=copy.end,
                     end=end,
                     last_epoch=copy.last_epoch,
+                    credit_bytes=SHORT_BYTES if is_short else CREDIT_BYTES,
                 ) as reader:
-                    await self._read(key, reader)
+                    await self._read(key, reader, min(SHORT_BYTES, PIECE_BYTES) if is_short else PIECE_BYTES)
                 cut.check(key, reader)
-                began, compacted_to = self._begun.setdefault(key, (now, reader.first_compacted_to))
-                kept_ms = int(topic.config.get("delete_retention_ms", -1))
-                took_ms = 1000 * (self._connection.loop.time() - began)
-                if reader.compacted_to > compacted_to and 0 <= kept_ms <= took_ms:
-                    # The tombstone of a value that was copied may have expired unread (rule 25).
-                    self._copies[key] = PartitionCopy(log_start=copy.log_start, end=copy.log_start, term=term)
-                    del self._begun[key]
-                    cut.is_invalidated = True
-                    return
                 self._copies[key] = replace(self._copies[key], end=max(end, reader.offset), term=term)
+            except _TombstoneLost:
+                self._copies[key] = PartitionCopy(log_start=copy.log_start, end=copy.log_start, term=term)
+                cut.is_invalidated = True
+                return
             except Diverged as error:
                 self._copies[key] = self._copies[key].up_to(error.offset)
             except OffsetOutOfRange as error:
@@ -375,15 +411,26 @@ class Copier:
                 else:
                     self._copies[key] = self._copies[key].up_to(error.log_end)
 
-    async def _read(self, key: TopicPartition, reader: RecordReader) -> None:
+    async def _read(self, key: TopicPartition, reader: RecordReader, piece_bytes: int) -> None:
+        """Store all that `reader` has. Raises _TombstoneLost before it stores anything behind such a gap."""
         parts: list[bytes] = []
         start = size = 0
+        began_ms = self._now_ms()
         while (taken := await reader.next()) is not None:
+            copy = self._copies[key]
+            retention_ms = chains.tombstone_ms(calls.topic_of(self._connection, key.topic).config)
+            if not copy.pieces and not parts:
+                chain = Chain(began_ms, reader.first_compacted_to, retention_ms=retention_ms)
+                copy = self._copies[key] = replace(copy, chain=chain)
+            if taken.has_gaps and chains.may_lack_tombstone(
+                copy, compacted_to=reader.compacted_to, retention_ms=retention_ms, now_ms=self._now_ms()
+            ):
+                raise _TombstoneLost
             self._progress.add(taken.end - taken.start, len(taken.data))
             start = start if parts else taken.start
             parts.append(taken.data)
             size += len(taken.data)
-            if size >= PIECE_BYTES:
+            if size >= piece_bytes:
                 await self._store_piece(key, parts, start, reader)
                 parts = []
                 size = 0

@@ -1,7 +1,7 @@
 """Reads a snapshot's *moment*: the state of groups, queues, scheduled messages and log ends between two
 commits of transactions (rule 60).
 
-`writing` reads a moment in each of its rounds, and then copies the records up to it.
+`_copying` reads a moment in each of its rounds, and then copies the records up to it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._scope import Scope
-from millpond.backup._side_by_side import side_by_side
+from millpond.backup._side_by_side import SMALL_AT_ONCE, both, side_by_side
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
@@ -90,10 +90,14 @@ class MomentFinder:
         """Read a moment while commits are held, with only the first part of each queue's state."""
         connection = self._connection
 
-        async def read() -> Moment:
+        async def read_queues() -> tuple[calls.Stored, tuple[QueueProgress, ...]]:
+            # The metadata belong to the moment: they name the queues that earlier commits have changed.
             stored = await calls.read_metadata(connection, connection.deadline(None))
-            positions = await self._read_positions()
-            queues = await self._read_queues(stored.requests.get("queues", ()))
+            return stored, await self._read_queues(stored.requests.get("queues", ()))
+
+        async def read() -> Moment:
+            positions, (stored, queues) = await both(self._read_positions(), read_queues())
+            # Scheduled messages come after those, since a program may schedule one, then settle its input.
             scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
             # Ends come last, so that no position lies past the records.
             logs = await self._scope.ask_readable(
@@ -105,11 +109,10 @@ class MomentFinder:
         if is_dry or self._scope.stopped:
             return await read(), None
         chosen = [topic.id for topic in self._scope.topics.values()] if self._scope.topic_names else []
-        began = connection.loop.time()
-        try:
-            return await between_commits(connection, self._scope.outage, chosen, read)
-        finally:
-            self.held_s += connection.loop.time() - began
+        return await between_commits(connection, self._scope.outage, chosen, read, self._count_held)
+
+    def _count_held(self, seconds: float) -> None:
+        self.held_s += seconds
 
     async def resumed_positions(self, moment: Moment) -> dict[str, list[GroupPosition]]:
         """Return the offsets at which the groups continue, moved back where a log has lost records that they
@@ -174,7 +177,7 @@ class MomentFinder:
             if (earlier := self._earlier_progress(*key)) is not None:
                 found[key] = earlier
 
-        await side_by_side(read, keys)
+        await side_by_side(read, keys, SMALL_AT_ONCE)
         return tuple(found[key] for key in sorted(found))
 
     def _earlier_progress(self, key: TopicPartition, group: str) -> QueueProgress | None:

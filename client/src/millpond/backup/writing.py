@@ -6,17 +6,21 @@ have, writes the new one, and removes old ones.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import asyncio
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
 from millpond._core.as_dict import AsDict
+from millpond._core.backup import chains
 from millpond._core.backup.planning import durable, lacking, merged
 from millpond._core.backup.snapshot import (
     Piece,
     Snapshot,
+    TopicCopy,
     decode,
     encode,
 )
@@ -167,6 +171,17 @@ async def prune(store: Store, keep: int, choice: tuple[str, ...] = ()) -> None:
             await store.remove(file)
 
 
+def _spent_chains(topics: Iterable[TopicCopy]) -> Iterator[tuple[str, int]]:
+    """Yield the compacted partitions to copy anew, so that snapshots stay bounded, and lose erased values."""
+    now_ms = time.time_ns() // 1_000_000
+    for topic in topics:
+        config = topic.request.get("config", {})
+        if chains.is_compacted(config):
+            for number, copy in enumerate(topic.partitions):
+                if chains.is_spent(copy, config, now_ms):
+                    yield topic.id, number
+
+
 class _BackupRun:
     """One run of `back_up`. It is the `Destination` of a `Copier`, and writes the new snapshot."""
 
@@ -176,6 +191,7 @@ class _BackupRun:
         self._id = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
         """The snapshot's id. Its number is prepended once that is known."""
         self._writer = PieceWriter(store, new_name(self._id))
+        self._saving = asyncio.Lock()
 
     async def run(self, client: Client, progress: Progress, *, is_dry: bool) -> Saved:
         earlier = await self._read_earlier_snapshots()
@@ -224,7 +240,7 @@ class _BackupRun:
             self._scope.notes.append(
                 f"earlier snapshots have lost data ({which}); this one does not rely on them"
             )
-        return Earlier(found, copies, sizes.keys() - lost)
+        return Earlier(found, copies, sizes.keys() - lost, {*_spent_chains(copies.values())})
 
     # --- the destination ------------------------------------------------------------------------------
 
@@ -247,4 +263,5 @@ class _BackupRun:
             name: replace(topic, partitions=tuple(durable(copy, files) for copy in topic.partitions))
             for name, topic in unfinished.topics.items()
         }
-        await self._store.write(UNFINISHED, encode(replace(unfinished, topics=topics)))
+        async with self._saving:  # several partitions are copied at a time
+            await self._store.write(UNFINISHED, encode(replace(unfinished, topics=topics)))

@@ -1,6 +1,6 @@
 """Decides which part of an earlier copy of a partition can be reused, so that only the rest is read.
 
-`backup/writing.py` asks before it copies.
+`backup/_copying.py` asks before it copies.
 """
 
 from __future__ import annotations
@@ -20,20 +20,19 @@ def usable(
     log_start: int,
     end: int,
     term: int,
-    is_compacted: bool,
+    only_at_end: int | None = None,
 ) -> PartitionCopy:
     """Return the part of `before` that the log still has; the records after that part must be read. `files`:
     the backup files that still exist. `term`: the current leader epoch.
 
-    A compacted log may have merged batches, and dropped records that an earlier copy would bring back. So it
-    is copied in full, unless nothing was written since.
+    With `only_at_end`, the copy is used only if the log still ends there, and nothing has to be added.
     """
     nothing = PartitionCopy(log_start=log_start, end=log_start, term=term)
     if before is None or before.term == NO_TERM or not before.log_start <= log_start <= before.end:
         return nothing
     if any(piece.file not in files for piece in before.pieces):
         return nothing
-    if is_compacted and (before.end, before.term) != (end, term):
+    if only_at_end is not None and not only_at_end == before.end == end:
         return nothing
     return before.from_here_on(log_start)
 

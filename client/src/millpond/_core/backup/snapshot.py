@@ -43,6 +43,25 @@ class Piece(NamedTuple):
     """The leader epoch of its last batch."""
 
 
+class Chain(NamedTuple):
+    """When the copy of a partition was read, which matters if it is compacted (see `chains.py`). Times are in
+    ms since 1970. The defaults stand for a copy of unknown age.
+    """
+
+    began_ms: int = 0
+    """No record of the copy was read before this time."""
+    compacted_to: int = 0
+    """How far the log was compacted when the copy began."""
+    first_end: int = 0
+    """Where the copy first reached the end of its log; 0 until then."""
+    read_to: int = 0
+    """Where the copy last reached the end of its log."""
+    read_ms: int = 0
+    """No record from `read_to` on was compacted before this time."""
+    retention_ms: int = 0
+    """For how long the log kept tombstones at that time."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class PartitionCopy:
     """The records of one partition from `log_start` up to `end`. The first piece may begin before."""
@@ -54,6 +73,7 @@ class PartitionCopy:
     some of these records. `NO_TERM` if the copy was read from a stopped broker's directory.
     """
     pieces: tuple[Piece, ...] = ()
+    chain: Chain = field(default_factory=Chain)
 
     @property
     def last_epoch(self) -> int | None:
@@ -152,6 +172,9 @@ def encode(snapshot: Snapshot) -> bytes:
             # An empty field is left out, so that earlier versions, which do not know it, can restore the
             # snapshot.
             del values[name]
+    # What only later backups need is put where earlier versions ignore it.
+    for topic in values["topics"].values():
+        topic["chains"] = [partition.pop("chain") for partition in topic["partitions"]]
     if any("other_keys" in user for user in snapshot.requests.get("users", ())):
         # Earlier versions do not know this field, and so refuse the snapshot before they restore anything.
         values["has_other_keys"] = True
@@ -195,8 +218,12 @@ def decode(data: bytes) -> Snapshot:
 
 
 def _parse_topic_copy(values: Mapping[str, Any]) -> TopicCopy:
+    chains = values.get("chains") or [()] * len(values["partitions"])
     partitions = tuple(
-        PartitionCopy(**{**partition, "pieces": tuple(Piece(*piece) for piece in partition["pieces"])})
-        for partition in values["partitions"]
+        PartitionCopy(
+            **{**partition, "pieces": tuple(Piece(*piece) for piece in partition["pieces"])},
+            chain=Chain(*chain),
+        )
+        for partition, chain in zip(values["partitions"], chains, strict=True)
     )
     return TopicCopy(id=values["id"], request=values["request"], partitions=partitions)

@@ -45,15 +45,8 @@ async def find_ends(connection: Connection, questions: Iterable[OffsetQuestion],
     # Done if the caller reads uncommitted records anyway, or if no transaction is open.
     if everything == asked or not _blocked_partitions(written, written):
         return written
-    logs = await _wait_for_open_transactions(connection, asked, written, deadline, until=deadline.at)
-    if short := _blocked_partitions(written, logs):
-        for key in short:
-            if logs[key].held_records:
-                where = f"{key.topic}-{key.partition} at offset {logs[key].stable_end}"
-                what = (
-                    f"waiting for the transaction that is open in {where} (see `millpond transaction list`)"
-                )
-                raise OperationTimeout(what=what, timeout=deadline.timeout)
+    logs = await wait_until_stable(connection, asked, written, deadline)
+    if _blocked_partitions(written, logs):
         return logs
     # The transactions that we waited for may have written more meanwhile, behind transactions that began
     # later. So wait once more, for at most OPEN_SECONDS.
@@ -62,6 +55,21 @@ async def find_ends(connection: Connection, questions: Iterable[OffsetQuestion],
         return written
     until = min(deadline.at, connection.loop.time() + OPEN_SECONDS)
     return await _wait_for_open_transactions(connection, asked, written, deadline, until=until)
+
+
+async def wait_until_stable(
+    connection: Connection, asked: Sequence[OffsetQuestion], written: Logs, deadline: Deadline
+) -> Logs:
+    """Like `list_offsets`, but waits until all committed records below the ends in `written` can be read.
+    Raises as `find_ends`.
+    """
+    logs = await _wait_for_open_transactions(connection, asked, written, deadline, until=deadline.at)
+    for key in _blocked_partitions(written, logs):
+        if logs[key].held_records:
+            where = f"{key.topic}-{key.partition} at offset {logs[key].stable_end}"
+            what = f"waiting for the transaction that is open in {where} (see `millpond transaction list`)"
+            raise OperationTimeout(what=what, timeout=deadline.timeout)
+    return logs
 
 
 async def written_ends(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Container, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -24,6 +25,7 @@ from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
 BACKUP: Final = pb.DESCRIPTOR.services_by_name["BackupService"]
+GROUPS_AT_ONCE: Final = 64
 
 
 def topic_of(connection: Connection, name: str) -> TopicView:
@@ -126,30 +128,38 @@ class Committed(NamedTuple):
 
 async def read_positions(connection: Connection, outage: Outage) -> dict[str, tuple[Committed, ...]]:
     """The committed offsets of the consumer groups whose coordinator is not down, in existing topics."""
-    found = {}
     listings = None
     if not outage.affects(GROUPS_TOPIC):
         with outage.tolerated(GROUPS_TOPIC):
             listings = await list_groups(connection, connection.deadline(None), whole=True)
     if listings is None:
         listings = await list_groups(connection, connection.deadline(None))
-    for listing in listings:
-        if listing.kind != "consumers":
-            continue
-        group = None
-        request = group_request("Describe", listing.group)
-        with suppress(UnknownGroup), outage.tolerated(GROUPS_TOPIC):  # it may have been deleted meanwhile
-            deadline = outage.deadline(GROUPS_TOPIC)
-            group = await ask_coordinator(connection, "DescribeGroup", listing.group, request, deadline)
-        if group is None:
-            continue
+    names = [listing.group for listing in listings if listing.kind == "consumers"]
+    found = {}
+    for at in range(0, len(names), GROUPS_AT_ONCE):
+        some = names[at : at + GROUPS_AT_ONCE]
+        reads = (_read_group(connection, outage, name) for name in some)
+        for name, answer in zip(some, await asyncio.gather(*reads, return_exceptions=True), strict=True):
+            if isinstance(answer, BaseException):
+                raise answer
+            if answer is not None:
+                found[name] = answer
+    return found
+
+
+async def _read_group(connection: Connection, outage: Outage, name: str) -> tuple[Committed, ...] | None:
+    """Return a group's offsets, or None if it was deleted meanwhile, or its coordinator is down."""
+    with suppress(UnknownGroup), outage.tolerated(GROUPS_TOPIC):
+        request = group_request("Describe", name)
+        deadline = outage.deadline(GROUPS_TOPIC)
+        group = await ask_coordinator(connection, "DescribeGroup", name, request, deadline)
         names = {topic.topic_id: topic.name for topic in connection.view.topics.values()}
-        found[listing.group] = tuple(
+        return tuple(
             _committed(TopicPartition(names[each.topic_id], each.partition), each)
             for each in sorted(group.offsets, key=lambda each: (each.topic_id, each.partition))
             if each.topic_id in names
         )
-    return found
+    return None
 
 
 def _committed(key: TopicPartition, offset: groups_pb2.GroupOffset) -> Committed:

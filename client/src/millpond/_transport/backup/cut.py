@@ -1,6 +1,6 @@
 """Finds where the records of a snapshot end, and which transactions it leaves out (rules 24 and 25).
 
-The offsets at which a snapshot ends are its *cut*. `backup/writing.py` finds one in each round.
+The offsets at which a snapshot ends are its *cut*. `backup/_copying.py` finds one in each round.
 """
 
 from __future__ import annotations
@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from millpond._core.backup.transactions import LateTransactions, Transaction
-from millpond._transport.admin.ends import Logs, find_ends, written_ends
+from millpond._transport.admin.ends import Logs, find_ends, wait_until_stable, written_ends
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup.calls import topic_of
+from millpond._transport.backup.holding import Hold
 from millpond._transport.backup.records import Diverged, RecordReader
 from millpond._transport.connection import Connection
 from millpond.wire.errors import OffsetOutOfRange
@@ -22,9 +23,10 @@ class Cut:
     `left_out`.
     """
 
-    def __init__(self, connection: Connection, before: Logs, ends: Logs, after: Logs) -> None:
+    def __init__(self, connection: Connection, before: Logs, ends: Logs, after: Logs | None) -> None:
         """`before` and `after` are the offsets of the logs from before and after the search for `ends`.
-        `before` is the *first reading*, made together with the positions of groups and queues.
+        `before` is the *first reading*, made together with the positions of groups and queues. `after` is
+        None if nothing was committed during that reading, so that the snapshot ends there.
         """
         self.ends = ends
         self._late = LateTransactions()
@@ -33,13 +35,17 @@ class Cut:
         self._connection = connection
         self._before = before
         self._after = after
-        self._is_held = False
 
     async def scan(self, key: TopicPartition) -> None:
         """Note a partition's batches around the cut. Raises the errors of reading them."""
         cut = min(self._before[key].high_watermark, self.ends[key].high_watermark)
         start = self._before[key].stable_end
-        end = self._after[key].high_watermark
+        if self._after is not None:
+            end = self._after[key].high_watermark
+        elif cut > start:
+            end = self._before[key].high_watermark
+        else:
+            return  # the snapshot has no record from behind an open transaction
         if start >= end:
             return
         topic = topic_of(self._connection, key.topic)
@@ -59,20 +65,9 @@ class Cut:
         else:
             self.check(key, reader)
 
-    def end_at_first_reading(self) -> None:
-        """End the snapshot at the first reading, because commits were held while that was made (rule 60).
-
-        Later records are not copied. They may be effects of a transaction that is left out, such as the
-        messages that it has scheduled.
-        """
-        self._is_held = True
-        for key, log in self.ends.items():
-            end = min(log.high_watermark, max(log.log_start, self._before[key].high_watermark))
-            self.ends[key] = log._replace(high_watermark=end)
-
     def left_out(self) -> tuple[Transaction, ...]:
         """Return the transactions to leave out."""
-        if self._is_held:
+        if self._after is None:
             return self._late.uncommitted_at({key: log.high_watermark for key, log in self._before.items()})
         return self._late.left_out()
 
@@ -80,12 +75,39 @@ class Cut:
         """Set `is_invalidated` if compaction replaced records to copy with newer ones that the
         snapshot lacks.
         """
-        self.is_invalidated |= reader.compacted_to > self._before[key].stable_end
+        stable_end = self._before[key].stable_end
+        # Past the stable end, compaction also hides which transaction a batch belongs to.
+        is_affected = reader.has_gaps or reader.offset > stable_end
+        self.is_invalidated |= is_affected and reader.compacted_to > stable_end
 
 
-async def find_cut(connection: Connection, before: Logs, questions: Sequence[OffsetQuestion]) -> Cut:
+async def find_cut(
+    connection: Connection, before: Logs, hold: Hold | None, questions: Sequence[OffsetQuestion]
+) -> Cut:
     """Find the offsets at which a snapshot of these partitions ends. `before` is the first reading, by
     `written_ends`. Raises the errors of `find_ends`.
     """
+    if hold is Hold.KEPT:
+        return Cut(connection, before, await _ends_at_first_reading(connection, before, questions), None)
     ends = await find_ends(connection, questions, connection.deadline(None))
     return Cut(connection, before, ends, await written_ends(connection, questions, connection.deadline(None)))
+
+
+async def _ends_at_first_reading(
+    connection: Connection, before: Logs, questions: Sequence[OffsetQuestion]
+) -> Logs:
+    """Return the ends of a snapshot whose first reading lay between two commits (rule 60).
+
+    Later records are not copied. They may be effects of a transaction that is left out, such as the messages
+    that it has scheduled. An open transaction is waited for only if committed records lay behind it.
+    """
+    asked = {TopicPartition(each.topic.name, each.partition): each for each in questions}
+    logs = {key: before[key] for key in asked}
+    blocked = [question for key, question in asked.items() if before[key].held_records]
+    if blocked:
+        logs |= await wait_until_stable(connection, blocked, before, connection.deadline(None))
+    ends = {}
+    for key, log in logs.items():
+        end = max(log.log_start, min(log.stable_end, before[key].high_watermark))
+        ends[key] = log._replace(high_watermark=end)
+    return ends

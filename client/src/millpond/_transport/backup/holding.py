@@ -23,14 +23,14 @@ from millpond.wire.record import TopicPartition
 
 T = TypeVar("T")
 
-HOLD_SECONDS: Final = (3.0, 3.0, 8.0, 8.0)
-"""How long each attempt may delay commits. The first attempts are short, because they may run into a
-fail-over. All are well within a client's default timeout.
+HOLD_SECONDS: Final = (0.0, 3.0, 3.0, 8.0, 8.0)
+"""How long each attempt may delay commits. The first delays none, since there may be none. The next are
+short, because they may run into a fail-over. All are well within a client's default timeout.
 """
 
 
 class Hold(enum.Enum):
-    """Whether commits were held during a read: KEPT if so, BROKEN if every attempt failed, and UNSUPPORTED if
+    """Whether a read lay between two commits: KEPT if so, BROKEN if every attempt failed, and UNSUPPORTED if
     some brokers are too old to hold them.
     """
 
@@ -40,28 +40,41 @@ class Hold(enum.Enum):
 
 
 async def between_commits(
-    connection: Connection, outage: Outage, topic_ids: Sequence[bytes], read: Callable[[], Awaitable[T]]
+    connection: Connection,
+    outage: Outage,
+    topic_ids: Sequence[bytes],
+    read: Callable[[], Awaitable[T]],
+    count_held: Callable[[float], None],
 ) -> tuple[T, Hold]:
     """Call `read` while commits are held, and repeat that until an attempt has seen no commit. If none
     succeeds, `read` is called once more without a hold. Returns its last result, and whether the hold was
     kept.
 
-    `topic_ids`: the topics that it reads; none means all.
+    `topic_ids`: the topics that it reads; none means all. `count_held` is told the seconds of each hold.
     """
     coordinators = _Coordinators(connection, outage, topic_ids)
+    after = None
     for seconds in HOLD_SECONDS:
         # A hold of 0 seconds delays nobody. It waits until all coordinators answer, so that no commit is held
-        # during an outage.
-        if await coordinators.hold(0.0, SHORT_SECONDS if outage.down else None) is None:
+        # during an outage. The end of the last attempt may have shown that already.
+        before = after
+        if before is None:
+            before = await coordinators.hold(0.0, SHORT_SECONDS if outage.down else None)
+        if before is None:
             break
+        began = connection.loop.time()
         try:
-            if (before := await coordinators.hold(seconds, seconds)) is None:
+            if seconds:
+                before = await coordinators.hold(seconds, seconds)
+            if before is None:
                 continue
             found = await read()
             # There was no coordinator. The cluster's first transaction may have created some meanwhile.
             if not before:
                 await catch_up(connection, connection.deadline(None))
         finally:
+            if before != []:
+                count_held(min(seconds, connection.loop.time() - began))
             after = await coordinators.hold(0.0, max(seconds, SHORT_SECONDS))
         # Each answer has a coordinator's leader epoch and count of commits, so equal answers mean no commit.
         if before == after:

@@ -11,6 +11,7 @@ import grpc.aio
 
 from millpond._core.backup.batches import batch_from_offset
 from millpond._core.cluster_view import TopicView
+from millpond._core.consumer.whole import lacks_records
 from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.stream import FETCH
@@ -35,6 +36,8 @@ class StoredBatches(NamedTuple):
     data: bytes
     start: int
     end: int
+    has_gaps: bool = False
+    """Whether compaction may have removed records between the batches before these, and `end`."""
 
 
 class Diverged(Exception):
@@ -58,6 +61,7 @@ class RecordReader:
         end: int,
         last_epoch: int | None,
         is_uncommitted: bool = False,
+        credit_bytes: int = CREDIT_BYTES,
     ) -> None:
         """`last_epoch`: the leader epoch of the record before `start`, if it was read."""
         self.offset = start
@@ -68,6 +72,9 @@ class RecordReader:
         """
         self.first_compacted_to = 0
         """The value of `compacted_to` in the leader's first answer."""
+        self.has_gaps = False
+        """Whether compaction may have removed records among those that were read."""
+        self._credit_bytes = credit_bytes
         self._is_uncommitted = is_uncommitted
         self._end = end
         self._topic = topic
@@ -145,15 +152,18 @@ class RecordReader:
             data = b"".join((rest, data[first.size_bytes :]))
         at = 0
         start = None
+        has_gaps = False
         view = memoryview(data)
         while at < len(data) and self.offset < self._end:
             header = parse_header(view, at)
             parse_batch(view[at : at + header.size_bytes])
             start = header.base_offset if start is None else start
+            has_gaps |= lacks_records(header, self.offset, self.compacted_to)
             at += header.size_bytes
             self.offset = header.next_offset
             self.last_epoch = header.leader_epoch
-        return None if start is None else StoredBatches(data[:at], start, self.offset)
+        self.has_gaps |= has_gaps
+        return None if start is None else StoredBatches(data[:at], start, self.offset, has_gaps)
 
     async def _open(self) -> WholeMessages:
         leader = self._connection.view.leader(self._topic.name, self._partition)
@@ -171,7 +181,9 @@ class RecordReader:
             uncommitted=self._is_uncommitted,
         )
         with suppress(*WRITE_ERRORS):
-            await call.write(pb.FetchRequest(credit_bytes=CREDIT_BYTES, start=[start]).SerializeToString())
+            await call.write(
+                pb.FetchRequest(credit_bytes=self._credit_bytes, start=[start]).SerializeToString()
+            )
         return self._call
 
     async def _close(self) -> None:
