@@ -56,6 +56,7 @@ const (
 	ErrUnknownTask        = Code(pb.ErrorCode_ERROR_CODE_UNKNOWN_TASK)
 	ErrInvalidArguments   = Code(pb.ErrorCode_ERROR_CODE_INVALID_ARGUMENTS)
 	ErrJobFailed          = Code(pb.ErrorCode_ERROR_CODE_JOB_FAILED)
+	ErrClusterReadOnly    = Code(pb.ErrorCode_ERROR_CODE_CLUSTER_READ_ONLY)
 )
 
 // ErrOutcomeUnknown matches an error after which the record may be in the log, or the change made,

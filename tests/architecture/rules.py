@@ -142,6 +142,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.queues": Unit("queues", 10),
         "millpond_broker.serving": Unit("serving", 11),
         "millpond_broker.jobs": Unit("jobs", 11),
+        "millpond_broker.standby": Unit("standby", 11),
         "millpond_broker.options": _BROKER,
         "millpond_broker.features": _BROKER,
         "millpond_broker.broker": _BROKER,
@@ -200,6 +201,12 @@ CROSSINGS: Final = (
         "millpond._core.tasks.delays",
         lazy=False,
         reason="only the message of a job shows by which clock it was delayed",
+    ),
+    Crossing(
+        "millpond_broker.standby.staging",
+        "millpond._core.backup.batches",
+        lazy=False,
+        reason="a standby's leaders prepare staged batches as a restore does",
     ),
     Crossing(
         "millpond_broker.storage.job_records",
@@ -302,6 +309,7 @@ _PROTOBUF_USERS: Final = (
     "millpond_broker.metadata.command_codec",
     "millpond_broker.metadata.mapper",
     "millpond_broker.metadata.raft.codec",
+    "millpond_broker.standby.summary",  # a mirror stores one of the API's messages
 )
 FENCES: Final = (
     Fence("grpc", ("millpond._transport", "millpond_broker.rpc")),

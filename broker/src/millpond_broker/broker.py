@@ -77,6 +77,8 @@ from millpond_broker.serving.fetch_memory import FetchMemory
 from millpond_broker.serving.new_work import check_space
 from millpond_broker.serving.produce import Backlog, ProduceSession
 from millpond_broker.serving.producer_ids import ProducerIds
+from millpond_broker.standby.roles import Roles
+from millpond_broker.standby.staging import Staging
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
@@ -709,6 +711,18 @@ class Broker:
     def transactions(self) -> Transactions:
         """Return the service for transactions. Raises BrokerNotReady."""
         return self._require_running(self._features).transactions
+
+    def roles(self) -> Roles:
+        """Return the service that sets the cluster's role. Raises BrokerNotReady."""
+        return self._require_running(self._features).roles
+
+    def staging(self) -> Staging:
+        """Return the reader of what a mirror has staged. Raises BrokerNotReady."""
+        return self._require_running(self._features).staging
+
+    def now_ms(self) -> int:
+        """Return the cluster's time, in ms since 1970."""
+        return self._clock.now_ms()
 
     def activity(self) -> Activity:
         """Return the figures and the history of this broker. Raises BrokerNotReady."""

@@ -21,6 +21,7 @@ from millpond_broker.peers.control_messages import (
     FeatureQuestion,
     Reply,
     SchemaQuery,
+    StagedQuery,
     Transact,
 )
 from millpond_broker.peers.others import OtherBrokers
@@ -31,6 +32,8 @@ from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.serving.activity import Activity
+from millpond_broker.standby.roles import Roles
+from millpond_broker.standby.staging import Staging
 from millpond_broker.system import ClusterClock, chore
 from millpond_broker.transactions.coordinator import Transactions
 
@@ -112,6 +115,8 @@ class Features:
             broker_id=broker_id,
             new_id=new_id,
         )
+        self.roles = Roles(metadata, partitions)
+        self.staging = Staging(metadata, partitions, others, broker_id=broker_id)
         self.activity = Activity(
             lambda: metadata.image,
             partitions,
@@ -145,6 +150,8 @@ class Features:
             return self.queues.answer(question)
         if isinstance(question, AskAboutJobs):
             return self.job_owners.answer(question)
+        if isinstance(question, StagedQuery):
+            return self.staging.answer(question)
         if isinstance(question, SchemaQuery):
             return self.schemas.answer(question)
         return self._internal_producer.answer(question)

@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn
 import grpc
 import grpc.aio
 
+from millpond.wire.standby import MIRROR_HEADER
 from millpond_broker.broker import Broker
 from millpond_broker.peers.port import PeerUnreachable, StreamClosed
 from millpond_broker.rpc.server import services
@@ -37,6 +38,8 @@ class Begin:
 
     path: str
     seconds: float | None
+    headers: tuple[tuple[str, str], ...] = ()
+    """Of the call's metadata, only the header of a mirror."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,8 +78,7 @@ class Channel:
 
     def unary_unary(self, path: str, **codec: Any) -> Callable[..., Awaitable[Any]]:
         async def call(request: Any, *, timeout: float, metadata: Any) -> Any:
-            del metadata
-            made = self._call(path, codec, timeout)
+            made = self._call(path, codec, timeout, metadata)
             try:
                 async with asyncio.timeout(timeout):
                     await made.write(request)
@@ -93,18 +95,22 @@ class Channel:
         return call
 
     def stream_stream(self, path: str, **codec: Any) -> Callable[..., SimCall]:
-        return lambda metadata, timeout=None: self._call(path, codec, timeout)
+        return lambda metadata, timeout=None: self._call(path, codec, timeout, metadata)
 
     def unary_stream(self, path: str, **codec: Any) -> Callable[..., SimCall]:
         def call(request: Any, *, metadata: Any, timeout: float | None = None) -> SimCall:
-            del metadata
-            return self._call(path, codec, timeout, request)
+            return self._call(path, codec, timeout, metadata, request)
 
         return call
 
-    def _call(self, path: str, codec: Any, seconds: float | None, request: Any = None) -> SimCall:
+    def _call(
+        self, path: str, codec: Any, seconds: float | None, metadata: Any, request: Any = None
+    ) -> SimCall:
+        headers = tuple(pair for pair in metadata if pair[0] == MIRROR_HEADER)
         wait = CONNECT_SECONDS if seconds is None else min(seconds, CONNECT_SECONDS)
-        call = SimCall(lambda: self._connect(wait), Begin(path, seconds), codec, self._calls, request)
+        call = SimCall(
+            lambda: self._connect(wait), Begin(path, seconds, headers), codec, self._calls, request
+        )
         self._calls[call] = None
         return call
 
@@ -280,6 +286,7 @@ class _Context:
     end: End
     ends_at: float | None
     seen: Callable[[str, bytes], None]
+    headers: tuple[tuple[str, str], ...] = ()
     inbox: deque[Data | NoMore] = field(default_factory=deque)
     arrived: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -302,7 +309,7 @@ class _Context:
         raise _Aborted(Status(code, details, tuple(trailing)))
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        return ()
+        return self.headers
 
     def auth_context(self) -> dict[str, list[bytes]]:
         return {}
@@ -341,7 +348,7 @@ def serve_calls(methods: Mapping[str, Any], watch: Callable[[str], Seen]) -> Cal
             return
         now = asyncio.get_running_loop().time()
         ends_at = None if begin.seconds is None else now + begin.seconds
-        context = _Context(end, ends_at, watch(begin.path))
+        context = _Context(end, ends_at, watch(begin.path), begin.headers)
         context.inbox.extend(rest)
         await _serve(end, methods[begin.path], context)
 

@@ -43,6 +43,7 @@ from millpond_broker.core.coordination import (
 )
 from millpond_broker.core.coordinator_log import StoredState, event_batch, snapshot_batch
 from millpond_broker.core.replication.leader import Acks
+from millpond_broker.metadata.acting import check_acting
 from millpond_broker.observe.logs import event
 from millpond_broker.replication import deletion
 from millpond_broker.replication.partition import Partition
@@ -166,11 +167,12 @@ class MachineHost:
     # --- requests -------------------------------------------------------------------------------------
 
     def serve(self, calls: Sequence[CoordinatorCall]) -> None:
-        """Carry out requests, as `Coordinator.serve` does. Also raises what `check_serving` raises.
+        """Carry out requests, as `Coordinator.serve` does. Also raises as `check_serving` and `check_acting`.
 
         Each `CoordinatorCall.caller` is a `Caller`, which is answered once the outcome is committed, or None.
         """
         self.check_serving()
+        check_acting()
         assert self._coordinator is not None, "it serves"
         if self._waiting >= WAITING_MAX:
             raise BrokerNotReady(reason=f"{self._waiting} requests wait for replicas")

@@ -49,6 +49,7 @@ def encode(envelope: Envelope) -> bytes:
         proposer=envelope.proposer,
         sequence=envelope.sequence,
         controller_epoch=envelope.controller_epoch,
+        role_since=envelope.role_since,
         **_COMMANDS.encode(command),
     )
     data = message.SerializeToString(deterministic=True)
@@ -78,6 +79,7 @@ def decode(data: bytes) -> Envelope:
         sequence=message.sequence,
         controller_epoch=message.controller_epoch,
         command=_COMMANDS.decode(message, field),
+        role_since=message.role_since if message.HasField("role_since") else None,
     )
 
 

@@ -21,11 +21,13 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, FencedEpoch, OperationTimeout
+from millpond.wire.standby import ROLES_LEVEL
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import MetadataImage, may_have_forgotten
 from millpond_broker.core.metadata.commands import Command, Envelope
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
 from millpond_broker.core.metadata.results import Refused
+from millpond_broker.metadata.acting import acting_since
 from millpond_broker.metadata.command_codec import CommandTooLarge
 from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, MetadataLog
 from millpond_broker.metadata.room import MetadataRoom
@@ -208,7 +210,9 @@ class Metadata:
         self._next_sequence += 1
         self._in_flight[sequence] = None
         epoch = self.image.controller_epoch if epoch is None else epoch
-        return Envelope(self._proposer, sequence, epoch, command)
+        # Below that level there is no role to be fenced by, and older voters could not decode the field.
+        role_since = acting_since() if self.image.feature_level >= ROLES_LEVEL else None
+        return Envelope(self._proposer, sequence, epoch, command, role_since)
 
     def _is_window_full(self) -> bool:
         """Whether one more proposal could push the oldest one in progress out of the remembered results."""

@@ -158,7 +158,17 @@ class AskAboutJobs:
     request: bytes
 
 
-FeatureQuestion = Coordinate | PostBatch | SchemaQuery | Transact | AskAboutJobs
+@dataclass(frozen=True, slots=True)
+class StagedQuery:
+    """Asks the leader of the records in `__standby` for `size` bytes of a record's value, from `at` on."""
+
+    topic_id: bytes
+    offset: int
+    at: int
+    size: int
+
+
+FeatureQuestion = Coordinate | PostBatch | SchemaQuery | Transact | AskAboutJobs | StagedQuery
 """The questions that `Features` answers."""
 
 
@@ -232,6 +242,7 @@ Question = (
     | Coordinate
     | PostBatch
     | AskAboutJobs
+    | StagedQuery
     | Transact
     | LagQuery
     | SchemaQuery

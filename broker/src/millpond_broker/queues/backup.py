@@ -2,7 +2,7 @@
 
 Records are appended at the offsets that they had, so that committed offsets and the states of queues still
 fit. Only topics with the setting `restoring` take such records, and those topics are closed to everybody
-else.
+else. A standby's topics take them from its mirror, and stay open for reading (rule M2).
 
 `rpc/backup.py` calls both classes.
 """
@@ -24,14 +24,18 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
+from millpond_broker.core.cluster.internal_topics import check_not_internal
+from millpond_broker.core.metadata.image import STAGING_ID_PREFIX
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
 from millpond_broker.core.queues.messages import Answer, Request, decode_head, decode_piece
 from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.restoring import RestoreSteps
 from millpond_broker.core.replication.leader import Acks
+from millpond_broker.metadata.acting import acting_since, check_acting
 from millpond_broker.queues.dispatcher import Handover
 from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.transfers import MORE, split_part
+from millpond_broker.replication import deletion
 from millpond_broker.replication.partition import Bounds, Partition, WaitingCaller
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.storage.replica import parse_restored
@@ -143,13 +147,38 @@ class Restoring:
         Returns the log's bounds once every in-sync replica has everything. Raises InvalidRequest for a topic
         that is not being restored, CorruptBatch, OperationTimeout, and the errors of a producer's append.
         """
-        partition = self._find_restoring_partition(topic_id, number)
+        return await self.append_parts(topic_id, number, log_end, [batches] if batches else [])
+
+    async def append_parts(
+        self, topic_id: bytes, number: int, log_end: int, parts: Iterable[bytes]
+    ) -> Bounds:
+        """Like `append`, for several runs of batches. Each is appended only directly after the one before."""
         async with _deadline():
-            while batches and partition.bounds().log_end == log_end:
-                if self._append(partition, batches):
+            for batches in parts:
+                next_end = await self._append_at(topic_id, number, log_end, batches)
+                if next_end is None:
                     break
-                await self._partitions.background_writer.written(partition)
-                partition = self._find_restoring_partition(topic_id, number)
+                log_end = next_end
+                await asyncio.sleep(0)
+            return await _wait_until_committed(self.find_partition(topic_id, number))
+
+    async def _append_at(self, topic_id: bytes, number: int, log_end: int, batches: bytes) -> int | None:
+        """Append the batches, and return the new log end; or None if the log does not end at `log_end`."""
+        while True:
+            partition = self.find_partition(topic_id, number)
+            if partition.bounds().log_end != log_end:
+                return None
+            if self._append(partition, batches):
+                return partition.bounds().log_end
+            await self._partitions.background_writer.written(partition)
+
+    async def trim(self, topic_id: bytes, number: int, before_offset: int) -> Bounds:
+        """Delete a standby's committed records before an offset. Otherwise like `append`."""
+        partition = self.find_partition(topic_id, number)
+        if not self._is_for_mirror(partition):
+            raise InvalidRequest(reason="only the mirror of a standby can trim while it restores")
+        deletion.trim_mirrored(partition, before_offset)
+        async with _deadline():
             return await _wait_until_committed(partition)
 
     def _append(self, partition: Partition, data: bytes) -> bool:
@@ -177,7 +206,7 @@ class Restoring:
 
     async def begin(self, topic_id: bytes, number: int, offset: int) -> Bounds:
         """Make an empty log start at `offset`; leave any other as it is. Otherwise like `append`."""
-        partition = self._find_restoring_partition(topic_id, number)
+        partition = self.find_partition(topic_id, number)
         log, leader = partition.leading()
         if log.log_start == log.log_end < offset:
             leader.check_in_sync(has_lease=self._partitions.has_lease())
@@ -187,17 +216,25 @@ class Restoring:
                 self._handle_log_failure(partition, error)
                 raise
             leader.begin_at(offset)
+            partition.rebuild_key_index()
             partition.advance()
         async with _deadline():
             await self._partitions.background_writer.written(partition)
             return await _wait_until_committed(partition)
 
-    def _find_restoring_partition(self, topic_id: bytes, number: int) -> Partition:
+    def find_partition(self, topic_id: bytes, number: int) -> Partition:
+        """Return a partition that this broker leads, if the current call may restore it at this instant."""
+        check_acting()
         partition = self._partitions.find(topic_id, number)
         partition.leading()  # raises unless this broker leads the partition
-        if not partition.options.is_restoring:
+        if not (partition.options.is_restoring or self._is_for_mirror(partition)):
             raise InvalidRequest(reason=f"topic {partition.name.topic!r} is not being restored")
         return partition
+
+    def _is_for_mirror(self, partition: Partition) -> bool:
+        """Whether the current call is that of a standby's mirror, and the partition one that it fills."""
+        is_filled = partition.options.is_mirrored or partition.topic_id.startswith(STAGING_ID_PREFIX)
+        return is_filled and acting_since() is not None
 
     def _handle_log_failure(self, partition: Partition, error: MillpondError) -> None:
         partition.fail(error)
@@ -212,7 +249,7 @@ class Restoring:
         None once the progress is restored. Raises InvalidRequest, UnsupportedFormat, and the errors of `ask`.
         """
         _, topic_id, number = key
-        partition = self._find_restoring_partition(bytes.fromhex(topic_id), number)
+        partition = self.find_partition(bytes.fromhex(topic_id), number)
         lines = data.split(b"\n")
         state = self._unfinished.pop(key, None)  # after any failure, the restore begins again
         if part == 0:
@@ -245,10 +282,12 @@ class Restoring:
 
     async def _store(self, key: Key, state: _Unfinished, changes: Iterable[Change]) -> None:
         for change in changes:
+            check_acting()
             state.step += 1
             await self._ask(StoreProgress(key, state.load, state.step, change))
 
     async def _load(self, key: Key, partition: Partition) -> Loaded:
+        check_not_internal(partition.topic_id)
         log, leader = partition.leading()
         loaded = await self._ask(LoadProgress(key, *partition.history()))
         assert isinstance(loaded, Loaded), "it was a request to load"

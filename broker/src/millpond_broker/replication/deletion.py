@@ -4,7 +4,7 @@ No deletion passes the last stable offset or the durable end. Each ends with `Pa
 pushes the new log start to the followers (rule 7); `deletion_guard` is their side.
 
 `trim` is called by `serving/admin_topics.py`, `coordinators/host.py` and `schedules/log.py`, `retain` by
-`upkeep`, and `trim_settled` by `queues/early_trims.py`.
+`upkeep`, `trim_settled` by `queues/early_trims.py`, and `trim_mirrored` by `queues/backup.py`.
 """
 
 from __future__ import annotations
@@ -59,11 +59,26 @@ def trim(partition: Partition, before_offset: int) -> int:
     return log.log_start
 
 
+def trim_mirrored(partition: Partition, before_offset: int) -> None:
+    """Follow the log start of a standby's source, as far as the log is committed and durable. Raises
+    StorageFailed, StorageFull, and the errors of `Partition.leading`.
+    """
+    log, _ = partition.leading()
+    old_start = log.log_start
+    log.trim(min(before_offset, partition.stable_end, log.durable_end))
+    if log.log_start > old_start:
+        partition.rebuild_key_index()
+        partition.wake_watchers()  # tables drop the keys of the deleted records (rule 63)
+    partition.advance()
+
+
 def retain(partition: Partition, is_needed: IsNeeded, clock: ClusterClock) -> None:
     """Apply the topic's retention (rule 35). Raises the errors of `Log.retain` and `Partition.leading`."""
     log, leader = partition.leading()
     if partition.options.is_restoring:
         return  # nobody knows yet which records the topic's work queues need
+    if partition.options.read_only is not None:
+        return  # rule M1
     deletable_end = _deletable_end(log, leader.high_watermark, clock)
     old_start = log.log_start
     now_ms = clock.retention_ms()
@@ -76,7 +91,7 @@ def retain(partition: Partition, is_needed: IsNeeded, clock: ClusterClock) -> No
 def trim_settled(partition: Partition, end: int, clock: Clock) -> None:
     """Delete the whole segments before offset `end`, to make room (rule 73). Raises as `retain`."""
     log, leader = partition.leading()
-    if partition.options.is_restoring:
+    if partition.options.is_restoring or partition.options.read_only is not None:
         return
     deletable_end = _deletable_end(log, leader.high_watermark, clock)
     old_start = log.log_start

@@ -127,7 +127,7 @@ class Syncer:
         if partition in self._due or partition in self._for_journal:
             return
         options = partition.options
-        is_due = options.waits_for_sync or options.is_restoring
+        is_due = options.waits_for_sync or options.is_restoring or options.is_mirrored
         if not is_due:
             # Neither the repair of a log nor the seal of a segment waits for the flush interval.
             log = partition.log

@@ -55,7 +55,8 @@ class KeyWindows:
                 continue
             keys = log.producers.keys
             # Only a replica that is in sync gets batches as they are sent, and can date keys by the clock.
-            is_current = self._is_in_sync(partition) and not partition.options.is_restoring
+            gets_copies = partition.options.is_restoring or partition.options.is_mirrored
+            is_current = self._is_in_sync(partition) and not gets_copies
             keys.note_time(now_ms, is_current=is_current)
             _warn_of_forgotten_producers(log, now_ms)
             if _should_fetch(partition, log):

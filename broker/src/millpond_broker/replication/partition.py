@@ -298,6 +298,13 @@ class Partition:
             self.keys = KeyIndex(self.log.log_start)
             self._host.on_key_index(self)
 
+    def rebuild_key_index(self) -> None:
+        """Begin the key index anew, if there is one, after a mirror has moved the log start."""
+        if self.keys is not None:
+            self.keys = None
+            self._start_or_drop_key_index()
+            self.wake_watchers()
+
     def opened(self, log: Log) -> None:
         """Adopt a log that was just opened, truncated or reopened, and update the known high watermark."""
         self.log = log
@@ -410,8 +417,8 @@ class Partition:
         """Append a batch, or recognize a duplicate. Unless the result is settled, `answer` is called later.
 
         `answer` is None if nobody waits for the batch. `first_epoch` is as in `Producers.check`.
-        Raises the errors of `admit`, `Producers.check`, `Log.append` and `leading`, and NotEnoughReplicas.
-        After an error, the batch is not in the log unless the error's outcome says otherwise.
+        Raises the errors of `admit`, `Producers.check`, `Log.append` and `leading`, NotEnoughReplicas, and
+        ClusterReadOnly. After an error, the batch is not in the log unless its outcome says otherwise.
         """
         log, leader = self.leading()
         self.check_restored()
@@ -429,6 +436,8 @@ class Partition:
         original = log.producers.check(header, first_epoch)  # the stored batch, if this one is a retry
         append_time = None
         if original is None:
+            if self.options.read_only is not None:
+                raise self.options.read_only.refusal()
             if self.options.batches is not AS_SENT:
                 batch = self._apply_batch_settings(batch)
                 if self.options.batches.has_append_time:
@@ -486,6 +495,8 @@ class Partition:
         """
         if self.options.batches is not AS_SENT or self.keys is not None:
             return False
+        if self.options.read_only is not None:
+            return False
         producers: set[int] = set()
         for batch in batches:
             header = batch.header
@@ -511,6 +522,8 @@ class Partition:
         its offset. If its `changes` are given, the key index need not decode the batch. Raises as `produce`.
         """
         log, leader = self.leading()
+        if self.options.read_only is not None:
+            raise self.options.read_only.refusal()
         leader.check_in_sync(has_lease=self._host.has_lease())
         if batch.header.record_count:
             batch = self._apply_batch_settings(batch)

@@ -5,13 +5,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from millpond_broker.core.cluster.internal_topics import shown_name
+from millpond_broker.core.cluster.internal_topics import is_internal, shown_name
 from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.core.metadata.commands import COMPARISON_LEVEL, TRANSACTIONS_LEVEL
-from millpond_broker.core.metadata.image import TopicImage
+from millpond_broker.core.metadata.image import PRIMARY, ClusterRole, TopicImage
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.storage.batch_changes import AS_SENT, BatchSettings
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
@@ -41,6 +41,8 @@ class PartitionOptions:
     """Whether the cluster's feature level allows transactional batches."""
     keys: KeyRules | None = None
     """None unless the topic has a key index."""
+    read_only: ClusterRole | None = None
+    """The cluster's role, if that forbids new records and deletions (rule M1). Internal topics go on."""
 
     @classmethod
     def of(
@@ -58,6 +60,11 @@ class PartitionOptions:
             has_transactions=feature_level >= TRANSACTIONS_LEVEL,
             keys=keys,
         )
+
+    @property
+    def is_mirrored(self) -> bool:
+        """Whether the partition's records come from the mirror of another cluster."""
+        return self.read_only is not None and self.read_only.is_standby
 
     @property
     def unsynced_seconds_max(self) -> float:
@@ -84,13 +91,20 @@ class TopicSettings(NamedTuple):
 
     @classmethod
     def of(
-        cls, topic: TopicImage, limits: AdmissionLimits, feature_level: int, reserve_bytes: int
+        cls,
+        topic: TopicImage,
+        limits: AdmissionLimits,
+        feature_level: int,
+        reserve_bytes: int,
+        role: ClusterRole = PRIMARY,
     ) -> TopicSettings:
         """Derive the settings. `reserve_bytes` is the size of the disk's reserve, which bounds that of a
         segment (rule 73).
         """
         keys = KeyRules.of(topic.config, len(topic.partitions))
         options = PartitionOptions.of(topic.config, limits, feature_level, keys)
+        if role.is_read_only and not is_internal(topic.topic_id):
+            options = replace(options, read_only=role)
         log_options = log_options_of(
             topic.config,
             topic.name,

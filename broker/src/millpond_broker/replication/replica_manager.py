@@ -33,7 +33,7 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.metadata.commands import ID_BYTES, TruncationReport
-from millpond_broker.core.metadata.image import EMPTY, MetadataImage, PartitionImage, TopicImage
+from millpond_broker.core.metadata.image import EMPTY, ClusterRole, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.replication.doubt import elections_in_doubt, predates_doubt
@@ -466,9 +466,10 @@ class ReplicaManager:
             else:
                 self._note_losses_reported()
                 self._report_elections_in_doubt(None)
-            if was_registered and image.feature_level == before.feature_level:
+            has_same_level = image.feature_level == before.feature_level
+            if was_registered and has_same_level and _are_alike(image.role, before.role):
                 self._follow_changes(before)
-            else:  # every replica needs its first role, or the settings of the new level
+            else:  # every replica needs its first role, or what follows from the cluster's level or role
                 self._follow_changes(EMPTY)
         self._signal_progress()
 
@@ -553,8 +554,10 @@ class ReplicaManager:
         """Return what a topic's partitions share. Deriving that takes longer than most changes of a role."""
         settings = self._settings.get(topic.topic_id)
         if settings is None:
-            feature_level = self._view.image.feature_level
-            settings = TopicSettings.of(topic, self._options.limits, feature_level, self.reserve.size_bytes)
+            image = self._view.image
+            settings = TopicSettings.of(
+                topic, self._options.limits, image.feature_level, self.reserve.size_bytes, image.role
+            )
             self._settings[topic.topic_id] = settings
         return settings
 
@@ -676,3 +679,8 @@ class ReplicaManager:
             partition.following.resume()
             self._stalls.withdraw_if_stalled(partition)
         self._assign_role_again(partition.key)
+
+
+def _are_alike(role: ClusterRole, other: ClusterRole) -> bool:
+    """Whether two roles of the cluster mean the same to its partitions. Mirrors often set it again."""
+    return role.name == other.name and role.other_address == other.other_address

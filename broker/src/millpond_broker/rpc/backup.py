@@ -16,6 +16,7 @@ from millpond.v1 import schedules_pb2
 from millpond.v1.access_pb2 import CreateTokenRequest, ScramVerifier, SetUserRequest
 from millpond.v1.admin_pb2 import AlterQueueRequest, CreateTopicRequest, QueueDefaults
 from millpond.v1.rights_pb2 import AccessRule, ChangeMembersRequest, ChangeQuotaRequest
+from millpond.wire.errors import InvalidRequest
 from millpond_broker.broker import Broker
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.image import TopicImage
@@ -24,6 +25,7 @@ from millpond_broker.core.schedules.messages import Message
 from millpond_broker.queues.registry import REFUSED
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, unary
+from millpond_broker.rpc.standby import StandbyService
 
 WHOLE_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 4096
 """The largest state of a queue that a client without `in_parts` can read and restore."""
@@ -34,10 +36,11 @@ class BackupService:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
+        self._standby = StandbyService(broker)
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the gRPC handlers by method name."""
-        return {
+        return self._standby.handlers() | {
             "ReadMetadata": unary(pb.ReadMetadataRequest, self._read_metadata),
             "ReadProgress": unary(pb.ReadProgressRequest, self._read_progress),
             "ReadScheduled": unary(pb.ReadScheduledRequest, self._read_scheduled),
@@ -128,10 +131,16 @@ class BackupService:
         restoring = self._broker.queues().restoring
         key = (request.topic_id, request.partition)
         bounds: Bounds
-        if request.HasField("begin_at"):
+        if request.HasField("begin_at") + request.HasField("staged") + bool(request.batches) > 1:
+            raise InvalidRequest(reason="a request may have only one of batches, begin_at and staged")
+        if request.HasField("staged"):
+            bounds = await self._standby.append_staged(request)
+        elif request.HasField("begin_at"):
             bounds = await restoring.begin(*key, request.begin_at)
         else:
             bounds = await restoring.append(*key, request.log_end, request.batches)
+        if request.trim_before > 0:
+            bounds = await restoring.trim(*key, request.trim_before)
         epoch = self._broker.topics().epochs_at(*key, [bounds.log_end]).get(bounds.log_end)
         return pb.RestoreRecordsResponse(
             log_start=bounds.log_start, log_end=bounds.log_end, leader_epoch=epoch

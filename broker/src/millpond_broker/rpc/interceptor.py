@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
@@ -17,6 +18,7 @@ import grpc
 from millpond.wire.cluster_id import BROKER_ID_KEY, CLUSTER_ID_KEY, OTHER_BROKER_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError
+from millpond.wire.standby import MIRROR_HEADER
 from millpond_broker.access.context import RequestContext, use_context
 from millpond_broker.access.identity import (
     Credential,
@@ -27,6 +29,7 @@ from millpond_broker.access.identity import (
 from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import Context, refuse
 from millpond_broker.rpc.gate import Gate, roles_and_tenant, use_gate
+from millpond_broker.rpc.roles import within_role
 
 AUTHORIZATION_KEY: Final = "authorization"
 CLIENT_ID_KEY: Final = "millpond-client-id"
@@ -91,7 +94,12 @@ def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
             trace_parent=trace_parent,
             method=method,
         )
-        with use_context(request_context), use_gate(_new_gate(broker, request_context)):
+        with use_context(request_context), use_gate(_new_gate(broker, request_context)), ExitStack() as stack:
+            mirror = call_metadata.get(MIRROR_HEADER)
+            try:
+                stack.enter_context(within_role(broker, method, None if mirror is None else _text(mirror)))
+            except MillpondError as error:
+                await refuse(context, error)
             if caller.credential is None:
                 return await serve(request, context)
             return await _while_credential_is_valid(

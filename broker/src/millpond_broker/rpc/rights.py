@@ -6,6 +6,7 @@ are named by their path in the request; those that are `bytes` have the id of a 
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -34,8 +35,18 @@ class Unless(NamedTuple):
     needs: tuple[RequiredRight, ...]
 
 
+class WhenReadOnly(enum.Enum):
+    """What a cluster that takes no writes does with the calls of a method (rule M1)."""
+
+    REFUSED = "refused"
+    """Unless a standby gets the call from its mirror. This is the default, so that no write is overlooked."""
+    SERVED = "served"
+    PARTLY = "refuses what is new"
+    """The call's reads and retries are served. Whatever would store something new checks the role itself."""
+
+
 class MethodRights(NamedTuple):
-    """The rights that a caller needs for one gRPC method."""
+    """The rights that a caller needs for one gRPC method, and the roles of the cluster that allow it."""
 
     needs: tuple[RequiredRight, ...] = ()
     """Every request needs all of these. If empty, any known caller may call the method."""
@@ -47,6 +58,15 @@ class MethodRights(NamedTuple):
     """The requests that need other rights than `needs`."""
     note: str = ""
     """A remark for this method's row in docs/reference/behaviour/rights.md."""
+    read_only: WhenReadOnly = WhenReadOnly.REFUSED
+
+
+def _served(row: MethodRights) -> MethodRights:
+    return row._replace(read_only=WhenReadOnly.SERVED)
+
+
+def _partly_served(row: MethodRights) -> MethodRights:
+    return row._replace(read_only=WhenReadOnly.PARTLY)
 
 
 def _topic(operation: Operation, field: str) -> RequiredRight:
@@ -73,18 +93,20 @@ _CONSUME_RIGHTS: Final = (_topic(_READ, "topic_id"), _group(_READ))
 
 ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
     {
-        "ProduceService/Produce": MethodRights(each=_WRITE),
-        "ProducerService/InitProducer": MethodRights(),
-        "FetchService/Fetch": MethodRights(each=_VIEW),
-        "KeyService/Use": MethodRights(
-            each=_VIEW,
-            note="to write: write to it; with a condition: read too; "
-            "to change a job: both, and rights for its queue",
+        "ProduceService/Produce": _partly_served(MethodRights(each=_WRITE)),
+        "ProducerService/InitProducer": _served(MethodRights()),
+        "FetchService/Fetch": _served(MethodRights(each=_VIEW)),
+        "KeyService/Use": _partly_served(
+            MethodRights(
+                each=_VIEW,
+                note="to write: write to it; with a condition: read too; "
+                "to change a job: both, and rights for its queue",
+            )
         ),
-        "MetadataService/Describe": MethodRights(note=_FILTERED_NOTE),
-        "MetadataService/Watch": MethodRights(note=_FILTERED_NOTE),
-        "MetadataService/Tunnel": MethodRights(note="the broker at its end checks each call inside"),
-        "OffsetService/ListOffsets": MethodRights(each=_DESCRIBE),
+        "MetadataService/Describe": _served(MethodRights(note=_FILTERED_NOTE)),
+        "MetadataService/Watch": _served(MethodRights(note=_FILTERED_NOTE)),
+        "MetadataService/Tunnel": _served(MethodRights(note="the broker at its end checks each call inside")),
+        "OffsetService/ListOffsets": _served(MethodRights(each=_DESCRIBE)),
         "AdminService/CreateTopic": MethodRights(
             (_topic(_ADMINISTER, "name"),),
             unless=Unless(lambda request: bool(request.companion_of), (_topic(_WRITE, "companion_of"),)),
@@ -92,22 +114,24 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         ),
         "AdminService/DeleteTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
         "AdminService/AlterTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
-        "AdminService/ListTopicSettings": MethodRights(),
+        "AdminService/ListTopicSettings": _served(MethodRights()),
         "AdminService/TrimTopic": MethodRights((_topic(_ADMINISTER, "topic_id"),)),
-        "AdminService/CompactTopic": MethodRights((_topic(_ADMINISTER, "topic_id"),)),
-        "AdminService/ReassignPartitions": _ADMINISTRATOR,
-        "AdminService/ElectLeaders": _ADMINISTRATOR,
-        "AdminService/DrainBroker": _ADMINISTRATOR,
-        "AdminService/AddVoter": _ADMINISTRATOR,
-        "AdminService/RemoveVoter": _ADMINISTRATOR,
-        "AdminService/Balance": _ADMINISTRATOR._replace(
-            unless=Unless(lambda request: not request.ListFields(), _SEES_ALL.needs),
-            note="to only ask: view it",
+        "AdminService/CompactTopic": _served(MethodRights((_topic(_ADMINISTER, "topic_id"),))),
+        "AdminService/ReassignPartitions": _served(_ADMINISTRATOR),
+        "AdminService/ElectLeaders": _served(_ADMINISTRATOR),
+        "AdminService/DrainBroker": _served(_ADMINISTRATOR),
+        "AdminService/AddVoter": _served(_ADMINISTRATOR),
+        "AdminService/RemoveVoter": _served(_ADMINISTRATOR),
+        "AdminService/Balance": _served(
+            _ADMINISTRATOR._replace(
+                unless=Unless(lambda request: not request.ListFields(), _SEES_ALL.needs),
+                note="to only ask: view it",
+            )
         ),
-        "AdminService/SetLeaving": _ADMINISTRATOR,
-        "AdminService/GiveUpDamaged": _ADMINISTRATOR,
-        "AdminService/ForgetBroker": _ADMINISTRATOR,
-        "AdminService/ListQueues": MethodRights(note=_FILTERED_NOTE),
+        "AdminService/SetLeaving": _served(_ADMINISTRATOR),
+        "AdminService/GiveUpDamaged": _served(_ADMINISTRATOR),
+        "AdminService/ForgetBroker": _served(_ADMINISTRATOR),
+        "AdminService/ListQueues": _served(MethodRights(note=_FILTERED_NOTE)),
         "AdminService/AlterQueue": MethodRights(
             (_group(_ADMINISTER), _topic(_READ, "topic")),
             unless=Unless(
@@ -118,68 +142,80 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         ),
         "AdminService/DeleteQueue": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic"))),
         "AdminService/SetQueueDefaults": _ADMINISTRATOR,
-        "AccessService/Identify": MethodRights(),
-        "AccessService/CreateToken": _ADMINISTRATOR,
-        "AccessService/ListTokens": _ADMINISTRATOR,
-        "AccessService/RevokeToken": _ADMINISTRATOR,
-        "AccessService/SetUser": _ADMINISTRATOR,
-        "AccessService/ListUsers": _ADMINISTRATOR,
-        "AccessService/DeleteUser": _ADMINISTRATOR,
-        "AccessService/CheckLogins": MethodRights(note="about others: write to the topic `mqtt.sessions`"),
-        "ActivityService/Measure": MethodRights(note=_FILTERED_NOTE),
-        "ActivityService/ReadHistory": MethodRights(note=_FILTERED_NOTE),
+        "AccessService/Identify": _served(MethodRights()),
+        "AccessService/CreateToken": _served(_ADMINISTRATOR),
+        "AccessService/ListTokens": _served(_ADMINISTRATOR),
+        "AccessService/RevokeToken": _served(_ADMINISTRATOR),
+        "AccessService/SetUser": _served(_ADMINISTRATOR),
+        "AccessService/ListUsers": _served(_ADMINISTRATOR),
+        "AccessService/DeleteUser": _served(_ADMINISTRATOR),
+        "AccessService/CheckLogins": _served(
+            MethodRights(note="about others: write to the topic `mqtt.sessions`")
+        ),
+        "ActivityService/Measure": _served(MethodRights(note=_FILTERED_NOTE)),
+        "ActivityService/ReadHistory": _served(MethodRights(note=_FILTERED_NOTE)),
         "GroupService/Join": MethodRights((_group(_READ, "join.group"), _topic(_READ, "join.topics"))),
         "GroupService/CommitInTransaction": MethodRights((_group(_READ),)),
         "GroupService/CommitUnsubscribed": MethodRights((_group(_READ), _topic(_READ, "offsets.topic_id"))),
-        "GroupService/ListGroups": MethodRights(note=_FILTERED_NOTE),
-        "GroupService/DescribeGroup": MethodRights((_group(_DESCRIBE),)),
+        "GroupService/ListGroups": _served(MethodRights(note=_FILTERED_NOTE)),
+        "GroupService/DescribeGroup": _served(MethodRights((_group(_DESCRIBE),))),
         "GroupService/ResetOffsets": MethodRights((_group(_ADMINISTER),)),
         "GroupService/DeleteGroup": MethodRights((_group(_ADMINISTER),)),
         "QueueService/Work": MethodRights(
             (_group(_READ, "worker.group"),), each=_READ, note=_DEAD_LETTER_NOTE
         ),
-        "QueueService/Describe": MethodRights((_topic(_DESCRIBE, "topic_id"), _group(_DESCRIBE))),
-        "QueueService/List": _SEES_QUEUE,
-        "QueueService/Find": _SEES_QUEUE,
+        "QueueService/Describe": _served(MethodRights((_topic(_DESCRIBE, "topic_id"), _group(_DESCRIBE)))),
+        "QueueService/List": _served(_SEES_QUEUE),
+        "QueueService/Find": _served(_SEES_QUEUE),
         "QueueService/Cancel": MethodRights(_CONSUME_RIGHTS),
         "QueueService/Change": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic_id"))),
         "QueueService/Receive": MethodRights(_CONSUME_RIGHTS),
         "QueueService/Settle": MethodRights(_CONSUME_RIGHTS, note=_DEAD_LETTER_NOTE),
         "QueueService/Extend": MethodRights(_CONSUME_RIGHTS),
         "QueueService/AcknowledgeInTransaction": MethodRights(_CONSUME_RIGHTS),
-        "RightsService/ChangeRules": _ADMINISTRATOR,
-        "RightsService/ChangeMembers": _ADMINISTRATOR,
-        "RightsService/ListRules": _SEES_ALL,
-        "RightsService/TestAccess": _SEES_ALL,
-        "RightsService/ChangeQuota": _ADMINISTRATOR,
-        "RightsService/DescribeQuotas": MethodRights(note="without `view` for the cluster: the caller's own"),
-        "BackupService/ReadMetadata": _ADMINISTRATOR,
-        "BackupService/ReadProgress": _ADMINISTRATOR,
-        "BackupService/ReadScheduled": _ADMINISTRATOR,
-        "BackupService/HoldCommits": _ADMINISTRATOR,
+        "RightsService/ChangeRules": _served(_ADMINISTRATOR),
+        "RightsService/ChangeMembers": _served(_ADMINISTRATOR),
+        "RightsService/ListRules": _served(_SEES_ALL),
+        "RightsService/TestAccess": _served(_SEES_ALL),
+        "RightsService/ChangeQuota": _served(_ADMINISTRATOR),
+        "RightsService/DescribeQuotas": _served(
+            MethodRights(note="without `view` for the cluster: the caller's own")
+        ),
+        "BackupService/ReadMetadata": _served(_ADMINISTRATOR),
+        "BackupService/ReadProgress": _served(_ADMINISTRATOR),
+        "BackupService/ReadScheduled": _served(_ADMINISTRATOR),
+        "BackupService/HoldCommits": _served(_ADMINISTRATOR),
+        "BackupService/DescribeRole": _served(_SEES_ALL),
+        "BackupService/SetRole": _served(_ADMINISTRATOR),
+        "BackupService/ReadStaged": _served(_ADMINISTRATOR),
+        "BackupService/DescribeStandby": _served(_SEES_ALL),
         "BackupService/RestoreRecords": _ADMINISTRATOR,
         "BackupService/RestoreProgress": _ADMINISTRATOR,
         "ScheduleService/Schedule": MethodRights(each=_WRITE, note=_OWNER_NOTE),
         "ScheduleService/ScheduleInTransaction": MethodRights(each=_WRITE, note=_OWNER_NOTE),
         "ScheduleService/Cancel": MethodRights((_topic(_WRITE, "topic_id"),), note=_OWNER_NOTE),
-        "ScheduleService/Find": MethodRights((_topic(_VIEW, "topic_id"),)),
-        "ScheduleService/List": MethodRights((_topic(_VIEW, "topic_id"),)),
-        "ScheduleService/Scan": MethodRights(
-            (_topic(_VIEW, "topic_id"),),
-            unless=Unless(lambda request: not request.topic_id, ()),
-            note="without a topic: shows those that the caller may view",
+        "ScheduleService/Find": _served(MethodRights((_topic(_VIEW, "topic_id"),))),
+        "ScheduleService/List": _served(MethodRights((_topic(_VIEW, "topic_id"),))),
+        "ScheduleService/Scan": _served(
+            MethodRights(
+                (_topic(_VIEW, "topic_id"),),
+                unless=Unless(lambda request: not request.topic_id, ()),
+                note="without a topic: shows those that the caller may view",
+            )
         ),
         "SchemaService/Register": MethodRights(
             (_topic(_WRITE, "subject"), _topic(_DESCRIBE, "schema.references.subject")), note=_SUBJECT_NOTE
         ),
-        "SchemaService/Find": _SEES_SUBJECT,
-        "SchemaService/Check": _SEES_SUBJECT,
-        "SchemaService/GetVersion": _SEES_SUBJECT,
-        "SchemaService/GetSchema": MethodRights(note=_FILTERED_NOTE),
-        "SchemaService/List": MethodRights(note=_FILTERED_NOTE),
+        "SchemaService/Find": _served(_SEES_SUBJECT),
+        "SchemaService/Check": _served(_SEES_SUBJECT),
+        "SchemaService/GetVersion": _served(_SEES_SUBJECT),
+        "SchemaService/GetSchema": _served(MethodRights(note=_FILTERED_NOTE)),
+        "SchemaService/List": _served(MethodRights(note=_FILTERED_NOTE)),
         "SchemaService/Delete": MethodRights((_topic(_ADMINISTER, "subject"),)),
-        "SchemaService/DescribeSettings": MethodRights(
-            (_topic(_DESCRIBE, "subject"),), unless=Unless(lambda request: not request.subject, ())
+        "SchemaService/DescribeSettings": _served(
+            MethodRights(
+                (_topic(_DESCRIBE, "subject"),), unless=Unless(lambda request: not request.subject, ())
+            )
         ),
         "SchemaService/ChangeSettings": MethodRights(
             (_topic(_ADMINISTER, "subject"),),
@@ -193,14 +229,16 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "TransactionService/Take": MethodRights(
             note="any right beyond `view`; an id belongs to the first principal that uses it"
         ),
-        "TransactionService/End": _END_TRANSACTION,
-        "TransactionService/EndEach": _END_TRANSACTION,
+        "TransactionService/End": _partly_served(_END_TRANSACTION),
+        "TransactionService/EndEach": _partly_served(_END_TRANSACTION),
         "TransactionService/Delegate": MethodRights(note="as `Take`"),
         "TransactionService/Add": MethodRights((_group(_READ, "groups"),), each=_WRITE, note=_OWN_ID_NOTE),
-        "TransactionService/Finish": MethodRights(note=_OWN_ID_NOTE),
-        "TransactionService/ListProducers": MethodRights((_topic(_VIEW, "topic_id"),)),
-        "TransactionService/List": MethodRights(note="without `view` for the cluster: the caller's own"),
-        "TransactionService/Abort": _ADMINISTRATOR,
+        "TransactionService/Finish": _partly_served(MethodRights(note=_OWN_ID_NOTE)),
+        "TransactionService/ListProducers": _served(MethodRights((_topic(_VIEW, "topic_id"),))),
+        "TransactionService/List": _served(
+            MethodRights(note="without `view` for the cluster: the caller's own")
+        ),
+        "TransactionService/Abort": _served(_ADMINISTRATOR),
     }
 )
 """The rows by service and method. A test compares them with the services."""

@@ -98,14 +98,15 @@ class ScheduleService:
         return pb.ScheduleResponse(refused=position, error=error_detail(error))
 
     def _is_restored(self, topic_id: bytes) -> bool:
-        """Whether a message comes from a backup: its topic is being restored, and the caller is an
-        administrator. It is not checked again, since it may have been accepted under an earlier schema.
+        """Whether a message comes from a backup: its topic is being restored or mirrored, and the caller is
+        an administrator. It is not checked again, since it may have been accepted under an earlier schema.
         """
-        topic = self._broker.metadata().topics.get(topic_id)
+        image = self._broker.metadata()
+        topic = image.topics.get(topic_id)
         call_gate = gate()
         is_administrator = call_gate is None or call_gate.caller.decide(Operation.ADMINISTER, CLUSTER).allowed
         is_restoring = topic is not None and topic.config.restoring > 0
-        return is_restoring and is_administrator
+        return (is_restoring or image.role.is_standby) and is_administrator
 
     async def _cancel(self, request: pb.CancelScheduledRequest) -> pb.CancelScheduledResponse:
         cancelled = await self._broker.schedules().cancel(

@@ -7,11 +7,12 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Envelope(_message.Message):
-    __slots__ = ("format", "proposer", "sequence", "controller_epoch", "init_cluster", "register_broker", "claim_controller", "create_topic", "delete_topic", "add_partitions", "set_topic_config", "change_partitions", "allocate_producer_ids", "barrier", "add_voter", "remove_voter", "raise_feature_level", "fence_broker", "unfence_broker", "stop_broker", "alter_partitions", "give_up_partitions", "elect_leaders", "reassign_partitions", "finish_reassignments", "set_queue", "delete_queue", "set_queue_defaults", "set_token", "revoke_token", "set_user", "delete_user", "change_rules", "change_members", "change_quota", "set_leaving", "forget_broker", "set_agreed_time", "set_balancing")
+    __slots__ = ("format", "proposer", "sequence", "controller_epoch", "role_since", "init_cluster", "register_broker", "claim_controller", "create_topic", "delete_topic", "add_partitions", "set_topic_config", "change_partitions", "allocate_producer_ids", "barrier", "add_voter", "remove_voter", "raise_feature_level", "fence_broker", "unfence_broker", "stop_broker", "alter_partitions", "give_up_partitions", "elect_leaders", "reassign_partitions", "finish_reassignments", "set_queue", "delete_queue", "set_queue_defaults", "set_token", "revoke_token", "set_user", "delete_user", "change_rules", "change_members", "change_quota", "set_leaving", "forget_broker", "set_agreed_time", "set_balancing", "set_role")
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     PROPOSER_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     CONTROLLER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ROLE_SINCE_FIELD_NUMBER: _ClassVar[int]
     INIT_CLUSTER_FIELD_NUMBER: _ClassVar[int]
     REGISTER_BROKER_FIELD_NUMBER: _ClassVar[int]
     CLAIM_CONTROLLER_FIELD_NUMBER: _ClassVar[int]
@@ -47,10 +48,12 @@ class Envelope(_message.Message):
     FORGET_BROKER_FIELD_NUMBER: _ClassVar[int]
     SET_AGREED_TIME_FIELD_NUMBER: _ClassVar[int]
     SET_BALANCING_FIELD_NUMBER: _ClassVar[int]
+    SET_ROLE_FIELD_NUMBER: _ClassVar[int]
     format: int
     proposer: bytes
     sequence: int
     controller_epoch: int
+    role_since: int
     init_cluster: InitCluster
     register_broker: RegisterBroker
     claim_controller: ClaimController
@@ -86,7 +89,8 @@ class Envelope(_message.Message):
     forget_broker: ForgetBroker
     set_agreed_time: SetAgreedTime
     set_balancing: SetBalancing
-    def __init__(self, format: _Optional[int] = ..., proposer: _Optional[bytes] = ..., sequence: _Optional[int] = ..., controller_epoch: _Optional[int] = ..., init_cluster: _Optional[_Union[InitCluster, _Mapping]] = ..., register_broker: _Optional[_Union[RegisterBroker, _Mapping]] = ..., claim_controller: _Optional[_Union[ClaimController, _Mapping]] = ..., create_topic: _Optional[_Union[CreateTopic, _Mapping]] = ..., delete_topic: _Optional[_Union[DeleteTopic, _Mapping]] = ..., add_partitions: _Optional[_Union[AddPartitions, _Mapping]] = ..., set_topic_config: _Optional[_Union[SetTopicConfig, _Mapping]] = ..., change_partitions: _Optional[_Union[ChangePartitions, _Mapping]] = ..., allocate_producer_ids: _Optional[_Union[AllocateProducerIds, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., add_voter: _Optional[_Union[AddVoter, _Mapping]] = ..., remove_voter: _Optional[_Union[RemoveVoter, _Mapping]] = ..., raise_feature_level: _Optional[_Union[RaiseFeatureLevel, _Mapping]] = ..., fence_broker: _Optional[_Union[FenceBroker, _Mapping]] = ..., unfence_broker: _Optional[_Union[UnfenceBroker, _Mapping]] = ..., stop_broker: _Optional[_Union[StopBroker, _Mapping]] = ..., alter_partitions: _Optional[_Union[AlterPartitions, _Mapping]] = ..., give_up_partitions: _Optional[_Union[GiveUpPartitions, _Mapping]] = ..., elect_leaders: _Optional[_Union[ElectLeaders, _Mapping]] = ..., reassign_partitions: _Optional[_Union[ReassignPartitions, _Mapping]] = ..., finish_reassignments: _Optional[_Union[FinishReassignments, _Mapping]] = ..., set_queue: _Optional[_Union[SetQueue, _Mapping]] = ..., delete_queue: _Optional[_Union[DeleteQueue, _Mapping]] = ..., set_queue_defaults: _Optional[_Union[SetQueueDefaults, _Mapping]] = ..., set_token: _Optional[_Union[SetToken, _Mapping]] = ..., revoke_token: _Optional[_Union[RevokeToken, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., delete_user: _Optional[_Union[DeleteUser, _Mapping]] = ..., change_rules: _Optional[_Union[ChangeRules, _Mapping]] = ..., change_members: _Optional[_Union[ChangeMembers, _Mapping]] = ..., change_quota: _Optional[_Union[ChangeQuota, _Mapping]] = ..., set_leaving: _Optional[_Union[SetLeaving, _Mapping]] = ..., forget_broker: _Optional[_Union[ForgetBroker, _Mapping]] = ..., set_agreed_time: _Optional[_Union[SetAgreedTime, _Mapping]] = ..., set_balancing: _Optional[_Union[SetBalancing, _Mapping]] = ...) -> None: ...
+    set_role: SetRole
+    def __init__(self, format: _Optional[int] = ..., proposer: _Optional[bytes] = ..., sequence: _Optional[int] = ..., controller_epoch: _Optional[int] = ..., role_since: _Optional[int] = ..., init_cluster: _Optional[_Union[InitCluster, _Mapping]] = ..., register_broker: _Optional[_Union[RegisterBroker, _Mapping]] = ..., claim_controller: _Optional[_Union[ClaimController, _Mapping]] = ..., create_topic: _Optional[_Union[CreateTopic, _Mapping]] = ..., delete_topic: _Optional[_Union[DeleteTopic, _Mapping]] = ..., add_partitions: _Optional[_Union[AddPartitions, _Mapping]] = ..., set_topic_config: _Optional[_Union[SetTopicConfig, _Mapping]] = ..., change_partitions: _Optional[_Union[ChangePartitions, _Mapping]] = ..., allocate_producer_ids: _Optional[_Union[AllocateProducerIds, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., add_voter: _Optional[_Union[AddVoter, _Mapping]] = ..., remove_voter: _Optional[_Union[RemoveVoter, _Mapping]] = ..., raise_feature_level: _Optional[_Union[RaiseFeatureLevel, _Mapping]] = ..., fence_broker: _Optional[_Union[FenceBroker, _Mapping]] = ..., unfence_broker: _Optional[_Union[UnfenceBroker, _Mapping]] = ..., stop_broker: _Optional[_Union[StopBroker, _Mapping]] = ..., alter_partitions: _Optional[_Union[AlterPartitions, _Mapping]] = ..., give_up_partitions: _Optional[_Union[GiveUpPartitions, _Mapping]] = ..., elect_leaders: _Optional[_Union[ElectLeaders, _Mapping]] = ..., reassign_partitions: _Optional[_Union[ReassignPartitions, _Mapping]] = ..., finish_reassignments: _Optional[_Union[FinishReassignments, _Mapping]] = ..., set_queue: _Optional[_Union[SetQueue, _Mapping]] = ..., delete_queue: _Optional[_Union[DeleteQueue, _Mapping]] = ..., set_queue_defaults: _Optional[_Union[SetQueueDefaults, _Mapping]] = ..., set_token: _Optional[_Union[SetToken, _Mapping]] = ..., revoke_token: _Optional[_Union[RevokeToken, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., delete_user: _Optional[_Union[DeleteUser, _Mapping]] = ..., change_rules: _Optional[_Union[ChangeRules, _Mapping]] = ..., change_members: _Optional[_Union[ChangeMembers, _Mapping]] = ..., change_quota: _Optional[_Union[ChangeQuota, _Mapping]] = ..., set_leaving: _Optional[_Union[SetLeaving, _Mapping]] = ..., forget_broker: _Optional[_Union[ForgetBroker, _Mapping]] = ..., set_agreed_time: _Optional[_Union[SetAgreedTime, _Mapping]] = ..., set_balancing: _Optional[_Union[SetBalancing, _Mapping]] = ..., set_role: _Optional[_Union[SetRole, _Mapping]] = ...) -> None: ...
 
 class InitCluster(_message.Message):
     __slots__ = ("cluster_id", "voters", "feature_level")
@@ -581,3 +585,17 @@ class SetAgreedTime(_message.Message):
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     time_ms: int
     def __init__(self, time_ms: _Optional[int] = ...) -> None: ...
+
+class SetRole(_message.Message):
+    __slots__ = ("role", "replaces", "other_cluster_id", "other_address", "request_id")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_FIELD_NUMBER: _ClassVar[int]
+    OTHER_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    OTHER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    replaces: int
+    other_cluster_id: bytes
+    other_address: str
+    request_id: int
+    def __init__(self, role: _Optional[str] = ..., replaces: _Optional[int] = ..., other_cluster_id: _Optional[bytes] = ..., other_address: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...

@@ -21,7 +21,7 @@ CONTROL_HEARD_IGNORED: ControlHeard
 CONTROL_HEARD_STRANGER: ControlHeard
 
 class ControlMessage(_message.Message):
-    __slots__ = ("number", "propose", "beat", "who", "found", "ready_to_vote", "hand_over", "coordinate", "post_batch", "lag_query", "schema_query", "transact", "about_jobs", "borrow", "tunnel_notice", "proposed", "beaten", "here", "founded", "failed", "ready", "coordinated", "lags")
+    __slots__ = ("number", "propose", "beat", "who", "found", "ready_to_vote", "hand_over", "coordinate", "post_batch", "lag_query", "schema_query", "transact", "about_jobs", "staged_query", "borrow", "tunnel_notice", "proposed", "beaten", "here", "founded", "failed", "ready", "coordinated", "lags")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     PROPOSE_FIELD_NUMBER: _ClassVar[int]
     BEAT_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +35,7 @@ class ControlMessage(_message.Message):
     SCHEMA_QUERY_FIELD_NUMBER: _ClassVar[int]
     TRANSACT_FIELD_NUMBER: _ClassVar[int]
     ABOUT_JOBS_FIELD_NUMBER: _ClassVar[int]
+    STAGED_QUERY_FIELD_NUMBER: _ClassVar[int]
     BORROW_FIELD_NUMBER: _ClassVar[int]
     TUNNEL_NOTICE_FIELD_NUMBER: _ClassVar[int]
     PROPOSED_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +59,7 @@ class ControlMessage(_message.Message):
     schema_query: ControlSchemaQuery
     transact: ControlTransact
     about_jobs: ControlAboutJobs
+    staged_query: ControlStagedQuery
     borrow: ControlBorrow
     tunnel_notice: ControlTunnelNotice
     proposed: ControlProposed
@@ -68,7 +70,7 @@ class ControlMessage(_message.Message):
     ready: ControlReady
     coordinated: ControlCoordinated
     lags: ControlLags
-    def __init__(self, number: _Optional[int] = ..., propose: _Optional[_Union[ControlPropose, _Mapping]] = ..., beat: _Optional[_Union[ControlBeat, _Mapping]] = ..., who: _Optional[_Union[ControlWho, _Mapping]] = ..., found: _Optional[_Union[ControlFound, _Mapping]] = ..., ready_to_vote: _Optional[_Union[ControlReadyToVote, _Mapping]] = ..., hand_over: _Optional[_Union[ControlHandOver, _Mapping]] = ..., coordinate: _Optional[_Union[ControlCoordinate, _Mapping]] = ..., post_batch: _Optional[_Union[ControlPostBatch, _Mapping]] = ..., lag_query: _Optional[_Union[ControlLagQuery, _Mapping]] = ..., schema_query: _Optional[_Union[ControlSchemaQuery, _Mapping]] = ..., transact: _Optional[_Union[ControlTransact, _Mapping]] = ..., about_jobs: _Optional[_Union[ControlAboutJobs, _Mapping]] = ..., borrow: _Optional[_Union[ControlBorrow, _Mapping]] = ..., tunnel_notice: _Optional[_Union[ControlTunnelNotice, _Mapping]] = ..., proposed: _Optional[_Union[ControlProposed, _Mapping]] = ..., beaten: _Optional[_Union[ControlBeaten, _Mapping]] = ..., here: _Optional[_Union[ControlHere, _Mapping]] = ..., founded: _Optional[_Union[ControlFounded, _Mapping]] = ..., failed: _Optional[_Union[ControlFailed, _Mapping]] = ..., ready: _Optional[_Union[ControlReady, _Mapping]] = ..., coordinated: _Optional[_Union[ControlCoordinated, _Mapping]] = ..., lags: _Optional[_Union[ControlLags, _Mapping]] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., propose: _Optional[_Union[ControlPropose, _Mapping]] = ..., beat: _Optional[_Union[ControlBeat, _Mapping]] = ..., who: _Optional[_Union[ControlWho, _Mapping]] = ..., found: _Optional[_Union[ControlFound, _Mapping]] = ..., ready_to_vote: _Optional[_Union[ControlReadyToVote, _Mapping]] = ..., hand_over: _Optional[_Union[ControlHandOver, _Mapping]] = ..., coordinate: _Optional[_Union[ControlCoordinate, _Mapping]] = ..., post_batch: _Optional[_Union[ControlPostBatch, _Mapping]] = ..., lag_query: _Optional[_Union[ControlLagQuery, _Mapping]] = ..., schema_query: _Optional[_Union[ControlSchemaQuery, _Mapping]] = ..., transact: _Optional[_Union[ControlTransact, _Mapping]] = ..., about_jobs: _Optional[_Union[ControlAboutJobs, _Mapping]] = ..., staged_query: _Optional[_Union[ControlStagedQuery, _Mapping]] = ..., borrow: _Optional[_Union[ControlBorrow, _Mapping]] = ..., tunnel_notice: _Optional[_Union[ControlTunnelNotice, _Mapping]] = ..., proposed: _Optional[_Union[ControlProposed, _Mapping]] = ..., beaten: _Optional[_Union[ControlBeaten, _Mapping]] = ..., here: _Optional[_Union[ControlHere, _Mapping]] = ..., founded: _Optional[_Union[ControlFounded, _Mapping]] = ..., failed: _Optional[_Union[ControlFailed, _Mapping]] = ..., ready: _Optional[_Union[ControlReady, _Mapping]] = ..., coordinated: _Optional[_Union[ControlCoordinated, _Mapping]] = ..., lags: _Optional[_Union[ControlLags, _Mapping]] = ...) -> None: ...
 
 class ControlPropose(_message.Message):
     __slots__ = ("envelope", "timeout_ms")
@@ -393,6 +395,18 @@ class ControlAboutJobs(_message.Message):
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     request: bytes
     def __init__(self, request: _Optional[bytes] = ...) -> None: ...
+
+class ControlStagedQuery(_message.Message):
+    __slots__ = ("topic_id", "offset", "at", "size")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    AT_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    offset: int
+    at: int
+    size: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., offset: _Optional[int] = ..., at: _Optional[int] = ..., size: _Optional[int] = ...) -> None: ...
 
 class ControlTransact(_message.Message):
     __slots__ = ("request",)

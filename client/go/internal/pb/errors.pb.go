@@ -91,6 +91,8 @@ const (
 	ErrorCode_ERROR_CODE_UNKNOWN_TASK                     ErrorCode = 57
 	ErrorCode_ERROR_CODE_INVALID_ARGUMENTS                ErrorCode = 58
 	ErrorCode_ERROR_CODE_JOB_FAILED                       ErrorCode = 59
+	ErrorCode_ERROR_CODE_CLUSTER_READ_ONLY                ErrorCode = 60
+	ErrorCode_ERROR_CODE_MIRROR_FENCED                    ErrorCode = 61
 )
 
 // Enum value maps for ErrorCode.
@@ -156,6 +158,8 @@ var (
 		57: "ERROR_CODE_UNKNOWN_TASK",
 		58: "ERROR_CODE_INVALID_ARGUMENTS",
 		59: "ERROR_CODE_JOB_FAILED",
+		60: "ERROR_CODE_CLUSTER_READ_ONLY",
+		61: "ERROR_CODE_MIRROR_FENCED",
 	}
 	ErrorCode_value = map[string]int32{
 		"ERROR_CODE_UNSPECIFIED":                      0,
@@ -218,6 +222,8 @@ var (
 		"ERROR_CODE_UNKNOWN_TASK":                     57,
 		"ERROR_CODE_INVALID_ARGUMENTS":                58,
 		"ERROR_CODE_JOB_FAILED":                       59,
+		"ERROR_CODE_CLUSTER_READ_ONLY":                60,
+		"ERROR_CODE_MIRROR_FENCED":                    61,
 	}
 )
 
@@ -322,7 +328,7 @@ const file_millpond_v1_errors_proto_rawDesc = "" +
 	"\n" +
 	"FactsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01*\x92\x0f\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01*\xd2\x0f\n" +
 	"\tErrorCode\x12\x1a\n" +
 	"\x16ERROR_CODE_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18ERROR_CODE_UNKNOWN_TOPIC\x10\x01\x12\x1b\n" +
@@ -384,7 +390,9 @@ const file_millpond_v1_errors_proto_rawDesc = "" +
 	"\x16ERROR_CODE_UNKNOWN_JOB\x108\x12\x1b\n" +
 	"\x17ERROR_CODE_UNKNOWN_TASK\x109\x12 \n" +
 	"\x1cERROR_CODE_INVALID_ARGUMENTS\x10:\x12\x19\n" +
-	"\x15ERROR_CODE_JOB_FAILED\x10;b\x06proto3"
+	"\x15ERROR_CODE_JOB_FAILED\x10;\x12 \n" +
+	"\x1cERROR_CODE_CLUSTER_READ_ONLY\x10<\x12\x1c\n" +
+	"\x18ERROR_CODE_MIRROR_FENCED\x10=b\x06proto3"
 
 var (
 	file_millpond_v1_errors_proto_rawDescOnce sync.Once

@@ -46,6 +46,7 @@ from millpond.wire.errors import (
     Unauthenticated,
     UnsupportedFormat,
 )
+from millpond.wire.standby import MIRROR_HEADER
 
 MESSAGE_BYTES_MAX: Final = 32 << 20
 """The message size limit of client and broker: the largest batch, plus room for framing."""
@@ -125,6 +126,8 @@ class Link:
         """The cluster that calls are meant for. Brokers of others refuse them, unless it is empty."""
         self.broker_id = 0
         """The member that calls are meant for. Others refuse them, unless it is 0."""
+        self.role_since: Callable[[], int | None] = lambda: None
+        """Returns `Connection.role_since`."""
         self.is_misled = False
         """Whether another member than `broker_id` has answered at the address, as behind a load balancer."""
         self.may_be_untrusted = False
@@ -361,9 +364,16 @@ class Link:
         return self._start_stream(multicallable, request, more=((SIGNS_KEY, "1"),), is_pinned=False)
 
     def _meant_for(self) -> tuple[tuple[str, str], ...]:
-        """Return the metadata that name the cluster and the member for which a call is meant."""
-        cluster = ((CLUSTER_ID_KEY, self.cluster_id.hex()),) if self.cluster_id else ()
-        return (*cluster, (BROKER_ID_KEY, str(self.broker_id))) if self.broker_id else cluster
+        """Return the metadata that name the cluster, the member and the role for which a call is meant."""
+        named = []
+        if self.cluster_id:
+            named.append((CLUSTER_ID_KEY, self.cluster_id.hex()))
+        if self.broker_id:
+            named.append((BROKER_ID_KEY, str(self.broker_id)))
+        role_since = self.role_since()
+        if role_since is not None:
+            named.append((MIRROR_HEADER, str(role_since)))
+        return tuple(named)
 
     def _start_stream(self, multicallable: Any, *request: Any, **options: Any) -> Any:
         return self._keeping_channel(self._start_call(multicallable, *request, **options))

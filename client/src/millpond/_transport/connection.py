@@ -135,6 +135,10 @@ class Connection:
         self._authorization = authorization
         self.timeout = timeout
         """The default timeout of calls in seconds."""
+        self.role_since: int | None = None
+        """The `since` of the cluster's role that calls act for, if the client is a mirror (rule M1). A stream
+        keeps the value with which it was opened.
+        """
         self.view = ClusterView()
         self.telemetry = Telemetry()
         self.links: dict[str, Link] = {}
@@ -515,6 +519,7 @@ class Connection:
         if (link := self.links.get(key)) is None:
             link = self.links[key] = self._new_link(address)
             link.cluster_id = self.view.cluster_id
+            link.role_since = lambda: self.role_since
             link.greeting |= self._greeting
             link.on_unreached = self._on_unreached
         return link

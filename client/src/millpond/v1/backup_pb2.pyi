@@ -129,18 +129,36 @@ class HoldCommitsResponse(_message.Message):
     def __init__(self, leader_epoch: _Optional[int] = ..., commits: _Optional[int] = ...) -> None: ...
 
 class RestoreRecordsRequest(_message.Message):
-    __slots__ = ("topic_id", "partition", "log_end", "batches", "begin_at")
+    __slots__ = ("topic_id", "partition", "log_end", "batches", "begin_at", "staged", "trim_before")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     LOG_END_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     BEGIN_AT_FIELD_NUMBER: _ClassVar[int]
+    STAGED_FIELD_NUMBER: _ClassVar[int]
+    TRIM_BEFORE_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partition: int
     log_end: int
     batches: bytes
     begin_at: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., log_end: _Optional[int] = ..., batches: _Optional[bytes] = ..., begin_at: _Optional[int] = ...) -> None: ...
+    staged: StagedBatches
+    trim_before: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., log_end: _Optional[int] = ..., batches: _Optional[bytes] = ..., begin_at: _Optional[int] = ..., staged: _Optional[_Union[StagedBatches, _Mapping]] = ..., trim_before: _Optional[int] = ...) -> None: ...
+
+class StagedBatches(_message.Message):
+    __slots__ = ("offset", "at", "size", "crc", "end")
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    AT_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    CRC_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    offset: int
+    at: int
+    size: int
+    crc: int
+    end: int
+    def __init__(self, offset: _Optional[int] = ..., at: _Optional[int] = ..., size: _Optional[int] = ..., crc: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class RestoreRecordsResponse(_message.Message):
     __slots__ = ("log_start", "log_end", "leader_epoch")
@@ -173,3 +191,89 @@ class RestoreProgressResponse(_message.Message):
     NEXT_PART_FIELD_NUMBER: _ClassVar[int]
     next_part: int
     def __init__(self, next_part: _Optional[int] = ...) -> None: ...
+
+class DescribeRoleRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ClusterRole(_message.Message):
+    __slots__ = ("role", "since", "other_cluster_id", "other_address", "request_id", "cluster_id", "version")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    OTHER_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    OTHER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    since: int
+    other_cluster_id: bytes
+    other_address: str
+    request_id: int
+    cluster_id: bytes
+    version: int
+    def __init__(self, role: _Optional[str] = ..., since: _Optional[int] = ..., other_cluster_id: _Optional[bytes] = ..., other_address: _Optional[str] = ..., request_id: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ...) -> None: ...
+
+class SetRoleRequest(_message.Message):
+    __slots__ = ("role", "replaces", "other_cluster_id", "other_address", "request_id")
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_FIELD_NUMBER: _ClassVar[int]
+    OTHER_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    OTHER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    role: str
+    replaces: int
+    other_cluster_id: bytes
+    other_address: str
+    request_id: int
+    def __init__(self, role: _Optional[str] = ..., replaces: _Optional[int] = ..., other_cluster_id: _Optional[bytes] = ..., other_address: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
+
+class ReadStagedRequest(_message.Message):
+    __slots__ = ("partition", "offset")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    offset: int
+    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+
+class StagedRecord(_message.Message):
+    __slots__ = ("value",)
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    value: bytes
+    def __init__(self, value: _Optional[bytes] = ...) -> None: ...
+
+class DescribeStandbyRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class StandbySummary(_message.Message):
+    __slots__ = ("moment_ms", "written_ms", "problem", "notes", "gaps", "topics", "copied_records", "wanted_records", "held_share", "now_ms")
+    MOMENT_MS_FIELD_NUMBER: _ClassVar[int]
+    WRITTEN_MS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    NOTES_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    COPIED_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    WANTED_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    HELD_SHARE_FIELD_NUMBER: _ClassVar[int]
+    NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    moment_ms: int
+    written_ms: int
+    problem: str
+    notes: _containers.RepeatedCompositeFieldContainer[StandbyNote]
+    gaps: int
+    topics: int
+    copied_records: int
+    wanted_records: int
+    held_share: float
+    now_ms: int
+    def __init__(self, moment_ms: _Optional[int] = ..., written_ms: _Optional[int] = ..., problem: _Optional[str] = ..., notes: _Optional[_Iterable[_Union[StandbyNote, _Mapping]]] = ..., gaps: _Optional[int] = ..., topics: _Optional[int] = ..., copied_records: _Optional[int] = ..., wanted_records: _Optional[int] = ..., held_share: _Optional[float] = ..., now_ms: _Optional[int] = ...) -> None: ...
+
+class StandbyNote(_message.Message):
+    __slots__ = ("at_ms", "text")
+    AT_MS_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    at_ms: int
+    text: str
+    def __init__(self, at_ms: _Optional[int] = ..., text: _Optional[str] = ...) -> None: ...

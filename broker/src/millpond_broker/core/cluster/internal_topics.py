@@ -17,6 +17,7 @@ from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 from millpond.wire.schemas import SCHEMAS_TOPIC
+from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
 from millpond_broker.core.cluster.admin_requests import REPLICAS_DEFAULT_MAX, new_topic, spread_replicas
 from millpond_broker.core.metadata.commands import (
     REPLICAS_LEVEL,
@@ -26,7 +27,7 @@ from millpond_broker.core.metadata.commands import (
     ReassignPartitions,
     SetTopicConfig,
 )
-from millpond_broker.core.metadata.image import MetadataImage, TopicImage
+from millpond_broker.core.metadata.image import STAGING_ID_PREFIX, MetadataImage, TopicImage
 from millpond_broker.core.metadata.replicas import leaving, running
 
 
@@ -67,34 +68,60 @@ SCHEMAS: Final = InternalTopic(
 TRANSACTIONS: Final = InternalTopic(b"millpond-transac", "__transactions", "_transactions", 16)
 """Transactional ids, and how their transactions have ended."""
 
+_STAGING: Final = InternalTopic(
+    STAGING_ID_PREFIX,
+    STANDBY_TOPIC,
+    "_standby",
+    HEADS_PARTITION + 1,
+    (("record_bytes_max", str(BODY_BYTES_MAX // 2)), ("segment_bytes", str(8 << 20))),
+)
+"""The moments that a mirror stages in a standby (rule M2). Only the beginning of its id is fixed."""
+
 _BY_ID: Final = {topic.topic_id: topic for topic in (GROUPS, QUEUES, SCHEDULED, SCHEMAS, TRANSACTIONS)}
 _BY_NAME: Final = {topic.name: topic for topic in _BY_ID.values()}
 
 
+def staging_topic(image: MetadataImage) -> InternalTopic:
+    """Return the definition of `__standby` for a cluster that is a standby."""
+    return _STAGING._replace(topic_id=image.role.staging_id)
+
+
+def _definition_of(topic_id: bytes) -> InternalTopic | None:
+    if topic_id.startswith(STAGING_ID_PREFIX):
+        return _STAGING
+    return _BY_ID.get(topic_id)
+
+
 def shown_name(topic: TopicImage) -> str:
     """Return the name by which clients, logs and metrics know a topic."""
-    internal = _BY_ID.get(topic.topic_id)
+    internal = _definition_of(topic.topic_id)
     return topic.name if internal is None else internal.name
 
 
 def topic_id_of(image: MetadataImage, name: str) -> bytes | None:
     """Return the id of the topic that clients know by this name, or None."""
+    if name == STANDBY_TOPIC:
+        staging_id = image.role.staging_id
+        return staging_id if staging_id in image.topics else None
     if name in _BY_NAME:
         topic_id = _BY_NAME[name].topic_id
         return topic_id if topic_id in image.topics else None
     stored_id = image.topic_ids.get(name)
-    return None if stored_id in _BY_ID else stored_id  # clients do not know the stored names
+    if stored_id is None or is_internal(stored_id):  # clients do not know the stored names
+        return None
+    return stored_id
 
 
 def is_internal(topic_id: bytes) -> bool:
     """Whether this is an internal topic, which clients may read but not change."""
-    return topic_id in _BY_ID
+    return topic_id in _BY_ID or topic_id.startswith(STAGING_ID_PREFIX)
 
 
 def check_not_internal(topic_id: bytes) -> None:
     """Raise InvalidRequest for an internal topic, which only brokers may change."""
-    if topic_id in _BY_ID:
-        raise InvalidRequest(reason=f"{_BY_ID[topic_id].name} is internal; only brokers change it")
+    internal = _definition_of(topic_id)
+    if internal is not None:
+        raise InvalidRequest(reason=f"{internal.name} is internal; only brokers change it")
 
 
 def new_internal_topic(image: MetadataImage, internal: InternalTopic) -> CreateTopic:
@@ -120,7 +147,8 @@ def grown_topics(image: MetadataImage) -> list[ReassignPartitions | SetTopicConf
     """
     if image.feature_level < REPLICATION_LEVEL:
         return []
-    topics = [image.topics[topic_id] for topic_id in _BY_ID if topic_id in image.topics]
+    topic_ids = (*_BY_ID, image.role.staging_id)
+    topics = [image.topics[topic_id] for topic_id in topic_ids if topic_id in image.topics]
     commands = [_next_growth_command(image, topic) for topic in topics]
     return [command for command in commands if command is not None]
 

@@ -27,6 +27,7 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
+from millpond.wire.standby import ROLES_LEVEL
 from millpond_broker.core.metadata import (
     balancing,
     brokers,
@@ -35,6 +36,7 @@ from millpond_broker.core.metadata import (
     queues,
     replicas,
     rights,
+    roles,
     topics,
 )
 from millpond_broker.core.metadata.commands import (
@@ -82,6 +84,7 @@ from millpond_broker.core.metadata.commands import (
     SetLeaving,
     SetQueue,
     SetQueueDefaults,
+    SetRole,
     SetToken,
     SetTopicConfig,
     SetUser,
@@ -158,6 +161,7 @@ LEVEL_OF: Final[dict[type, int]] = {
     ForgetBroker: LEAVING_LEVEL,
     SetAgreedTime: CLOCKS_LEVEL,
     SetBalancing: BALANCING_LEVEL,
+    SetRole: ROLES_LEVEL,
 }
 """The feature level that each command needs. Commands of the first level are not listed."""
 
@@ -210,6 +214,7 @@ HANDLERS: Final[dict[type, _Handler]] = {
     ForgetBroker: leaving.forget_broker,
     SetAgreedTime: brokers.set_agreed_time,
     SetBalancing: balancing.set_balancing,
+    SetRole: roles.set_role,
     Undecodable: _refuse_undecodable,
 }
 """The effect of each command. A handler takes the image, the command's index in the log and the command, and
@@ -237,7 +242,10 @@ def apply(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Metadat
 def _undecodable_if_above_level(image: MetadataImage, envelope: Envelope) -> Envelope:
     """Treat a command above the cluster's feature level as undecodable, as older versions would."""
     command = envelope.command
-    if image.feature_level >= level_of(command):
+    level = level_of(command)
+    if envelope.role_since is not None:
+        level = max(level, ROLES_LEVEL)
+    if image.feature_level >= level:
         return envelope
     # The text must equal the one in `metadata.command_codec.decode`, with which older versions refuse it.
     return replace(
@@ -285,7 +293,9 @@ def _execute(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Meta
 
 
 def _check_envelope(image: MetadataImage, envelope: Envelope) -> None:
-    """Refuse a proposal that is malformed, too early, or from another controller's epoch (rule 12)."""
+    """Refuse a proposal that is malformed, too early, from another controller's epoch (rule 12), or for
+    another role (rule M1).
+    """
     command = envelope.command
     epoch = envelope.controller_epoch
     if isinstance(command, Undecodable):
@@ -302,6 +312,8 @@ def _check_envelope(image: MetadataImage, envelope: Envelope) -> None:
         raise FencedEpoch(epoch=epoch, current=image.controller_epoch)
     if epoch > image.controller_epoch:
         raise InvalidRequest(reason=f"controller epoch {epoch} has not been claimed")
+    if envelope.role_since is not None:
+        roles.check_since(image.role, envelope.role_since)
 
 
 # --- retries (rule 12: a proposal is applied once, whatever its first outcome was) ---------------------

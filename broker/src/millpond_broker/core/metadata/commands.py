@@ -18,7 +18,7 @@ from millpond.wire.credentials import ScramKeys
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 21
+FEATURE_LEVEL: Final = 22
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -59,6 +59,7 @@ next one. What each level adds:
 - 19: a backup of a queue has that time too.
 - 20: a topic's name may begin with `__debezium-heartbeat.`.
 - 21: the owners of jobs keep their output.
+- 22: a cluster has a role, and can be the standby of another.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -704,6 +705,22 @@ class SetBalancing:
     status: str | None = None
 
 
+# --- from feature level 22 ------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class SetRole:
+    """Sets the cluster's role, if the current one has the `since` that this command `replaces` (rule M1). The
+    result is the new `since`. If the current role has this `request_id` already, nothing changes.
+    """
+
+    role: str
+    replaces: int
+    other_cluster_id: bytes = b""
+    other_address: str = ""
+    request_id: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class Undecodable:
     """Represents bytes that this version cannot decode. It is created only by decoding, and refused by all
@@ -749,6 +766,7 @@ Command = (
     | ForgetBroker
     | SetAgreedTime
     | SetBalancing
+    | SetRole
 )
 """All commands that can be proposed."""
 
@@ -765,3 +783,5 @@ class Envelope:
     sequence: int
     controller_epoch: int
     command: Command | Undecodable
+    role_since: int | None = None
+    """For a command that follows from a mirror's call: the `since` that the role must have (rule M1)."""

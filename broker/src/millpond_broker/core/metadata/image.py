@@ -14,6 +14,7 @@ from operator import is_not
 from types import MappingProxyType
 from typing import Any, Final
 
+from millpond.wire.errors import ClusterReadOnly
 from millpond_broker.core.metadata.access import NO_ACCESS, AccessImage
 from millpond_broker.core.metadata.commands import Assignment, Pairs, Voter
 from millpond_broker.core.metadata.results import CommandResult
@@ -289,6 +290,62 @@ class Balancing:
         return self.is_on or bool(self.status)
 
 
+STAGING_ID_PREFIX: Final = b"millpond-s\0"
+"""How the id of every `__standby` begins. The rest is the version at which the cluster became a standby."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterRole:
+    """What the cluster is to its clients, and to another cluster (rule M1)."""
+
+    name: str = "primary"
+    """One of `millpond.wire.standby.ROLES`."""
+    since: int = 0
+    """The index of the command that has set the role, or 0."""
+    other_cluster_id: bytes = b""
+    other_address: str = ""
+    request_id: int = 0
+    staging_id: bytes = b""
+    """The id that `__standby` has or will get. Empty unless `is_standby`.
+
+    Each time that a cluster becomes a standby, the topic gets a new id. A broker that was away meanwhile
+    would otherwise take its old log for a replica of the new topic.
+    """
+
+    @property
+    def is_primary(self) -> bool:
+        """Whether the cluster leases messages, assigns partitions, and sends scheduled messages."""
+        return self.name == "primary"
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether neither clients nor the cluster itself change topics, groups, queues and schedules."""
+        return self.name not in ("primary", "draining")
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether a mirror or a promotion writes to the cluster."""
+        return self.name in ("standby", "promoting")
+
+    @property
+    def may_open_again(self) -> bool:
+        """Whether the cluster takes writes, or has stopped only for a drain that may still be called off."""
+        return self.name in ("primary", "draining", "closed")
+
+    def refusal(self) -> ClusterReadOnly:
+        """Return the error for a write that the role does not allow."""
+        return ClusterReadOnly(role=self.name, other_address=self.other_address)
+
+    def check_writable(self) -> None:
+        """Raise ClusterReadOnly if the cluster takes no writes."""
+        if self.is_read_only:
+            raise self.refusal()
+
+
+PRIMARY: Final = ClusterRole()
+"""The role of a cluster that was never given one."""
+
+
 @dataclass(frozen=True, slots=True)
 class MetadataImage:
     """The cluster's metadata after one command, immutable.
@@ -315,6 +372,7 @@ class MetadataImage:
     agreed_at_ms: int = 0
     """A recent time that the clocks of most brokers have shown; 0 if none was stored (rule 45)."""
     balancing: Balancing = Balancing()
+    role: ClusterRole = PRIMARY
     summary: TopicSummary | None = field(default=None, compare=False, repr=False)
     """Derived from `topics`, so it is in no snapshot and no digest."""
 

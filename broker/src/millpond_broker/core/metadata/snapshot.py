@@ -21,9 +21,11 @@ from millpond.wire.errors import ErrorCode
 from millpond_broker.core.metadata import access
 from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Voter
 from millpond_broker.core.metadata.image import (
+    PRIMARY,
     Balancing,
     BrokerImage,
     BrokerState,
+    ClusterRole,
     MetadataImage,
     PartitionImage,
     ProposerImage,
@@ -62,6 +64,8 @@ def to_snapshot(image: MetadataImage) -> dict[str, Any]:
         optional["agreed_at_ms"] = image.agreed_at_ms
     if image.balancing != Balancing():
         optional["balancing"] = asdict(image.balancing)
+    if image.role != PRIMARY:
+        optional["role"] = _role_values(image.role)
     return optional | {
         "format": FORMAT if _is_replicated(image) else 1,
         "version": image.version,
@@ -106,7 +110,18 @@ def from_snapshot(values: Mapping[str, Any]) -> MetadataImage:
         access=access.from_values(values),
         agreed_at_ms=values.get("agreed_at_ms", 0),
         balancing=Balancing(**values.get("balancing", {})),
+        role=_to_role(values["role"]) if "role" in values else PRIMARY,
     )
+
+
+def _role_values(role: ClusterRole) -> dict[str, Any]:
+    ids = {"other_cluster_id": role.other_cluster_id.hex(), "staging_id": role.staging_id.hex()}
+    return asdict(role) | ids
+
+
+def _to_role(values: Mapping[str, Any]) -> ClusterRole:
+    ids = {key: bytes.fromhex(values[key]) for key in ("other_cluster_id", "staging_id")}
+    return ClusterRole(**{**values, **ids})
 
 
 def _to_voter(broker_id: int, values: Any) -> Voter:

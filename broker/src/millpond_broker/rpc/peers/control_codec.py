@@ -48,6 +48,7 @@ from millpond_broker.peers.control_messages import (
     ReplicaFetch,
     Replied,
     SchemaQuery,
+    StagedQuery,
     Transact,
     TunnelNotice,
 )
@@ -252,6 +253,7 @@ FIELDS: Final[dict[type, str]] = {
     PostBatch: "post_batch",
     Transact: "transact",
     AskAboutJobs: "about_jobs",
+    StagedQuery: "staged_query",
     Coordinated: "coordinated",
     LagQuery: "lag_query",
     SchemaQuery: "schema_query",

@@ -55,6 +55,7 @@ _CODES: Final[Mapping[type[MillpondError], ErrorCode]] = MappingProxyType(
         errors.Unauthenticated: ErrorCode.sasl_authentication_failed,
         errors.QuotaExceeded: ErrorCode.policy_violation,
         errors.TooManyKeys: ErrorCode.policy_violation,
+        errors.ClusterReadOnly: ErrorCode.policy_violation,
     }
 )
 

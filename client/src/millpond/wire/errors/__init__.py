@@ -22,6 +22,7 @@ from millpond.wire.errors.keys import *
 from millpond.wire.errors.records import *
 from millpond.wire.errors.replication import *
 from millpond.wire.errors.schemas import *
+from millpond.wire.errors.standby import *
 from millpond.wire.errors.tasks import *
 from millpond.wire.errors.topics import *
 from millpond.wire.errors.transactions import *
