@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 from pathlib import Path
 
 import millpond.sync
@@ -80,3 +81,25 @@ def test_a_damaged_backup_is_refused_in_one_line(cli: Cli, tmp_path: Path) -> No
     for file in (tmp_path / "files").iterdir():
         file.write_bytes(bytes(file.stat().st_size))
     assert "is damaged" in cli.refusal("restore", str(tmp_path), "--dry-run")
+
+
+def test_backups_repeat_and_outlast_a_failure(cli: Cli, tmp_path: Path) -> None:
+    topic, where = cli.topic(partitions=1), str(tmp_path)
+    assert "do not go together" in cli.refusal("backup", where, "--every", "1m", "--dry-run", status=2)
+    assert "do not go together" in cli.refusal("backup", "x", "--every", "1m", "--data-dir", where, status=2)
+    assert "--every" in cli.refusal("backup", where, "--every", "0", status=2)
+    assert "missing" in cli.refusal("backup", where, "--every", "1m", "--topic", "missing")
+    words = ("backup", where, "--topic", topic, "--every", "1s", "--keep", "1", "-o", "json")
+    with cli.start(*words) as process, millpond.sync.connect(cli.bootstrap) as client:
+        try:
+            assert json.loads(process.stdout.readline())["topics"] == 1
+            client.admin.delete_topic(topic)
+            assert any(b"this backup has failed" in line for line in process.stderr)
+            client.admin.create_topic(topic, partitions=1)
+            cli.run("produce", topic, stdin=b"one\n")
+            assert any(json.loads(line)["records"] == 1 for line in process.stdout)
+        finally:
+            process.terminate()
+    assert process.returncode == 143
+    assert cli.json("restore", where, "--list")[-1]["records"] == 1
+    assert not list((tmp_path / "snapshots").glob("000001-*"))

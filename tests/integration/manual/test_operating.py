@@ -175,6 +175,15 @@ def test_backups_bring_back_a_cluster_a_topic_and_rights(start, tmp_path: Path) 
     old.follow("millpond acl test shop view topic:orders")
 
 
+def test_backups_repeat_until_they_are_stopped(start, tmp_path: Path) -> None:
+    operator = start()
+    operator.topic("orders", b"first")
+    repeating = recipe("backup.md", "--every").strip()
+    # The command's first line says that its first snapshot is written.
+    script = f"mkfifo said\n{repeating} > said &\nhead -1 said\nkill $!\nwait $! || true"
+    assert "saved 1 topic" in operator.follow(script, {"/mnt/backups": tmp_path / "backups"})
+
+
 def test_a_backup_goes_to_an_object_store(start) -> None:
     operator = start()
     operator.topic("orders", b"first")

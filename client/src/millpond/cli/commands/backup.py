@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import math
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, NoReturn
 from urllib.parse import unquote
 
 import click
@@ -13,6 +15,7 @@ import click
 from millpond import _system
 from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
+from millpond.cli.hints import described
 from millpond.cli.output import counted, say
 from millpond.cli.progress import record_bar
 from millpond.cli.session import (
@@ -23,11 +26,16 @@ from millpond.cli.session import (
     common_with_long_timeout,
     with_client,
 )
+from millpond.cli.values import Seconds
+from millpond.wire.credentials import without_secrets
+from millpond.wire.errors import MillpondError
 
 if TYPE_CHECKING:
     from millpond.backup import Saved
     from millpond.backup._scope import Stopped
     from millpond.client import Client
+
+EVERY_SECONDS_MAX: Final = 366 * 24 * 3600
 
 
 @click.command("backup", cls=Command)
@@ -37,6 +45,12 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--keep", type=click.IntRange(min=1), help="Remove all but the last N snapshots.  [default: keep all]"
+)
+@click.option(
+    "--every",
+    type=Seconds(min=1, max=EVERY_SECONDS_MAX),
+    metavar="DURATION",
+    help="Begin a backup this often, such as 10m, until stopped.  [default: once]",
 )
 @click.option(
     "--data-dir",
@@ -52,6 +66,7 @@ def command(
     *,
     topic: tuple[str, ...],
     keep: int | None,
+    every: float | None,
     data_dir: Path | None,
     dry_run: bool,
 ) -> int:
@@ -64,20 +79,33 @@ def command(
     A partition that is down does not stop the backup. The snapshot is incomplete then, the command says what
     is missing, and its exit status is 3.
 
+    With --every, only a failure of the first backup ends the command. Later ones are reported, and the next
+    backup goes on from there.
+
     URLs are file:///PATH, and s3://BUCKET/PATH, gs://… and az://…, with the credentials that the tools of
     each find in the environment.
 
     Examples:
       millpond backup /mnt/backups --keep 14
+      millpond backup /mnt/backups --every 10m --keep 144
       millpond backup s3://backups/cluster
       millpond backup orders-only --topic orders
       millpond backup /mnt/backups --data-dir /var/lib/millpond
     """
     from millpond.backup import back_up, opened  # noqa: PLC0415 - help needs none of it
 
+    if every is not None:
+        if math.isnan(every):
+            raise click.UsageError("--every needs a duration, such as 10m")
+        if dry_run:
+            raise click.UsageError("--every and --dry-run do not go together: a dry run saves nothing")
+        if data_dir is not None:
+            raise click.UsageError(
+                "--every and --data-dir do not go together: that directory does not change"
+            )
     directory = None if data_dir is None else _StoppedDataDirectory(data_dir, where, common)
 
-    async def work(client: Client) -> Saved:
+    async def save(client: Client) -> Saved:
         async with opened(where, is_new=True, is_dry=dry_run, timeout=client.connection.timeout) as store:
             with record_bar() as progress:
                 return await back_up(
@@ -90,13 +118,54 @@ def command(
                     stopped=directory.lacks if directory else None,
                 )
 
+    async def repeat(client: Client) -> NoReturn:
+        assert every is not None, "it was asked for"
+        await _repeat(lambda: save(client), lambda saved: _report(common, where, saved, dry_run=False), every)
+
+    if every is not None:
+        with_client(common, repeat, call_timeout_s=LONG_TIMEOUT_SECONDS)
     saved = with_client(
-        common, work, call_timeout_s=LONG_TIMEOUT_SECONDS, reach=directory.reach if directory else None
+        common, save, call_timeout_s=LONG_TIMEOUT_SECONDS, reach=directory.reach if directory else None
     )
+    _report(common, where, saved, dry_run=dry_run)
+    return INCOMPLETE if saved.missing else 0
+
+
+async def _repeat(
+    save: Callable[[], Awaitable[Saved]], report: Callable[[Saved], None], every_s: float
+) -> NoReturn:
+    """Begin a backup every `every_s`, or at once after one that took longer. Raises the errors of the first,
+    since they mostly come from a wrong command.
+    """
+    import asyncio  # noqa: PLC0415 - help needs none of it
+
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    report(await save())
+    while True:
+        await asyncio.sleep(began + every_s - clock())
+        began = clock()
+        try:
+            saved = await save()
+        except* (MillpondError, OSError) as errors:
+            say(f"millpond: this backup has failed, and the next will try again: {_reason(errors)}")
+        else:
+            report(saved)
+
+
+def _reason(error: BaseException) -> str:
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    text = described(error, "backup") if isinstance(error, MillpondError) else str(error)
+    return without_secrets(" ".join(text.split()))
+
+
+def _report(common: CommonOptions, where: str, saved: Saved, *, dry_run: bool) -> None:
     for note in (*saved.notes, *(f"incomplete: {text}" for text in saved.missing)):
         say(f"millpond: {note}")
     _print_backup_result(common, where, saved, dry_run=dry_run)
-    return INCOMPLETE if saved.missing else 0
+    if sys.stdout is not None:
+        sys.stdout.flush()
 
 
 class _StoppedDataDirectory:
