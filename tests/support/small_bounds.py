@@ -12,6 +12,7 @@ from millpond._transport.backup import restoring
 from millpond_broker.core.queues import available_records, key_rates, pending_changes, slots
 from millpond_broker.core.queues.deferred import page, store
 from millpond_broker.core.queues.placement import deferring, in_order, in_turns, successors
+from millpond_broker.core.schedules import changes
 from millpond_broker.core.storage import idempotency_keys
 from millpond_broker.queues import batches, key_reader, transfers, unpacked, worker_leases
 from millpond_broker.replication import group_sync
@@ -49,6 +50,7 @@ OF_CLUSTERS = (
     (prefetcher, "READY_BYTES_MAX", 8000),
     (prefetcher, "CREDIT_BYTES", 12_000),
     (restoring, "PART_LINES", 4),  # the first part must have all lines that are no pages
+    (changes, "RANGE_OFFSETS", 4),
     (idempotency_keys, "BLOCK_KEYS_MIN", 2),
     (idempotency_keys, "BLOCK_KEYS_MAX", 5),
 )

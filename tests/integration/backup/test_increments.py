@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 import millpond
 from millpond._core.backup import chains
 from millpond._transport.admin import ends
+from millpond._transport.backup import calls
+from millpond.admin.schemas import Schema
 from millpond.backup import _copying, back_up, opened, restore
 from millpond.backup._scope import Scope
 from millpond.backup.writing import Silent, _BackupRun, read_snapshot
+from millpond.v1 import backup_pb2 as pb
+from millpond_broker.core.schedules import changes
 from tests.support.cluster import values
 from tests.support.served_broker import serving
+from tests.support.small_bounds import SMALL_BOUNDS
 
 KEYS = [b"%d" % number for number in range(100)]
 
@@ -112,3 +119,92 @@ async def test_an_open_transaction_that_blocks_nothing_costs_no_wait_and_no_hold
     await client.admin.delete_topic("invoices")
     await restore(client, store)
     assert await values(client, "invoices") == [b"committed"]
+
+
+@pytest.fixture
+def traffic(monkeypatch):
+    """Counts the calls to leaders by method, and the bytes of their answers."""
+    ask = calls.ask_leader
+    counts = Counter()
+
+    async def counted(connection, key, method, request, **more):
+        answer = await ask(connection, key, method, request, **more)
+        counts.update({method: 1, f"{method} bytes": answer.ByteSize()})
+        return answer
+
+    monkeypatch.setattr(calls, "ask_leader", counted)
+    return counts
+
+
+async def scheduled_values(store, saved):
+    pieces = (await read_snapshot(store, saved.id)).scheduled
+    pages = [pb.StoredScheduled.FromString(await store.read(*piece[:3])) for piece in pieces]
+    return sorted(each.message.value for page in pages for each in page.messages)
+
+
+@pytest.mark.parametrize("is_old_broker", [False, True])
+async def test_only_changed_pages_of_scheduled_messages_are_read(
+    client, store, traffic, monkeypatch, is_old_broker
+):
+    monkeypatch.setattr(changes, "RANGE_OFFSETS", 2)
+    if is_old_broker:
+        read = calls.read_scheduled
+        monkeypatch.setattr(calls, "read_scheduled", lambda *given: read(*given[:3], None))
+    for topic in ("mail", "other"):
+        await client.admin.create_topic(topic, partitions=1)
+    wanted = {str(number): b"%d" % number for number in range(160)}
+    async with client.producer() as producer:
+        await producer.schedule("other", b"other", delay=3600)
+        for name, value in wanted.items():
+            await producer.schedule("mail", value, delay=3600, id=name)
+        await back_up(client, store, topics=["mail"])
+        wanted["other"] = b"other"
+        whole = await back_up(client, store)
+        assert await scheduled_values(store, whole) == sorted(wanted.values())
+        traffic.clear()
+        same = await back_up(client, store)
+        assert (same.scheduled, same.new_bytes, traffic["ReadScheduled"]) == (161, 0, 0)
+
+        await producer.cancel("mail", "0")
+        await producer.schedule("mail", b"replaced", delay=3600, id="50")
+        await producer.schedule("mail", b"sent", delay=0, id="100")
+    async with client.consumer("mail") as consumer:
+        assert await consumer.poll(timeout=60)
+    later = await back_up(client, store, keep=1)
+    wanted["50"] = b"replaced"
+    del wanted["0"], wanted["100"]
+    # A message may still be there just after it was sent.
+    assert [each for each in await scheduled_values(store, later) if each != b"sent"] == sorted(
+        wanted.values()
+    )
+    assert is_old_broker or later.new_bytes < 11 * 60, "at most three pages, and the last of each partition"
+
+
+async def test_only_changed_lines_of_a_queue_are_sent(tmp_path, store, traffic, monkeypatch):
+    for each in SMALL_BOUNDS:
+        monkeypatch.setattr(*each)
+    async with serving(tmp_path / "broker") as broker, millpond.connect(broker.address) as client:
+        await client.admin.create_topic("jobs", partitions=1)
+        async with client.producer() as producer:
+            await producer.send_many("jobs", [b"job"] * 120)
+        async with client.worker("jobs", group="g", concurrency=20) as worker:
+            for _ in range(120):
+                (await anext(worker)).nack(3600, "down")
+        first = await read_snapshot(store, (await back_up(client, store)).id)
+        whole_bytes = traffic["ReadProgress bytes"]
+        traffic.clear()
+        second = await read_snapshot(store, (await back_up(client, store)).id)
+    assert second.queues == first.queues
+    assert traffic["ReadProgress"] == 2
+    assert traffic["ReadProgress bytes"] < whole_bytes / 5
+
+
+async def test_schemas_are_read_only_after_a_change(client, store, monkeypatch):
+    await client.admin.register_schema("a-value", Schema(text='{"type":"string"}', kind="JSON"))
+    first = await read_snapshot(store, (await back_up(client, store)).id)
+    with monkeypatch.context() as patched:
+        patched.delattr(_copying, "read_schemas")
+        assert (await read_snapshot(store, (await back_up(client, store)).id)).requests == first.requests
+    await client.admin.set_schema_settings("a-value", compatibility="FULL")
+    last = await read_snapshot(store, (await back_up(client, store)).id)
+    assert last.requests["schema_settings"]["a-value"]["compatibility"] == "FULL"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from unittest.mock import patch
 
 from millpond._transport.producer import scheduling
-from millpond.backup import _moment as moment
+from millpond.backup import _scheduled as backup_of_scheduled
 from millpond.wire import schedules
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core import coordination
@@ -174,7 +174,7 @@ def small_coordinators(seed: int) -> Iterator[None]:
         for topic in (GROUPS, QUEUES, TRANSACTIONS, SCHEDULED):
             for module, name in _naming(topic):
                 stack.enter_context(patch.object(module, name, topic._replace(partitions=COORDINATORS)))
-        for module in (schedules, scheduling, moment):
+        for module in (schedules, scheduling, backup_of_scheduled):
             stack.enter_context(patch.object(module, "PARTITIONS", COORDINATORS))
         yield
 

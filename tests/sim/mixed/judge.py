@@ -31,6 +31,7 @@ Readers, tables, backups and replicas:
                         who begins after an acknowledgement gets that record, or a later one of its key
     table-keeps         a table that has caught up has no value from before the start of its log
     torn-backup         a snapshot has all of a transaction, or nothing
+    backup-revives      and no value of a compacted topic without its tombstone
     compacted-lost, compacted-returned
                         each replica has the latest value of each key, and none of a deleted one
     not-erased          and no other, after `topic compact` or `compaction_lag_ms_max`
@@ -267,6 +268,22 @@ def judge_read(name: str, who: str, promised: Iterable[Entry], got: Collection[E
             if is_gone or any(each in got or each.offset < log.start for each in later):
                 continue
         raise Anomaly(name, f"{who} lacks {entry}")
+
+
+def judge_deleted(who: str, promised: Iterable[Entry], got: Collection[Entry]) -> None:
+    """A snapshot that has a value of a compacted topic also has its tombstone, or a later record of that key.
+    Raises Anomaly.
+    """
+    for entry in promised:
+        log = entry.log
+        is_tombstone = log.topic.is_compacted and entry.value is None
+        if not is_tombstone or entry.is_lost or entry.write.act.is_torn or entry.offset < log.start:
+            continue
+        kept = [each for each in log.by_key.get(entry.key, ()) if each in got and not each.is_lost]
+        last = max(kept, key=lambda each: each.offset, default=entry)
+        is_replaced = any(each in got for each in log.lost_after(entry))
+        if log.start <= last.offset < entry.offset and last.value is not None and not is_replaced:
+            raise Anomaly("backup-revives", f"{who} has {last}, but not {entry}")
 
 
 def judge_whole(who: str, backups: Mapping[Topic, Backup]) -> None:

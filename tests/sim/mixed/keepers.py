@@ -18,7 +18,7 @@ from millpond.wire.errors import MillpondError, TopicExists
 from millpond.wire.header import Attributes, parse_header
 from millpond.wire.record import Record
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.judge import acknowledged, judge_read, judge_whole
+from tests.sim.mixed.judge import acknowledged, judge_deleted, judge_read, judge_whole
 from tests.sim.mixed.model import Backup, Log, Topic
 from tests.sim.mixed.stage import Program, Stage
 
@@ -188,6 +188,7 @@ class Archivist(Keeper):
                 is_partial |= bool(down)
                 wanted = [entry for entry in promised.get(each, ()) if entry.log.number not in down]
                 judge_read("backup-lacks", saved.id, wanted, set(backup.entries.values()))
+                judge_deleted(saved.id, wanted, set(backup.entries.values()))
         if is_partial:
             self.world.count("incomplete backups")
             return

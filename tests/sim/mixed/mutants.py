@@ -15,6 +15,7 @@ from unittest.mock import patch
 import millpond.table
 from millpond import _table_reader
 from millpond._core import queue_topics
+from millpond._core.backup import chains
 from millpond._core.consumer.share import Share
 from millpond._core.consumer.whole import EndSearch
 from millpond._core.held_batches import HeldBatches
@@ -348,6 +349,21 @@ ENDS: Final = (
             compaction_every=0.1,
             backup_every=0.3,
             backup_stands_still=0.5,
+        ),
+    ),
+    Mutant(
+        "a backup follows a compacted log although a tombstone has expired unread",
+        ("backup-revives",),
+        ((chains, "may_lack_tombstone", _nothing), (chains, "is_spent", _nothing)),
+        story(
+            *("backup", "compaction"),
+            seconds=4,
+            partitions=1,
+            writer_rests=0.02,
+            compaction_every=0.1,
+            keeps_deletions=0,
+            backup_every=1.0,
+            backup_stands_still=0.0,
         ),
     ),
     Mutant(

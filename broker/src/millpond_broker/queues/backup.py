@@ -24,6 +24,7 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
+from millpond.wire.known_lines import KnownLines
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.metadata.image import STAGING_ID_PREFIX
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
@@ -46,6 +47,9 @@ WAIT_SECONDS_MAX: Final = 60.0
 """How long a request waits for the disk and the replicas, whatever its own deadline."""
 SYNC_POLL_SECONDS: Final = 0.002
 """The time between two checks of a log that is being synced."""
+JOINED_PARTS_MAX: Final = 64
+JOINED_BYTES: Final = 4096
+"""Parts that are mostly references are joined, until they have this size or there are JOINED_PARTS_MAX."""
 UNFINISHED_MAX: Final = 64
 """How many states may await their next part. Beyond that, the restore of the oldest begins again."""
 
@@ -86,12 +90,18 @@ class Saving:
         committed = max(leader.high_watermark, leader.epoch_start)
         return Part(lines, rest, max(progress.leased_to, progress.head), committed, leader.term.leader_epoch)
 
-    async def more(self, key: Key, rest: bytes) -> Part:
+    async def more(self, key: Key, rest: bytes, known: KnownLines) -> Part:
         """Return the next part. If the transfer was dropped, raises InvalidRequest: a retry cannot help."""
         if rest.startswith(MORE):  # the coordinator would take anything else for a request
             with suppress(BrokerNotReady):
-                rest, lines = split_part(await self._read_part(ReadProgress(key), rest))
-                return Part(lines, rest)
+                parts = []
+                for _ in range(JOINED_PARTS_MAX):
+                    rest, lines = split_part(await self._read_part(ReadProgress(key), rest))
+                    parts.append(known.shortened(lines))
+                    if not rest or parts[-1] == lines or sum(map(len, parts)) >= JOINED_BYTES:
+                        break
+                    await asyncio.sleep(0)
+                return Part(b"\n".join(filter(None, parts)), rest)
         group, _, _ = key
         raise InvalidRequest(reason=f"reading the state of queue {group!r} was interrupted; begin again")
 

@@ -17,6 +17,7 @@ from millpond.v1.access_pb2 import CreateTokenRequest, ScramVerifier, SetUserReq
 from millpond.v1.admin_pb2 import AlterQueueRequest, CreateTopicRequest, QueueDefaults
 from millpond.v1.rights_pb2 import AccessRule, ChangeMembersRequest, ChangeQuotaRequest
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.known_lines import KnownLines
 from millpond_broker.broker import Broker
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.image import TopicImage
@@ -97,10 +98,12 @@ class BackupService:
     async def _read_progress(self, request: pb.ReadProgressRequest) -> pb.StoredProgress:
         key = request.group, request.topic_id.hex(), request.partition
         saving = self._broker.queues().saving
+        known = KnownLines(request.known_lines)
         if request.rest:
-            part = await saving.more(key, request.rest)
+            part = await saving.more(key, request.rest, known)
         elif request.in_parts:
             part = await saving.first(key)
+            part = part._replace(lines=known.shortened(part.lines))
         else:
             part = await saving.whole(key, WHOLE_BYTES_MAX)
         return pb.StoredProgress(
@@ -113,12 +116,18 @@ class BackupService:
 
     async def _read_scheduled(self, request: pb.ReadScheduledRequest) -> pb.StoredScheduled:
         offset = request.offset if request.HasField("offset") else None
-        waiting, next_offset = await self._broker.schedules().waiting(request.partition, offset)
+        since = request.changed_since if request.HasField("changed_since") else None
+        page = await self._broker.schedules().waiting(request.partition, offset, since)
         messages = [
             pb.WaitingMessage(number=number, message=_message_to_schedule(message))
-            for number, message in waiting.items()
+            for number, message in page.messages.items()
         ]
-        return pb.StoredScheduled(messages=messages, next_offset=next_offset)
+        return pb.StoredScheduled(
+            messages=messages,
+            next_offset=page.next_offset,
+            offset=page.offset,
+            unchanged_from=page.unchanged_from,
+        )
 
     async def _hold_commits(self, request: pb.HoldCommitsRequest) -> pb.HoldCommitsResponse:
         hold = self._broker.transactions().hold_commits

@@ -57,7 +57,7 @@ from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schedules.delays_ahead import DelaysAhead, with_start_of_delay
 from millpond_broker.schedules.dispatcher import Dispatcher
-from millpond_broker.schedules.log import ScheduledLog, StoredMessage
+from millpond_broker.schedules.log import ScheduledLog, StoredMessage, WaitingPage
 from millpond_broker.schedules.throttle import BacklogThrottle
 from millpond_broker.system import Clock, chore
 
@@ -646,13 +646,13 @@ class Schedules:
             if len(entries) <= limit:
                 return found, False
 
-    async def waiting(self, partition: int, offset: int | None) -> tuple[dict[int, Message], int | None]:
-        """Return one page of a partition's unproduced messages by number, and the next page's offset (None
-        after the last). Raises as `ScheduledLog.waiting` and `Coordinators.at`.
+    async def waiting(self, partition: int, offset: int | None, changed_since: int | None) -> WaitingPage:
+        """Return one page of a partition's unproduced messages. Raises as `ScheduledLog.waiting` and
+        `Coordinators.at`.
         """
         coordinator = self._coordinator_at(partition)
         await coordinator.wait_for_committed_transactions()
-        return await coordinator.host.waiting(offset)
+        return await coordinator.host.waiting(offset, changed_since)
 
     def counts(self) -> dict[bytes, Counter[str]]:
         """Count the messages that this broker coordinates, by topic id."""

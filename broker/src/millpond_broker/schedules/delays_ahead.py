@@ -86,7 +86,9 @@ class DelaysAhead:
         offset: int | None = 0
         now_ms = self._clock.now_ms()
         while offset is not None:
-            messages, offset = await self._log.waiting(offset)
+            page = await self._log.waiting(offset, None)
+            messages = page.messages
+            offset = page.next_offset
             for number, message in messages.items():
                 left_ms = _wait_left_ms(message, now_ms, waited_ms)
                 if left_ms is not None and left_ms <= SEARCH_MS:

@@ -27,6 +27,7 @@ from millpond_broker.coordinators.host import READ_BYTES, MachineHost, Reply, Ti
 from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
 from millpond_broker.core.replication.leader import Acks
+from millpond_broker.core.schedules.changes import range_end, range_start
 from millpond_broker.core.schedules.events import LossAccepted
 from millpond_broker.core.schedules.machine import Produce, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import (
@@ -75,6 +76,15 @@ class StoredMessage(NamedTuple):
     number: int
     due_ms: int
     replaced: bool
+
+
+class WaitingPage(NamedTuple):
+    """Unproduced messages by number, for a backup. The other fields are those of `StoredScheduled`."""
+
+    messages: dict[int, Message]
+    next_offset: int | None
+    offset: int | None = None
+    unchanged_from: int = 0
 
 
 class ScheduledLog(MachineHost):
@@ -281,25 +291,42 @@ class ScheduledLog(MachineHost):
         log = self.partition.leading()[0]
         return (self.partition.read(offset, 1) or log.read(offset, 1, log.log_end))[0].batch
 
-    async def waiting(self, offset: int | None) -> tuple[dict[int, Message], int | None]:
-        """Return the unproduced messages in one chunk of the log, by number, and the offset of the next chunk
-        (None after the last). A message that is rewritten meanwhile may appear twice. Raises as
-        `Partition.read`.
+    async def waiting(self, offset: int | None, changed_since: int | None) -> WaitingPage:
+        """Return the unproduced messages in one chunk of the log. A message that is rewritten meanwhile may
+        appear twice. With `changed_since`, unchanged ranges are skipped. Raises as `Partition.read`.
         """
-        await self._preload_for_chunk(max(offset or 0, self.partition.bounds().log_start))
         self.check_serving()
-        log_start = self.partition.bounds().log_start
-        offset = log_start if offset is None else max(offset, log_start)
+        # A message that has left an earlier page for the log's end must be readable there.
+        await self.committed(self.partition.leading()[0].log_end)
+        bounds = self.partition.bounds()
+        if changed_since is None:
+            return await self._waiting_within(offset or 0, None)
+        first = max(offset or 0, range_start(bounds.log_start))
+        start = self.messages.changes.skip_unchanged(first, min(changed_since, bounds.log_end))
+        page = await self._waiting_within(start, range_end(start))
+        return page._replace(offset=start, unchanged_from=first)
+
+    async def _waiting_within(self, start: int, end: int | None) -> WaitingPage:
+        """Return the messages of the chunk that begins at `start`, as far as they lie before `end`."""
+        await self._preload_for_chunk(max(start, self.partition.bounds().log_start))
+        self.check_serving()
+        bounds = self.partition.bounds()
+        wanted = range(start, end or bounds.log_end)
+        offset = max(start, bounds.log_start)
         found: dict[int, Message] = {}
-        stored = self.partition.read(offset, READ_BYTES)
-        for each in stored:
-            offset = each.batch.header.base_offset  # there may be a gap before it
-            needed = self.messages.rewrite_of_live_records(offset, _values(each.batch), self.records)
+        for each in self.partition.read(offset, READ_BYTES):
+            base = each.batch.header.base_offset  # there may be a gap before it
+            first = max(base, start)
+            values = _values(each.batch)[first - base : max(0, wanted.stop - base)]
+            needed = self.messages.rewrite_of_live_records(first, values, self.records)
             for at, data in chain(needed.records, *needed.batches.values()):
-                message = decode_message(data)
-                found[at if message.number == NEW else message.number] = message
-            offset = each.batch.header.next_offset
-        return found, offset if stored else None
+                if at in wanted:
+                    message = decode_message(data)
+                    found[at if message.number == NEW else message.number] = message
+            offset = min(each.batch.header.next_offset, wanted.stop)
+            if offset == wanted.stop:
+                break
+        return WaitingPage(found, offset if offset < bounds.log_end else None)
 
     async def _preload_for_chunk(self, offset: int) -> None:
         """Load a chunk of the log into the page cache, as `Preloader.wait` does.
@@ -352,6 +379,7 @@ class ScheduledLog(MachineHost):
                     self._markers[ended] = header.base_offset
                 offset = self._restored_to = header.next_offset
                 await turn.over()
+        machine.changes.known_from = end
         if self.is_leading and machine.unaccepted_gaps and self._feature_level() >= GIVING_UP_LEVEL:
             self._store_accepted_loss()
         return self.is_leading
@@ -431,6 +459,7 @@ class ScheduledLog(MachineHost):
             await asyncio.sleep(0)
         await self.committed(self.partition.leading()[0].log_end)
         deletion.trim(self.partition, min(offset, end))
+        self.messages.changes.forget_before(self.partition.bounds().log_start)
 
     def _rewrite_chunk(self, offset: int) -> tuple[int, int]:
         """Append the live records of one chunk again. Return the next chunk's offset, and the bytes read."""

@@ -29,9 +29,11 @@ from millpond._core.backup.snapshot import (
     NO_TERM,
     Chain,
     Gap,
+    LogStamp,
     PartitionCopy,
     Piece,
     Snapshot,
+    Stamps,
     TopicCopy,
 )
 from millpond._transport.admin.ends import Logs
@@ -41,6 +43,7 @@ from millpond._transport.backup.holding import Hold
 from millpond._transport.backup.records import CREDIT_BYTES, Diverged, RecordReader
 from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._moment import MomentFinder
+from millpond.backup._scheduled import ScheduledReader
 from millpond.backup._scope import Scope
 from millpond.backup._side_by_side import SMALL_AT_ONCE, both, side_by_side
 from millpond.backup.schemas import read_schemas
@@ -199,7 +202,11 @@ class Copier:
         connection = self._connection
         stored = await calls.read_metadata(connection, connection.deadline(None))
         self._scope.begin(stored)
-        moments = MomentFinder(connection, self._scope, self._destination.add_scheduled, self._earlier)
+        last = next((each for each in self._earlier if each.cluster == stored.cluster.hex()), None)
+        scheduled = ScheduledReader(connection, self._scope, self._destination.add_scheduled)
+        if last is not None:
+            scheduled.continue_from(last, self._files)
+        moments = MomentFinder(connection, self._scope, scheduled, self._earlier)
         new_records = 0
         rounds = 0
         has_begun = False
@@ -236,18 +243,21 @@ class Copier:
         positions = await moments.resumed_positions(moment)
         requests = {**moment.stored.requests}
         queues = moment.queues
+        schemas_stamp = None
         if not is_dry:
             self._scope.leave_out_deleted()
             wanted = {key: each for key, each in wanted.items() if key.topic in self._scope.topics}
             # Schemas are read last, so that the snapshot has every schema that its records name.
-            requests |= await self._read_schemas()
+            schemas, schemas_stamp = await self._read_schemas(last)
+            requests |= schemas
         ends = {key: each.end for key, each in wanted.items()}
         cut_short = {key: end for key, end in sorted(ends.items()) if not self._scope.is_readable(key)}
         snapshot = replace(
             self._snapshot(stored.cluster, self._copies),
             groups=dict(within(positions, ends, self._scope.notes.append, cut_short)),
             queues=tuple(each for each in queues if each.topic in self._scope.topics),
-            scheduled=moment.scheduled,
+            scheduled=moment.scheduled.pieces,
+            stamps=Stamps(moment.scheduled.copies, schemas_stamp),
             requests=requests,
             left_out=cut.left_out(),
             missing=(
@@ -257,7 +267,14 @@ class Copier:
         )
         records = sum(each.end - each.copy.log_start for each in wanted.values())
         return Copied(
-            snapshot, began_ms, moment.logs, hold, moments.held_s, records, new_records, moment.waiting
+            snapshot,
+            began_ms,
+            moment.logs,
+            hold,
+            moments.held_s,
+            records,
+            new_records,
+            moment.scheduled.messages,
         )
 
     def _now_ms(self) -> int:
@@ -286,16 +303,23 @@ class Copier:
         copy = fallback_copy(self._copies.get(key), before, key.partition, self._files)
         return _CopyPlan(copy, copy.end)
 
-    async def _read_schemas(self) -> Mapping[str, Any]:
+    async def _read_schemas(self, last: Snapshot | None) -> tuple[Mapping[str, Any], LogStamp | None]:
+        """Return the schemas with their log's stamp. They are taken from `last` if that has not changed."""
+        outage = self._scope.outage
         if SCHEMAS_TOPIC not in self._connection.view.topics:
-            return {}
-        if not self._scope.outage.affects(SCHEMAS_TOPIC):
-            with self._scope.outage.tolerated(SCHEMAS_TOPIC):
-                return await read_schemas(self._client)
+            return {}, None
+        stamp = None
+        if not self._scope.stopped:
+            stamp = (await calls.read_stamps(self._connection, outage, SCHEMAS_TOPIC)).get(0)
+        if stamp is not None and last is not None and last.stamps.schemas == stamp:
+            return {name: last.requests[name] for name in ("schemas", "schema_settings")}, stamp
+        if not outage.affects(SCHEMAS_TOPIC):
+            with outage.tolerated(SCHEMAS_TOPIC):
+                return await read_schemas(self._client), stamp
         self._scope.missing_texts.add(
             f"{SCHEMAS_TOPIC} has no leader: schemas and their settings are missing"
         )
-        return {}
+        return {}, None
 
     def _plan_copies(self, cut: Cut) -> dict[TopicPartition, _CopyPlan]:
         self._scope.leave_out_deleted()

@@ -6,13 +6,12 @@ commits of transactions (rule 60).
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from millpond._core.backup.planning import lost_note
 from millpond._core.backup.snapshot import (
     GroupPosition,
-    Piece,
     QueueProgress,
     Snapshot,
 )
@@ -24,11 +23,11 @@ from millpond._transport.backup.queue_states import QueueStates
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond.backup._losses import find_losses, marks_of
+from millpond.backup._scheduled import Scheduled, ScheduledReader
 from millpond.backup._scope import Scope
 from millpond.backup._side_by_side import SMALL_AT_ONCE, both, side_by_side
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
-from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 
 QUEUES_TOPIC: Final = "__queues"
 """The internal topic in which brokers store the progress of work queues."""
@@ -42,32 +41,35 @@ class Moment(NamedTuple):
     stored: calls.Stored
     positions: Mapping[str, Sequence[calls.Committed]]
     queues: tuple[QueueProgress, ...]
-    scheduled: tuple[Piece, ...]
-    waiting: int
-    """The number of scheduled messages."""
+    scheduled: Scheduled
     logs: Logs
     marks: Sequence[calls.Mark]
     """The moment is invalid if a log has lost records before one of these marks."""
 
 
 class MomentFinder:
-    """Reads moments. Scheduled messages go to `add_scheduled`. If a queue's progress cannot be read, it is
-    taken from the `earlier` snapshots, which come newest first.
+    """Reads moments. What has not changed of a queue's progress, and all of it if it cannot be read, is taken
+    from the `earlier` snapshots, which come newest first.
     """
 
     def __init__(
         self,
         connection: Connection,
         scope: Scope,
-        add_scheduled: Callable[[bytes, int], Awaitable[Piece]],
+        scheduled: ScheduledReader,
         earlier: Sequence[Snapshot],
     ) -> None:
         self._connection = connection
         self._scope = scope
-        self._add_scheduled = add_scheduled
+        self._scheduled = scheduled
         self.held_s = 0.0
         """For how long commits were held so far."""
-        self._earlier = earlier
+        self._earlier = {
+            (snapshot.topics[each.topic].id, each.partition, each.group): each
+            for snapshot in reversed(earlier)
+            for each in snapshot.queues
+            if each.topic in snapshot.topics
+        }
         self._states = QueueStates(connection)
 
     async def find(self, *, is_dry: bool) -> tuple[Moment, Hold | None]:
@@ -98,13 +100,13 @@ class MomentFinder:
         async def read() -> Moment:
             positions, (stored, queues) = await both(self._read_positions(), read_queues())
             # Scheduled messages come after those, since a program may schedule one, then settle its input.
-            scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
+            scheduled = Scheduled() if is_dry else await self._scheduled.read()
             # Ends come last, so that no position lies past the records.
             logs = await self._scope.ask_readable(
                 lambda asked: written_ends(connection, asked, connection.deadline(None))
             )
             marks = [*self._states.marks, *marks_of(logs)]
-            return Moment(stored, positions, queues, scheduled, waiting, logs, marks)
+            return Moment(stored, positions, queues, scheduled, logs, marks)
 
         if is_dry or self._scope.stopped:
             return await read(), None
@@ -163,10 +165,11 @@ class MomentFinder:
 
         async def read(key: tuple[TopicPartition, str]) -> None:
             outage, (partition, group) = self._scope.outage, key
+            earlier = self._earlier.get((known[partition.topic].topic_id.hex(), partition.partition, group))
             if partition not in outage.down:
                 with outage.tolerated(partition, QUEUES_TOPIC), self._scope.unless_deleted(partition.topic):
                     deadline = outage.deadline(QUEUES_TOPIC)
-                    if (progress := await self._states.begin(*key, deadline)) is not None:
+                    if (progress := await self._states.begin(*key, deadline, earlier)) is not None:
                         found[key] = progress
                     return
             if self._scope.is_deleted(partition.topic):
@@ -174,41 +177,8 @@ class MomentFinder:
             self._scope.missing_texts.add(
                 f"workers of {group} may get messages of {partition.topic} again that were settled"
             )
-            if (earlier := self._earlier_progress(*key)) is not None:
+            if earlier is not None:
                 found[key] = earlier
 
         await side_by_side(read, keys, SMALL_AT_ONCE)
         return tuple(found[key] for key in sorted(found))
-
-    def _earlier_progress(self, key: TopicPartition, group: str) -> QueueProgress | None:
-        """The progress of a queue in the last snapshot that has it."""
-        for snapshot in self._earlier:
-            topic = snapshot.topics.get(key.topic)
-            if topic is not None and topic.id == self._scope.topics[key.topic].id.hex():
-                for each in snapshot.queues:
-                    if (each.topic, each.partition, each.group) == (*key, group):
-                        return each
-        return None
-
-    async def _read_scheduled(self) -> tuple[tuple[Piece, ...], int]:
-        """Write the scheduled messages to files. Return their pieces, and how many there are."""
-        pieces = []
-        waiting = 0
-        there = SCHEDULED_TOPIC in self._connection.view.topics
-        ids = {topic.id for topic in self._scope.topics.values()}
-        for number in range(PARTITIONS if there else 0):
-            key = TopicPartition(SCHEDULED_TOPIC, number)
-            offset = None
-            with self._scope.outage.tolerated(key):
-                while key not in self._scope.outage.down:
-                    data, messages, offset = await calls.read_scheduled(self._connection, number, offset, ids)
-                    if messages:
-                        pieces.append(await self._add_scheduled(data, number))
-                        waiting += messages
-                    if offset is None:
-                        break
-            if key in self._scope.outage.down:
-                self._scope.missing_texts.add(
-                    f"{SCHEDULED_TOPIC}-{number} has no leader: its scheduled messages are missing"
-                )
-        return tuple(pieces), waiting

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from millpond._core.backup.renaming import SIDES
 from millpond._transport.backup.calls import subjects_with_settings
 from millpond.admin import Admin
-from millpond.admin.schemas import Schema, SchemaReference
+from millpond.admin.schemas import Schema, SchemaReference, SchemaVersion
+from millpond.backup._side_by_side import SMALL_AT_ONCE, side_by_side
 from millpond.client import Client
 from millpond.wire.errors import InvalidSchema, SchemaProtected, UnknownSchema
 
@@ -23,18 +24,32 @@ async def read_schemas(client: Client) -> dict[str, Any]:
     """Return all versions, by id, and the settings by subject; the subject "" has the defaults."""
     admin = client.admin
     found = []
-    for each in await admin.list_schemas(deleted=True):
+    settings = {}
+
+    async def read_version(each: SchemaVersion) -> None:
         with suppress(UnknownSchema):  # deleted for good meanwhile
             found.append((await admin.get_schema(each.subject, each.version, deleted=True)).as_dict())
+
+    async def read_settings(subject: str) -> None:
+        settings[subject] = (await admin.schema_settings(subject)).as_dict()
+
+    await _for_each(read_version, await admin.list_schemas(deleted=True))
     subjects = sorted(
         {"", *(each["subject"] for each in found), *await subjects_with_settings(client.connection)}
     )
+    await _for_each(read_settings, subjects)
     return {
-        "schemas": sorted(found, key=lambda each: (each["id"], each["subject"])),
-        "schema_settings": {
-            subject: (await admin.schema_settings(subject)).as_dict() for subject in subjects
-        },
+        "schemas": sorted(found, key=lambda each: (each["id"], each["subject"], each["version"])),
+        "schema_settings": {subject: settings[subject] for subject in subjects},
     }
+
+
+async def _for_each(read: Callable[[Any], Any], items: Iterable[Any]) -> None:
+    """Read side by side. The first error is raised by itself, so that an outage can be recognized."""
+    try:
+        await side_by_side(read, items, SMALL_AT_ONCE)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
 
 
 async def stranger(admin: Admin, stored: Mapping[str, Any], topics: Collection[str]) -> str | None:

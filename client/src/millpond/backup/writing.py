@@ -235,7 +235,9 @@ class _BackupRun:
             found.append(decode(await self._store.read(UNFINISHED)))
         copies = merged(found)
         sizes = await sizes_in(self._store, FILES)
-        if lost := lacking(copies.values(), sizes):
+        pieces = [piece for topic in copies.values() for copy in topic.partitions for piece in copy.pieces]
+        pieces += [piece for snapshot in found for piece in snapshot.scheduled]
+        if lost := lacking(pieces, sizes):
             which = min(lost) + (" and others" if len(lost) > 1 else "")
             self._scope.notes.append(
                 f"earlier snapshots have lost data ({which}); this one does not rely on them"

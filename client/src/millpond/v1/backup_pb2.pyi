@@ -57,18 +57,20 @@ class StoredToken(_message.Message):
     def __init__(self, request: _Optional[_Union[_access_pb2.CreateTokenRequest, _Mapping]] = ..., expires_ms: _Optional[int] = ...) -> None: ...
 
 class ReadProgressRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "in_parts", "rest")
+    __slots__ = ("group", "topic_id", "partition", "in_parts", "rest", "known_lines")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     IN_PARTS_FIELD_NUMBER: _ClassVar[int]
     REST_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_LINES_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
     in_parts: bool
     rest: bytes
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., in_parts: bool = ..., rest: _Optional[bytes] = ...) -> None: ...
+    known_lines: bytes
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., in_parts: bool = ..., rest: _Optional[bytes] = ..., known_lines: _Optional[bytes] = ...) -> None: ...
 
 class StoredProgress(_message.Message):
     __slots__ = ("progress", "end", "rest", "high_watermark", "leader_epoch")
@@ -85,20 +87,26 @@ class StoredProgress(_message.Message):
     def __init__(self, progress: _Optional[bytes] = ..., end: _Optional[int] = ..., rest: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class ReadScheduledRequest(_message.Message):
-    __slots__ = ("partition", "offset")
+    __slots__ = ("partition", "offset", "changed_since")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
+    CHANGED_SINCE_FIELD_NUMBER: _ClassVar[int]
     partition: int
     offset: int
-    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
+    changed_since: int
+    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., changed_since: _Optional[int] = ...) -> None: ...
 
 class StoredScheduled(_message.Message):
-    __slots__ = ("messages", "next_offset")
+    __slots__ = ("messages", "next_offset", "offset", "unchanged_from")
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     NEXT_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    UNCHANGED_FROM_FIELD_NUMBER: _ClassVar[int]
     messages: _containers.RepeatedCompositeFieldContainer[WaitingMessage]
     next_offset: int
-    def __init__(self, messages: _Optional[_Iterable[_Union[WaitingMessage, _Mapping]]] = ..., next_offset: _Optional[int] = ...) -> None: ...
+    offset: int
+    unchanged_from: int
+    def __init__(self, messages: _Optional[_Iterable[_Union[WaitingMessage, _Mapping]]] = ..., next_offset: _Optional[int] = ..., offset: _Optional[int] = ..., unchanged_from: _Optional[int] = ...) -> None: ...
 
 class WaitingMessage(_message.Message):
     __slots__ = ("number", "message")

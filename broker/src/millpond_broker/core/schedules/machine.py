@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 from millpond.wire.schedules import made_id
 from millpond_broker.core.coordination import Decision, Event, EventCodec
 from millpond_broker.core.schedules import events as e
+from millpond_broker.core.schedules.changes import Changes
 from millpond_broker.core.schedules.due_index import (
     TARGETS_MAX,
     Entry,
@@ -172,6 +173,7 @@ class ScheduleMachine:
         """By transaction, the offsets of its batches that have not taken effect yet, in order. The host adds
         them, and drops those of aborted transactions.
         """
+        self.changes: Final = Changes()
         self.next_offset = 0
         self.has_gap = False
         """Whether damaged records of the log were given up (rule 52)."""
@@ -369,10 +371,12 @@ class ScheduleMachine:
         # trimmed away.
         target = self._register_target(head)
         if (batch := self._producing.get(number)) is not None:
+            self.changes.note_left([batch.offsets.get(number, offset)], offset)
             batch.offsets[number] = offset
             return
         when = instant(head.due_ms, target)
         if head.number != NEW and (before := self.pending.find(when, number)) is not None:
+            self.changes.note_left([before], offset)
             self.pending.move(when, number, offset)
             if before == number:
                 self.live_bytes += NUMBER_BYTES  # the first record did not store the number
@@ -397,7 +401,9 @@ class ScheduleMachine:
     def _bind_id(self, name: bytes, named: _NamedMessage) -> None:
         """Give a user-chosen id to a message, and remove the pending message that had it."""
         if (before := self._named.get(name)) is not None:
-            self.pending.pop(before.when, before.number)
+            offset = self.pending.pop(before.when, before.number)
+            if offset is not None:
+                self.changes.note_left([offset], self.next_offset)
             self._forget_message(before.number, before.size)
         self._named[name] = named
         self._names[named.number] = name
@@ -419,6 +425,7 @@ class ScheduleMachine:
             if offset is not None:
                 offsets[number] = offset
                 self._forget_message(number, size)
+        self.changes.note_left(offsets.values(), self.next_offset)
         return offsets
 
     def _forget_message(self, number: int, size: int) -> None:
@@ -463,6 +470,7 @@ class ScheduleMachine:
 
     def _apply_closed(self, event: e.Closed) -> None:
         if (batch := self.batches.pop(Place(*event), None)) is not None:
+            self.changes.note_left(batch.offsets.values(), self.next_offset)
             for number in batch.opened.numbers:
                 del self._producing[number]
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from dataclasses import replace
 from itertools import takewhile
 
-from millpond._core.backup.snapshot import NO_TERM, GroupPosition, PartitionCopy, Snapshot, TopicCopy
+from millpond._core.backup.snapshot import NO_TERM, GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
 from millpond.wire.record import TopicPartition
 
 
@@ -37,15 +37,13 @@ def usable(
     return before.from_here_on(log_start)
 
 
-def lacking(copies: Iterable[TopicCopy], sizes: Mapping[str, int | None]) -> set[str]:
-    """Return the files of these copies that are missing or too short for their pieces. `sizes`: the size of
-    each existing file, or None if unknown.
+def lacking(pieces: Iterable[Piece], sizes: Mapping[str, int | None]) -> set[str]:
+    """Return the files of these pieces that are missing or too short. `sizes`: the size of each existing
+    file, or None if unknown.
     """
     return {
         piece.file
-        for topic in copies
-        for partition in topic.partitions
-        for piece in partition.pieces
+        for piece in pieces
         if (size := sizes.get(piece.file, 0)) is not None and size < piece.at + piece.size
     }
 

@@ -10,7 +10,7 @@ is added to the JSON must have a default.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
@@ -119,6 +119,43 @@ class QueueProgress(NamedTuple):
     progress: str
 
 
+class LogStamp(NamedTuple):
+    """A log's high watermark, and the leader epoch there. While both stay, the log has not changed."""
+
+    end: int
+    epoch: int
+
+
+class Page(NamedTuple):
+    """Describes a piece with scheduled messages: where it begins in its log, and how many it has."""
+
+    offset: int
+    messages: int
+
+
+class ScheduledCopy(NamedTuple):
+    """Describes the pieces of one partition of `__scheduled`."""
+
+    partition: int
+    stamp: LogStamp | None = None
+    """From before the partition was read."""
+    pages: tuple[Page, ...] = ()
+    topics: tuple[str, ...] = ()
+    """The ids of the topics whose messages the pages may have."""
+    other_topics: tuple[str, ...] = ()
+    """The ids of the topics whose messages were left out."""
+    is_in_ranges: bool = True
+    """Whether single pages can be replaced. Not so if a broker of an earlier version has sent some."""
+
+
+class Stamps(NamedTuple):
+    """What lets the next run skip things that have not changed. A restore needs none of it."""
+
+    scheduled: tuple[ScheduledCopy, ...] = ()
+    """Their pages are the snapshot's `scheduled`, in that order."""
+    schemas: LogStamp | None = None
+
+
 class Gap(NamedTuple):
     """Describes something that a snapshot lacks. An empty `topic` means that any topic may be affected."""
 
@@ -148,6 +185,7 @@ class Snapshot:
     """Transactions, by producer id and epoch, whose batches in the pieces do not belong to this snapshot."""
     missing: tuple[Gap, ...] = ()
     """What could not be read. A snapshot that has any is incomplete."""
+    stamps: Stamps = field(default_factory=Stamps)
 
     @property
     def files(self) -> set[str]:
@@ -175,6 +213,7 @@ def encode(snapshot: Snapshot) -> bytes:
     # What only later backups need is put where earlier versions ignore it.
     for topic in values["topics"].values():
         topic["chains"] = [partition.pop("chain") for partition in topic["partitions"]]
+    values["requests"] = {**values["requests"], "stamps": values.pop("stamps")}
     if any("other_keys" in user for user in snapshot.requests.get("users", ())):
         # Earlier versions do not know this field, and so refuse the snapshot before they restore anything.
         values["has_other_keys"] = True
@@ -200,6 +239,7 @@ def decode(data: bytes) -> Snapshot:
     values.pop("has_other_keys", None)
     if unknown := values.keys() - Snapshot.__dataclass_fields__.keys():
         raise UnsupportedFormat(what=f"the backup has {min(unknown)}, which this version does not know")
+    stamps = _parse_stamps(*values.get("requests", {}).pop("stamps", ((), None)))
     return Snapshot(
         **{
             **values,
@@ -210,11 +250,27 @@ def decode(data: bytes) -> Snapshot:
             },
             "queues": tuple(QueueProgress(*each) for each in values["queues"]),
             "scheduled": tuple(Piece(*piece) for piece in values["scheduled"]),
+            "stamps": stamps,
             "choice": tuple(values.get("choice", ())),
             "left_out": tuple(map(tuple, values.get("left_out", ()))),
             "missing": tuple(Gap(*gap) for gap in values.get("missing", ())),
         }
     )
+
+
+def _parse_stamps(scheduled: Sequence[Any], schemas: Sequence[int] | None) -> Stamps:
+    copies = tuple(
+        ScheduledCopy(
+            partition,
+            LogStamp(*stamp) if stamp else None,
+            tuple(Page(*page) for page in pages),
+            tuple(topics),
+            tuple(other_topics),
+            is_in_ranges,
+        )
+        for partition, stamp, pages, topics, other_topics, is_in_ranges in scheduled
+    )
+    return Stamps(copies, LogStamp(*schemas) if schemas else None)
 
 
 def _parse_topic_copy(values: Mapping[str, Any]) -> TopicCopy:

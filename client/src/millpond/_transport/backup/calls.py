@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.json_format import MessageToDict
 
-from millpond._core.backup.snapshot import GroupPosition
+from millpond._core.backup.snapshot import GroupPosition, LogStamp
 from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
+from millpond._transport.admin.ends import written_ends
 from millpond._transport.admin.groups import ask_coordinator, group_request, list_groups
+from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.admin.schemas import ask as ask_registry
 from millpond._transport.backup.outage import Outage
 from millpond._transport.connection import Connection
@@ -20,7 +22,7 @@ from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import backup_pb2 as pb
 from millpond.v1 import groups_pb2
-from millpond.wire.errors import UnknownGroup, UnknownTopic, UnsupportedFormat
+from millpond.wire.errors import Forbidden, UnknownGroup, UnknownTopic, UnsupportedFormat
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
@@ -168,33 +170,52 @@ def _committed(key: TopicPartition, offset: groups_pb2.GroupOffset) -> Committed
 
 
 async def read_progress(
-    connection: Connection, key: TopicPartition, group: str, deadline: Deadline | None, rest: bytes = b""
+    connection: Connection,
+    key: TopicPartition,
+    group: str,
+    deadline: Deadline | None,
+    *,
+    rest: bytes = b"",
+    known_lines: bytes = b"",
 ) -> pb.StoredProgress:
     """Return the first part of a queue group's progress in a partition, or the one that `rest` names. Raises
     UnknownTopic, and InvalidRequest if the rest is lost.
     """
     topic_id = topic_of(connection, key.topic).topic_id
     request = pb.ReadProgressRequest(
-        group=group, topic_id=topic_id, partition=key.partition, in_parts=True, rest=rest
+        group=group,
+        topic_id=topic_id,
+        partition=key.partition,
+        in_parts=True,
+        rest=rest,
+        known_lines=known_lines,
     )
     found: pb.StoredProgress = await ask_leader(connection, key, "ReadProgress", request, deadline=deadline)
     return found
 
 
 async def read_scheduled(
-    connection: Connection, partition: int, offset: int | None, topic_ids: Container[bytes]
-) -> tuple[bytes, int, int | None]:
-    """Read a page of these topics' messages from a partition of `__scheduled`. Returns the serialized page,
-    its message count, and the offset of the next page or None.
-    """
-    request = pb.ReadScheduledRequest(partition=partition, offset=offset)
+    connection: Connection, partition: int, offset: int | None, changed_since: int
+) -> pb.StoredScheduled:
+    """Read the next page of a partition of `__scheduled` that may have changed."""
+    request = pb.ReadScheduledRequest(partition=partition, offset=offset, changed_since=changed_since)
     key = TopicPartition(SCHEDULED_TOPIC, partition)
     found: pb.StoredScheduled = await ask_leader(connection, key, "ReadScheduled", request)
-    next_offset = found.next_offset if found.HasField("next_offset") else None
-    page = pb.StoredScheduled(
-        messages=[each for each in found.messages if each.message.topic_id in topic_ids]
-    )
-    return page.SerializeToString(), len(page.messages), next_offset
+    return found
+
+
+async def read_stamps(connection: Connection, outage: Outage, name: str) -> dict[int, LogStamp]:
+    """Return the stamps of an internal topic's logs by partition, as far as they can be had."""
+    topic = topic_of(connection, name)
+    numbers = range(len(topic.partitions))
+    questions = [OffsetQuestion(topic, each) for each in numbers if (name, each) not in outage.down]
+    stamps = {}
+    with suppress(Forbidden), outage.tolerated(name):
+        for key, log in (await written_ends(connection, questions, connection.deadline(None))).items():
+            epoch = log.epoch_for(log.high_watermark)
+            if epoch is not None:
+                stamps[key.partition] = LogStamp(log.high_watermark, epoch)
+    return stamps
 
 
 async def subjects_with_settings(connection: Connection) -> list[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -17,6 +17,7 @@ from millpond._core.retry import Deadline
 from millpond._runtime.tasks import Tasks
 from millpond._transport.backup import calls
 from millpond._transport.connection import Connection
+from millpond.wire import known_lines
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 
@@ -26,6 +27,14 @@ which a broker drops after ten seconds.
 """
 PAUSED_MAX: Final = 100
 """With more unread rests than this, all are read without pauses, because a broker keeps only 256."""
+SMALL_BYTES: Final = 256 << 10
+"""The largest earlier state whose lines are named in the first call."""
+
+
+def _lines_of(state: QueueProgress | None) -> Sequence[bytes]:
+    if state is None:
+        return ()
+    return base64.b64decode(state.progress).split(b"\n")[: known_lines.LINES_MAX]
 
 
 class QueueStates:
@@ -39,34 +48,48 @@ class QueueStates:
         self.marks: list[calls.Mark] = []
         """The high watermarks of the logs when their states were begun, by which a later loss is found."""
 
-    async def begin(self, key: TopicPartition, group: str, deadline: Deadline) -> QueueProgress | None:
+    async def begin(
+        self, key: TopicPartition, group: str, deadline: Deadline, earlier: QueueProgress | None
+    ) -> QueueProgress | None:
         """Read the first part of a group's state, which fixes the whole state as it is now. Pass the result
-        to `complete`. Returns None if nothing was ever leased.
+        to `complete`. Returns None if nothing was ever leased. Lines that `earlier` has are not sent again.
         """
-        first = await calls.read_progress(self._connection, key, group, deadline)
+        # A larger state is decoded only for its rest, since commits may be held now.
+        is_small = earlier is not None and len(earlier.progress) <= SMALL_BYTES
+        known = _lines_of(earlier) if is_small else ()
+        digests = known_lines.digests_of(known)
+        first = await calls.read_progress(self._connection, key, group, deadline, known_lines=digests)
+        head = known_lines.expanded(first.progress, known)
         if not first.end:
             return None
         if first.HasField("leader_epoch"):
             self.marks.append(calls.Mark(key, first.high_watermark, first.leader_epoch))
         if first.rest:
-            reading = self._read_rest(key, group, [first.progress], first.rest)
+            reading = self._read_rest(key, group, [head], first.rest, earlier)
             self._rests[key.topic, key.partition, group] = self._tasks.start(reading, "backup-queue")
             if len(self._rests) > PAUSED_MAX:
                 self._is_wanted.set()
-        return QueueProgress(key.topic, key.partition, group, base64.b64encode(first.progress).decode())
+        return QueueProgress(key.topic, key.partition, group, base64.b64encode(head).decode())
 
     async def _read_rest(
-        self, key: TopicPartition, group: str, parts: list[bytes], rest: bytes
+        self, key: TopicPartition, group: str, parts: list[bytes], rest: bytes, earlier: QueueProgress | None
     ) -> str | MillpondError:
+        known: Sequence[bytes] = ()
+        digests = b""
         while rest:
             with suppress(TimeoutError):
                 async with asyncio.timeout(PAUSE_SECONDS):
                     await self._is_wanted.wait()
+            if not known:
+                known = _lines_of(earlier)
+                digests = known_lines.digests_of(known)
             try:
-                found = await calls.read_progress(self._connection, key, group, None, rest)
+                found = await calls.read_progress(
+                    self._connection, key, group, None, rest=rest, known_lines=digests
+                )
             except MillpondError as error:
                 return error
-            parts.append(found.progress)
+            parts.append(known_lines.expanded(found.progress, known))
             rest = found.rest
         return base64.b64encode(b"\n".join(filter(None, parts))).decode()
 

@@ -76,22 +76,23 @@ HERE = {"f", "g"}
 
 
 @pytest.mark.parametrize(
-    ("log_start", "end", "files", "is_compacted", "pieces"),
+    ("log_start", "end", "files", "only_at_end", "pieces"),
     [
-        (0, 30, HERE, False, 2),
-        (12, 30, HERE, False, 1),
-        (20, 30, HERE, False, 0),
-        (25, 30, HERE, False, -1),
-        (0, 30, {"g"}, False, -1),
-        (0, 30, HERE, True, -1),
-        (0, 20, HERE, True, 2),
+        (0, 30, HERE, None, 2),
+        (12, 30, HERE, None, 1),
+        (20, 30, HERE, None, 0),
+        (25, 30, HERE, None, -1),
+        (0, 30, {"g"}, None, -1),
+        (0, 30, HERE, 20, -1),
+        (0, 20, HERE, 10, -1),
+        (0, 20, HERE, 20, 2),
     ],
 )
 def test_an_earlier_copy_is_used_as_far_as_it_is_right(
-    log_start: int, end: int, files: set[str], is_compacted: bool, pieces: int
+    log_start: int, end: int, files: set[str], only_at_end: int | None, pieces: int
 ) -> None:
     """-1: nothing of it."""
-    found = usable(COPY, files, log_start=log_start, end=end, term=1, is_compacted=is_compacted)
+    found = usable(COPY, files, log_start=log_start, end=end, term=1, only_at_end=only_at_end)
     assert (found.log_start, found.end) == (log_start, log_start if pieces < 0 else 20)
     assert len(found.pieces) == max(0, pieces)
 
