@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -19,6 +18,7 @@ from crc32c import crc32c
 
 from millpond._core.as_dict import AsDict
 from millpond._core.backup.batches import Part, nothing_in, parts_of
+from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.renaming import renamed
 from millpond._core.backup.rights import RIGHTS, absent, without_moved
 from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
@@ -27,12 +27,12 @@ from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring as calls
 from millpond._transport.backup.calls import read_metadata
+from millpond.backup._installing import create_topic, replay_requests, schedule_again
 from millpond.backup._side_by_side import side_by_side
 from millpond.backup.schemas import restore_schemas, stranger
 from millpond.backup.store import Store
 from millpond.backup.writing import Progress, Silent, read_snapshot, snapshots
 from millpond.client import Client
-from millpond.wire.companions import companion_id
 from millpond.wire.errors import (
     CorruptBatch,
     GroupNotEmpty,
@@ -136,7 +136,7 @@ async def restore_rights(
     added = absent(rights, present.requests, _now_ms())
     notes = _notes_on_moved_principals(moved)
     if not dry_run:
-        notes += await _replay_requests(client, rights, RIGHTS)
+        notes += await replay_requests(connection, rights, RIGHTS, _now_ms())
         present = await read_metadata(connection, connection.deadline(None))
         refused = {*absent(rights, present.requests, _now_ms())}
         added = [name for name in added if name not in refused]
@@ -149,16 +149,6 @@ async def _require_snapshot_ids(store: Store, snapshot: str | None) -> list[str]
         wanted = "a snapshot" if snapshot is None else f"the snapshot {snapshot}"
         raise NotADataDirectory(path=store.where, reason=f"it does not have {wanted}")
     return found
-
-
-async def _replay_requests(client: Client, requests: Mapping[str, Any], kinds: Sequence[str]) -> list[str]:
-    """Send the requests of these kinds. Return a note for each that was refused."""
-    return [
-        f"left as it was: {refusal}"
-        for kind in kinds
-        for request in requests.get(kind, ())
-        if (refusal := await calls.repeat(client.connection, kind, request, _now_ms()))
-    ]
 
 
 def _notes_on_moved_principals(names: Sequence[str]) -> list[str]:
@@ -207,22 +197,12 @@ def _select_topics(snapshot: Snapshot, names: Sequence[str]) -> dict[str, TopicC
     found = snapshot.topics
     if missing := [name for name in names if name not in found]:
         raise UnknownTopic(topic=missing[0])
+    ids = {name: topic.id for name, topic in found.items()}
     return {
         name: found[name]
-        for name in sorted(found, key=lambda name: (name.count("."), name))
-        if not names or any(owner in names for owner in (name, *_owners(snapshot, name)))
+        for name in owners_first(found)
+        if not names or any(owner in names for owner in (name, *owners_of(ids, name)))
     }
-
-
-def _owners(snapshot: Snapshot, name: str) -> Iterator[str]:
-    """Yield the owner of a companion topic, then the owner's owner, and so on."""
-    topics = snapshot.topics
-    owner = name.rpartition(".")[0]
-    if owner in topics:
-        topic_id = bytes.fromhex(topics[name].id)
-        if companion_id(topic_id, bytes.fromhex(topics[owner].id)) == topic_id:
-            yield owner
-            yield from _owners(snapshot, owner)
 
 
 def _marker_from_text(name: str) -> str:
@@ -296,7 +276,9 @@ class _RestoreRun:
             await side_by_side(lambda key: self._fill_partition(key, copies[key]), copies)
             await self._add_epochs(positions)
             settings = [each for each in snapshot.requests.get("queues", ()) if each["topic"] in self._topics]
-            self._notes += await _replay_requests(self._client, {"queues": settings}, ["queues"])
+            self._notes += await replay_requests(
+                self._connection, {"queues": settings}, ["queues"], _now_ms()
+            )
             await side_by_side(lambda each: calls.set_progress(self._connection, each), queues)
             refusals = await restore_schemas(
                 self._client.admin, snapshot.requests, self._topics if topics else ()
@@ -410,46 +392,15 @@ class _RestoreRun:
     # --- topics and records ---------------------------------------------------------------------------
 
     async def _create_topics(self) -> None:
-        connection = self._connection
-        brokers = sum(broker.state == "running" for broker in connection.view.brokers.values())
+        ids = {name: topic.id for name, topic in self._snapshot.topics.items()}
         for name, topic in self._topics.items():
-            if name in connection.view.topics:
+            if name in self._connection.view.topics:
                 continue  # from an earlier run
-            request = topic.request
-            config = {**request.get("config", {}), "restoring": self._restoring_marker(topic)}
-            replicas = min(request["replicas"], brokers)
-            min_insync = request["min_insync"]
-            if replicas < request["replicas"]:
-                min_insync = min(min_insync, replicas // 2 + 1)
-                self._notes.append(f"{name} has {replicas} replicas instead of {request['replicas']}")
-            owner = next(_owners(self._snapshot, name), None)
-            if owner is None:
-                await admin.create_topic(
-                    connection,
-                    name,
-                    connection.deadline(None),
-                    partitions=request["partitions"],
-                    replicas=replicas,
-                    min_insync=min_insync,
-                    config=config,
-                )
-                continue
-            owned = connection.view.topics[owner]
-            partitions = request["partitions"]
-            flush = config.pop("flush", "commit")  # it is fixed when a topic is created
-            await admin.create_companion(
-                connection, owned, name, connection.deadline(None), partitions, flush=flush
-            )
-            inherited = self._topics[owner].request.get("config", {}).keys() - config.keys()
-            await admin.alter_topic(
-                connection,
-                name,
-                connection.deadline(None),
-                partitions=None,
-                config=config,
-                unset=sorted(inherited - {"cleanup_policy", "flush"}),
-                min_insync=None,
-            )
+            config = {**topic.request.get("config", {}), "restoring": self._restoring_marker(topic)}
+            owner = next(owners_of(ids, name), None)
+            owner_request = None if owner is None else {**self._topics[owner].request, "name": owner}
+            request = {**topic.request, "name": name, "config": config}
+            self._notes += await create_topic(self._connection, request, owner_request)
 
     async def _fill_partition(self, key: TopicPartition, copy: PartitionCopy) -> None:
         """Append the records that a partition still lacks. A fail-over can move its log end back."""
@@ -489,23 +440,10 @@ class _RestoreRun:
     async def _restore_scheduled(self, *, is_dry: bool) -> int:
         """Schedule the snapshot's scheduled messages again. Return how many."""
         pages = [(piece.start, await self._read_piece(piece)) for piece in self._snapshot.scheduled]
-        known = self._connection.view
-        ids = {
-            bytes.fromhex(topic.id): b"" if is_dry else known.topics[name].topic_id
-            for name, topic in self._topics.items()
-        }
-        names = {bytes.fromhex(topic.id): known.full_name(name) for name, topic in self._topics.items()}
-        found = calls.waiting(pages, ids, names)
-        # The name by which repeated runs schedule each message only once. It includes the new topic ids,
-        # because the topics may be deleted and restored again.
-        once = b"".join((self._snapshot.id.encode(), *sorted(ids.values())))
-        refusals = Counter[str]()
-        for partition, messages in () if is_dry else found.items():
-            refusals.update(await calls.schedule(self._connection, partition, messages, once))
-        self._missing += [
-            f"scheduled messages were refused ({count}): {why}" for why, count in refusals.items()
-        ]
-        return sum(map(len, found.values())) - refusals.total()
+        ids = {name: topic.id for name, topic in self._topics.items()}
+        count, missing = await schedule_again(self._connection, self._snapshot.id, ids, pages, is_dry=is_dry)
+        self._missing += missing
+        return count
 
     async def _restore_rights_and_defaults(self, *, is_dry: bool) -> None:
         """Restore queue defaults and access rights, except rights that may have been revoked since."""
@@ -525,8 +463,10 @@ class _RestoreRun:
         rights, moved = without_moved(rights, present.requests)
         self._notes += _notes_on_moved_principals(moved)
         if not is_dry:
-            self._notes += await _replay_requests(self._client, snapshot.requests, ["queue_defaults"])
-            self._notes += await _replay_requests(self._client, rights, RIGHTS)
+            self._notes += await replay_requests(
+                self._connection, snapshot.requests, ["queue_defaults"], _now_ms()
+            )
+            self._notes += await replay_requests(self._connection, rights, RIGHTS, _now_ms())
 
     async def _last_rights(self) -> Mapping[str, Any]:
         """Return the rights of the newest snapshot, which lack whatever was withdrawn since the restored one.

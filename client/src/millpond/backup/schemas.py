@@ -103,7 +103,7 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
     try:
         for each in schemas:
             try:
-                await _register(admin, each)
+                await register_stored(admin, each)
             except (InvalidSchema, SchemaProtected, UnknownSchema) as error:
                 # Its version number may belong to another schema in this cluster, which has to stay.
                 refusals.append(str(error))
@@ -141,7 +141,8 @@ def _schemas_used_by(topics: Iterable[str], schemas: Sequence[Stored]) -> list[S
     return [each for each in schemas if each["subject"] in wanted]
 
 
-async def _register(admin: Admin, stored: Stored) -> None:
+async def register_stored(admin: Admin, stored: Stored) -> None:
+    """Register a version with its original id and number. Its subject has to be in IMPORT mode."""
     references = tuple(SchemaReference(**reference) for reference in stored["references"])
     schema = Schema(text=stored["schema"], kind=stored["kind"], references=references)
     await admin.register_schema(stored["subject"], schema, id=stored["id"], version=stored["version"])

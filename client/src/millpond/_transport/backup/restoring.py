@@ -51,16 +51,17 @@ class Bounds(NamedTuple):
 
 async def append(connection: Connection, key: TopicPartition, log_end: int, batches: bytes) -> Bounds:
     """Append batches to a log and return its new bounds. If it does not end at `log_end`, nothing changes."""
-    return await _restore_records(connection, key, log_end=log_end, batches=batches)
+    return await restore_records(connection, key, log_end=log_end, batches=batches)
 
 
 async def begin(connection: Connection, key: TopicPartition, offset: int) -> Bounds:
     """Set the start offset of an empty log."""
-    return await _restore_records(connection, key, begin_at=offset)
+    return await restore_records(connection, key, begin_at=offset)
 
 
-async def _restore_records(connection: Connection, key: TopicPartition, **fields: Any) -> Bounds:
-    topic_id = connection.view.topics[key.topic].topic_id
+async def restore_records(connection: Connection, key: TopicPartition, **fields: Any) -> Bounds:
+    """Send a `RestoreRecordsRequest` with these fields to a partition's leader."""
+    topic_id = topic_of(connection, key.topic).topic_id
     request = pb.RestoreRecordsRequest(topic_id=topic_id, partition=key.partition, **fields)
     found: pb.RestoreRecordsResponse = await ask_leader(
         connection, key, "RestoreRecords", request, seconds=APPEND_SECONDS
