@@ -105,6 +105,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.admin": _SDK,
         **{name: _SDK for name in EARLIER_NAMES if not name.startswith("millpond.wire.")},
         "millpond.backup": _SDK,
+        "millpond.mirror": _SDK,
         "millpond.client": _SDK,
         "millpond.gateways": _SDK,
         "millpond.sync": _SDK,

@@ -129,6 +129,8 @@ class Connection:
         *,
         is_direct: bool = True,
     ) -> None:
+        self.bootstrap = ",".join(addresses)
+        """The addresses that the caller gave."""
         self._is_direct = is_direct
         self.client_id = client_id
         self._tls = tls

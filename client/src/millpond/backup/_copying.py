@@ -51,7 +51,7 @@ from millpond.client import Client
 from millpond.wire.errors import (
     BrokerNotReady,
     CorruptBatch,
-    DirectoryInUse,
+    MillpondError,
     OffsetOutOfRange,
 )
 from millpond.wire.record import TopicPartition
@@ -101,6 +101,8 @@ class Records(NamedTuple):
     """The leader epoch of the last batch."""
     is_stable: bool
     """Whether they lie below the last stable offset, so that no moment from now on leaves any of them out."""
+    after: PartitionCopy
+    """The copy that they continue."""
 
 
 class Destination(Protocol):
@@ -381,7 +383,7 @@ class Copier:
             await both(side_by_side(copy_if_there, short, SMALL_AT_ONCE), side_by_side(copy_if_there, long))
             await self._destination.flush()
         except BaseException:  # any failure, even an interrupt, saves the progress and is raised again
-            with suppress(OSError, DirectoryInUse):
+            with suppress(OSError, MillpondError):
                 async with asyncio.timeout(LAST_NOTE_SECONDS):
                     await self._save_progress()
             raise
@@ -466,9 +468,10 @@ class Copier:
     ) -> None:
         end = reader.offset
         epoch = -1 if reader.last_epoch is None else reader.last_epoch
-        records = Records(key, parts, start, end, epoch, is_stable=end <= self._logs[key].stable_end)
-        piece = (await self._destination.add_records(records))._replace(epoch=epoch)
         copy = self._copies[key]
+        is_stable = end <= self._logs[key].stable_end
+        records = Records(key, parts, start, end, epoch, is_stable, after=copy)
+        piece = (await self._destination.add_records(records))._replace(epoch=epoch)
         self._copies[key] = replace(copy, end=end, pieces=(*copy.pieces, piece))
         now = self._connection.loop.time()
         if now - self._noted_at >= SAVE_SECONDS:

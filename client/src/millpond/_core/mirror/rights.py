@@ -1,0 +1,135 @@
+"""Decides which users, tokens, rules, members and quotas a standby has to gain and to lose (rule M3).
+
+The standby gets the source's *grants*, and loses all others, except those of its own administrators.
+`mirror._rights` makes the changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, Final, NamedTuple
+
+from millpond._core.backup.rights import RIGHTS
+
+_CREDENTIALS: Final = ("users", "tokens")
+
+
+class Grant(NamedTuple):
+    """One user, token, rule, membership or quota."""
+
+    kind: str
+    """One of `RIGHTS`."""
+    name: str
+    """Tells it from the others of its kind."""
+    subject: str
+    request: Mapping[str, Any]
+    """What creates it, as a backup has that."""
+
+    @property
+    def key(self) -> str:
+        return f"{self.kind} {self.name}"
+
+    @property
+    def is_credential(self) -> bool:
+        return self.kind in _CREDENTIALS
+
+    def equals(self, other: Grant) -> bool:
+        """Whether two grants with the same key are the same. A token's expiry is by each cluster's clock."""
+        if self.kind == "tokens":
+            return bool(self.request["request"] == other.request["request"])
+        return self.request == other.request
+
+
+class Changes(NamedTuple):
+    """What to do, in this order."""
+
+    removed: list[Grant]
+    added: list[Grant]
+    notes: list[str]
+
+
+def grants_in(requests: Mapping[str, Any], now_ms: int) -> dict[str, Grant]:
+    """Return the grants of a cluster by their keys, without expired tokens."""
+    found = []
+    for party in requests.get("members", ()):
+        for member in party.get("added", ()):
+            request = {"party": party["party"], "added": [member]}
+            found.append(Grant("members", f"{party['party']} {member}", member, request))
+    for rule in requests.get("rules", ()):
+        name = repr((rule["subject"], rule["operation"], rule["kind"], rule.get("name", "")))
+        found.append(Grant("rules", name, rule["subject"], rule))
+    found += [
+        Grant("quotas", quota["subject"], quota["subject"], quota) for quota in requests.get("quotas", ())
+    ]
+    found += [Grant("users", user["name"], user["name"], user) for user in requests.get("users", ())]
+    for token in requests.get("tokens", ()):
+        if "expires_ms" not in token or int(token["expires_ms"]) > now_ms:
+            found.append(Grant("tokens", token["request"]["id"], token["request"]["name"], token))
+    return {grant.key: grant for grant in found}
+
+
+def changes_for(
+    source: Mapping[str, Grant],
+    standby: Mapping[str, Grant],
+    *,
+    administrators: Collection[str],
+    copied: Collection[str],
+    namesakes: Collection[str],
+) -> Changes:
+    """Return the next changes of a standby. There may be further ones after these.
+
+    administrators: the standby's own. They keep their grants, except those with a key in `copied`.
+    namesakes: those of them whose name belongs to an ordinary principal in the source. That principal gets
+        nothing in the standby, since it would be an administrator there.
+    """
+    protected = protected_keys(standby, administrators) - set(copied)
+    source_tenants = _tenants(source)
+    standby_tenants = _tenants(standby)
+
+    def is_wanted(grant: Grant) -> bool:
+        if grant.subject in namesakes:
+            return False
+        # A principal can sign in only once its tenant confines it.
+        is_in_its_tenant = source_tenants.get(grant.subject) == standby_tenants.get(grant.subject)
+        return is_in_its_tenant or not grant.is_credential
+
+    wanted = {key: grant for key, grant in source.items() if is_wanted(grant)}
+    removed = [grant for key, grant in standby.items() if key not in wanted and key not in protected]
+    added = [
+        grant
+        for key, grant in wanted.items()
+        if key not in standby or not (key in protected or grant.equals(standby[key]))
+    ]
+    notes = [
+        f"{name} administers the standby but not the source, so its access to the source is not copied"
+        for name in sorted(namesakes)
+    ]
+    removed.sort(key=lambda grant: -RIGHTS.index(grant.kind))
+    added.sort(key=lambda grant: RIGHTS.index(grant.kind))
+    return Changes(removed, added, notes)
+
+
+def protected_keys(grants: Mapping[str, Grant], administrators: Collection[str]) -> set[str]:
+    """Return the keys of the grants by which these principals sign in and administer a cluster."""
+    roles = {
+        grant.request["party"]
+        for grant in grants.values()
+        if grant.kind == "members" and grant.subject in administrators
+    }
+
+    def is_needed(grant: Grant) -> bool:
+        if grant.kind != "rules":
+            return grant.subject in administrators
+        is_theirs = grant.subject in administrators or grant.subject in roles or grant.subject == "*"
+        return is_theirs and (grant.request["operation"], grant.request["kind"]) == ("administer", "cluster")
+
+    return {key for key, grant in grants.items() if is_needed(grant)}
+
+
+def _tenants(grants: Mapping[str, Grant]) -> dict[str, str]:
+    members = [grant for grant in grants.values() if grant.kind == "members"]
+    return {
+        grant.subject: grant.request["party"]
+        for grant in members
+        if grant.request["party"].startswith("tenant:")
+    }

@@ -1,0 +1,192 @@
+"""Closes a source so that its standby has everything: the first half of `millpond mirror promote --drain`
+(rule M5). `_promoting` calls it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from millpond._core.as_dict import AsDict
+from millpond._transport.backup import standby as calls
+from millpond._transport.backup.standby import ClusterRole
+from millpond.backup._copying import Copied, Silent
+from millpond.backup._side_by_side import side_by_side
+from millpond.client import Client
+from millpond.mirror._following import Follower
+from millpond.mirror._rights import follow_rights
+from millpond.mirror._roles import fence_mirror
+from millpond.wire.errors import (
+    InvalidRequest,
+    MillpondError,
+    OperationTimeout,
+    UnknownGroup,
+    UnknownTopic,
+)
+from millpond.wire.jobs import is_queue_of_app
+
+POLL_SECONDS: Final = 0.2
+COPY_SECONDS: Final = 2.0
+"""The time between two moments while jobs are still running."""
+LEFT_MAX: Final = 1000
+"""The most jobs of one queue that are named as left."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LeftJob(AsDict):
+    """A message that a worker still held when its cluster was closed. It runs again in the promoted one.
+
+    `id` is a task's job id, and otherwise the id of the message.
+    """
+
+    topic: str
+    group: str
+    id: str
+    worker: str
+
+
+class Drained(NamedTuple):
+    """The result of a drain."""
+
+    role: ClusterRole
+    """The standby's, which the drain has set."""
+    left: tuple[LeftJob, ...]
+    notes: tuple[str, ...]
+    closed_at: float | None
+    """When the source began to refuse writes, by the loop's clock. None if an earlier drain has closed it."""
+
+
+async def drain(
+    source: Client, standby: Client, role: ClusterRole, timeout_s: float, address: str
+) -> Drained:
+    """Bring all of a source into its standby, whose `role` is given, and retire the source. After an error,
+    the source is opened again if it can be reached. `address` is where the source's clients have to go.
+    """
+    connection = source.connection
+    source_role = await calls.read_role(connection)
+    if source_role.cluster_id != role.other_id:
+        raise InvalidRequest(
+            reason=f"this is the standby of another cluster, which was at {role.other_address}"
+        )
+    if source_role.role != "primary" and source_role.other_id != role.cluster_id:
+        raise InvalidRequest(reason=f"the source is {source_role.role} for {source_role.other_address}")
+    if source_role.role == "retired":  # an earlier drain has got so far
+        return Drained(role, (), (), None)
+
+    successor: dict[str, Any] = {"other_id": role.cluster_id, "other_address": address}
+    is_closed = source_role.role == "closed"
+    try:
+        source_role = await calls.set_role(
+            connection, source_role, role="closed" if is_closed else "draining", **successor
+        )
+        role = await fence_mirror(standby.connection, role, "standby")
+        follower = Follower(source, standby, rate=None, progress=Silent())
+        await follower.open(role.other_id)
+        await _copy_until_complete(source, follower)  # so that little is left for the time without writes
+        left, notes = await _until_idle(source, follower, 0.0 if is_closed else timeout_s)
+
+        closed_at = connection.loop.time()
+        source_role = await calls.set_role(connection, source_role, role="closed")
+        await _copy_all(source, follower)
+        await follow_rights(connection, standby.connection, follower.staging)
+    except BaseException:  # also an interrupt: the source must not stay closed
+        with suppress(MillpondError):
+            current = await calls.read_role(connection)
+            if current.role in ("draining", "closed"):
+                await calls.set_role(connection, current, role="primary", other_id=b"", other_address="")
+        raise
+    await calls.set_role(connection, source_role, role="retired")
+    return Drained(role, left, notes, None if is_closed else closed_at)
+
+
+async def _until_idle(
+    source: Client, follower: Follower, timeout_s: float
+) -> tuple[tuple[LeftJob, ...], tuple[str, ...]]:
+    """Wait until no message is leased and no member has a partition, and keep copying meanwhile. Returns the
+    jobs and the groups that are left at the time-out.
+    """
+    loop = source.connection.loop
+    until = loop.time() + timeout_s
+    copied_at = loop.time()
+    while True:
+        queues = await _busy_queues(source)
+        groups = await _busy_groups(source)
+        if not (queues or groups) or loop.time() >= until:
+            break
+        await asyncio.sleep(POLL_SECONDS)
+        if loop.time() - copied_at >= COPY_SECONDS:
+            await follower.copy_moment()
+            copied_at = loop.time()
+    left = [job for topic, group in queues for job in await _held_jobs(source, topic, group)]
+    notes = [
+        f"members of {group} were still reading, and get their uncommitted records again" for group in groups
+    ]
+    return tuple(left), tuple(notes)
+
+
+async def _busy_queues(source: Client) -> list[tuple[str, str]]:
+    busy = []
+
+    async def look(queue: Any) -> None:
+        with suppress(UnknownTopic, UnknownGroup):
+            if (await source.admin.describe_queue(queue.topic, queue.group)).leased:
+                busy.append((queue.topic, queue.group))
+
+    await side_by_side(look, await source.admin.list_queues())
+    return sorted(busy)
+
+
+async def _busy_groups(source: Client) -> list[str]:
+    busy = []
+
+    async def look(group: str) -> None:
+        with suppress(UnknownGroup):
+            described = await source.admin.describe_group(group)
+            if described.state == "rebalancing" or any(member.partitions for member in described.members):
+                busy.append(group)
+
+    await side_by_side(look, [listed.group for listed in await source.admin.list_groups() if listed.members])
+    return sorted(busy)
+
+
+async def _held_jobs(source: Client, topic: str, group: str) -> list[LeftJob]:
+    found = []
+    with suppress(UnknownTopic, UnknownGroup):
+        for message in await source.admin.peek(topic, group, state="leased", limit=LEFT_MAX):
+            name = message.id
+            if is_queue_of_app(topic):
+                with suppress(ValueError, TypeError, LookupError):  # anybody can send anything to that topic
+                    name = str(json.loads(message.record.value or b"")["id"])
+            found.append(LeftJob(topic=topic, group=group, id=name, worker=message.worker))
+    return found
+
+
+async def _copy_until_complete(source: Client, follower: Follower) -> Copied:
+    """Complete one moment. Raises OperationTimeout."""
+    deadline = source.connection.deadline(None)
+    while (copied := await follower.copy_moment()) is None:
+        if deadline.expired(source.connection.loop.time()):
+            what = f"completing a moment ({follower.staging.summary.problem})"
+            raise OperationTimeout(what=what, timeout=deadline.timeout)
+    return copied
+
+
+async def _copy_all(source: Client, follower: Follower) -> None:
+    """Take moments of a closed source until one has everything. Raises OperationTimeout."""
+    deadline = source.connection.deadline(None)
+    previous = None
+    while True:
+        copied = await _copy_until_complete(source, follower)
+        ends = {key: log.log_end for key, log in copied.logs.items()}
+        is_settled = all(log.stable_end == log.high_watermark == log.log_end for log in copied.logs.values())
+        state = ends, copied.snapshot.groups, copied.scheduled
+        if is_settled and state == previous:
+            return
+        previous = state if is_settled else None
+        if deadline.expired(source.connection.loop.time()):
+            raise OperationTimeout(
+                what="waiting for the closed source to come to rest", timeout=deadline.timeout
+            )

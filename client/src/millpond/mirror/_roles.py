@@ -1,0 +1,146 @@
+"""Decides which cluster may become a standby, and has the two commands that only change a role (rule M1).
+
+A mirror that is started again must never destroy anything. So it takes only an empty cluster, its own
+standby, or the cluster that was drained into its source. Any other needs `reset` first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from millpond._core.mirror.head import Head
+from millpond._transport.admin.metadata import catch_up
+from millpond._transport.backup import standby
+from millpond._transport.backup.calls import read_metadata
+from millpond._transport.backup.standby import ClusterRole
+from millpond._transport.connection import Connection
+from millpond.client import Client
+from millpond.mirror._staging import Staging
+from millpond.mirror._topics import Topics
+from millpond.wire.errors import InvalidRequest, MillpondError, MirrorFenced, UnsupportedFormat
+from millpond.wire.standby import Role
+
+_HOW_TO_RESET: Final = "`millpond mirror reset` deletes all that it has, and makes it a standby"
+_OTHER_SOURCE: Final = "the source has become another cluster; the standby keeps the data of the old one"
+
+
+def is_final(error: MillpondError) -> bool:
+    """Whether a mirror has to end with this error, because trying again cannot help."""
+    if isinstance(error, InvalidRequest):
+        return error.reason == _OTHER_SOURCE
+    return isinstance(error, MirrorFenced | UnsupportedFormat)
+
+
+def first_error(errors: BaseExceptionGroup[MillpondError]) -> MillpondError:
+    """Return the error that says most among those of work that ran side by side."""
+    found = [
+        first_error(each) if isinstance(each, BaseExceptionGroup) else each for each in errors.exceptions
+    ]
+    return next((error for error in found if is_final(error)), found[0])
+
+
+def check_source(head: Head, cluster_id: bytes) -> None:
+    """Raise InvalidRequest unless this is the cluster that a standby copies."""
+    if cluster_id.hex() != head.source:
+        raise InvalidRequest(reason=_OTHER_SOURCE)
+
+
+@contextmanager
+def acting(*clients: Client) -> Iterator[None]:
+    """Surround the setting of roles. Afterwards these clients are ordinary ones again."""
+    try:
+        yield
+    finally:
+        for client in clients:
+            client.connection.role_since = None
+
+
+async def checked_pair(source: Connection, target: Connection) -> tuple[ClusterRole, ClusterRole]:
+    """Return the roles of two clusters if a mirror may begin between them. Raises InvalidRequest."""
+    await read_metadata(source, source.deadline(None))  # a lack of rights shows now, before anything changes
+    stored = await read_metadata(target, target.deadline(None))
+    source_role = await standby.read_role(source)
+    role = await standby.read_role(target)
+    if source_role.cluster_id == role.cluster_id:
+        raise InvalidRequest(reason="the source and the standby are the same cluster")
+    if source_role.role != "primary":
+        raise InvalidRequest(reason=f"the source is {source_role.role}, and only a primary can be mirrored")
+
+    knows_source = role.other_id == source_role.cluster_id
+    if role.role == "standby" and (knows_source or not role.other_id):
+        return source_role, role
+    if role.role == "retired" and knows_source:
+        return source_role, role
+    if role.role == "promoting":
+        raise InvalidRequest(reason="this standby is being promoted; `millpond mirror promote` finishes that")
+    if role.role == "standby":
+        why = f"is the standby of another cluster, which was at {role.other_address}"
+    elif role.role != "primary":
+        why = f"is {role.role}"
+    elif knows_source:
+        why = "was promoted in the place of this source"
+    elif stored.topics:
+        why = f"has topics, such as {min(stored.topics)}"
+    else:
+        return source_role, role
+    raise InvalidRequest(reason=f"the cluster that is to be the standby {why}; {_HOW_TO_RESET}")
+
+
+async def fence_mirror(connection: Connection, role: ClusterRole, wanted: Role) -> ClusterRole:
+    """Set the role of a standby. A mirror whose source is away sets it again and again meanwhile."""
+    deadline = connection.deadline(None)
+    while True:
+        try:
+            return await standby.set_role(connection, role, role=wanted)
+        except MirrorFenced:
+            await catch_up(connection, deadline)
+            current = await standby.read_role(connection)
+            is_same_standby = (current.role, current.other_id) == ("standby", role.other_id)
+            if not is_same_standby or deadline.expired(connection.loop.time()):
+                raise
+            role = current
+
+
+async def begin_empty(connection: Connection, staging: Staging, source: str) -> None:
+    """Make a standby one that has nothing of `source` yet. The head goes first, so that no moment stays
+    complete without its topics.
+    """
+    staging.head = Head(source=source)
+    await staging.save()
+    await Topics(connection, staging).keep_only(())
+
+
+async def reset(client: Client) -> None:
+    """Delete all topics of a cluster, and make it a standby that any source can be mirrored to.
+
+    This is for a cluster that was replaced by its standby without a drain. It may have records that exist
+    nowhere else, so back it up first. A running mirror is fenced.
+    """
+    connection = client.connection
+    with acting(client):
+        role = await standby.read_role(connection)
+        await standby.set_role(connection, role, role="standby", other_id=b"", other_address="")
+        await catch_up(connection, connection.deadline(None))
+        staging = Staging(connection)
+        await staging.load()
+        await begin_empty(connection, staging, "")
+
+
+async def reopen(client: Client, *, force: bool = False) -> None:
+    """Let a cluster work again whose drain was interrupted.
+
+    A retired cluster needs `force`, since its successor may take writes too. Raises InvalidRequest for a
+    standby.
+    """
+    connection = client.connection
+    role = await standby.read_role(connection)
+    if role.role in ("standby", "promoting"):
+        raise InvalidRequest(reason="this cluster is a standby; `millpond mirror promote` opens it")
+    if role.role == "retired" and not force:
+        reason = f"this cluster was drained into {role.other_address}, which may take writes by now"
+        raise InvalidRequest(reason=f"{reason}; if you are sure that it does not, use --force")
+    if role.role != "primary":
+        with acting(client):
+            await standby.set_role(connection, role, role="primary", other_id=b"", other_address="")

@@ -1,0 +1,149 @@
+"""Runs a mirror until it is stopped or fenced: `millpond mirror run`.
+
+An error of either cluster ends the current `Follower`. The mirror then sets the standby's role again, which
+fences its own calls that may still be under way, and goes on as after a crash (rule M1).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections.abc import Callable
+from typing import Final, NoReturn
+
+from millpond._core.durations import Duration
+from millpond._core.retry import Backoff
+from millpond._core.timestamps import seconds
+from millpond._transport.backup import standby as calls
+from millpond._transport.backup.standby import ClusterRole, Summary
+from millpond.backup._copying import Progress, Silent
+from millpond.client import Client
+from millpond.mirror._following import Follower
+from millpond.mirror._rights import follow_rights
+from millpond.mirror._roles import acting, checked_pair, first_error, is_final
+from millpond.mirror._staging import now_ms
+from millpond.mirror._status import MirrorStatus, status_of
+from millpond.wire.errors import InvalidConfig, MillpondError
+
+EVERY_SECONDS: Final = 2.0
+HELD_SHARE: Final = 0.01
+"""Moments follow each other more slowly if they would hold the source's commits for more of the time."""
+STRETCHED_SECONDS_MAX: Final = 5.0
+"""They are not slowed beyond this interval, so that the standby stays current."""
+RETRY: Final = Backoff(first_s=0.5, factor=2.0, max_s=5.0)
+
+_log: Final = logging.getLogger("millpond")
+
+
+async def run(
+    source: Client,
+    standby: Client,
+    *,
+    every: Duration = EVERY_SECONDS,
+    rate: int | None = None,
+    progress: Progress | None = None,
+    on_status: Callable[[MirrorStatus], None] | None = None,
+) -> NoReturn:
+    """Keep a standby up to date with its source, until this is cancelled. It outlasts outages of both.
+
+    every: the time from the beginning of one moment to that of the next.
+    rate: the most bytes a second that are copied.
+    progress: is told about the first copy.
+    on_status: is called after each moment, and after each error.
+
+    Both clients need the right to administer their cluster, and `standby` must not be used for anything else
+    meanwhile. Raises InvalidRequest if the standby is neither empty nor this source's, and MirrorFenced once
+    it is promoted, or another mirror has begun.
+    """
+    every_s = seconds(every, "every")
+    if not 0 < every_s < math.inf:
+        raise InvalidConfig(key="every", reason=f"must be a time greater than 0, not {every!r}")
+    if rate is not None and not rate > 0:
+        raise InvalidConfig(key="rate", reason=f"must be more than 0 bytes a second, not {rate!r}")
+    source_role, role = await checked_pair(source.connection, standby.connection)
+    address = source.connection.bootstrap
+    role = role._replace(role="standby", other_id=source_role.cluster_id, other_address=address)
+    mirror = _Mirror(source, standby, role, every_s, on_status or (lambda _: None))
+    with acting(standby):
+        while True:
+            await mirror.follow(Follower(source, standby, rate=rate, progress=progress or Silent()))
+
+
+class _Mirror:
+    """What a mirror keeps from one `Follower` to the next."""
+
+    def __init__(
+        self,
+        source: Client,
+        standby: Client,
+        role: ClusterRole,
+        every_s: float,
+        on_status: Callable[[MirrorStatus], None],
+    ) -> None:
+        self._source = source
+        self._standby = standby
+        self._role = role
+        self._request_id: int | None = None
+        """That of a setting of the role whose outcome is unknown."""
+        self._every_s = every_s
+        self._on_status = on_status
+        self._failures = 0
+        self._problem = ""
+        self._summary = Summary()
+
+    async def follow(self, follower: Follower) -> None:
+        """Work until an error that may pass, and then pause. Raises any other."""
+        try:
+            await self._claim()
+            await follower.open(self._role.other_id)
+            if self._problem:
+                follower.staging.summary = follower.staging.summary._replace(problem=self._problem)
+                await follower.staging.save()
+            # A first moment must not be promoted without the rights that go with it.
+            await follow_rights(self._source.connection, self._standby.connection, follower.staging)
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._follow_rights(follower))
+                await self._follow_moments(follower)
+        except* MillpondError as errors:
+            error = first_error(errors)
+        if is_final(error):
+            raise error
+        if str(error) != self._problem:
+            _log.warning("mirror: %s; trying again", error)
+        self._problem = str(error)
+        self._failures += 1
+        self._report(follower)
+        await asyncio.sleep(RETRY.delay_s(self._failures, random.random()))  # noqa: S311 - jitter
+
+    async def _claim(self) -> None:
+        """Set the role. If an earlier try has done that without an answer, this one repeats it."""
+        self._request_id = self._request_id or calls.new_request_id()
+        self._role = await calls.set_role(self._standby.connection, self._role, request_id=self._request_id)
+        self._request_id = None
+
+    async def _follow_moments(self, follower: Follower) -> NoReturn:
+        loop = self._source.connection.loop
+        while True:
+            began = loop.time()
+            copied = await follower.copy_moment()
+            staging = follower.staging
+            interval_s = self._every_s
+            if copied is not None:
+                self._failures = 0
+                interval_s = max(interval_s, min(copied.held_s / HELD_SHARE, STRETCHED_SECONDS_MAX))
+                held_share = copied.held_s / max(interval_s, loop.time() - began)
+                staging.summary = staging.summary._replace(held_share=held_share)
+            self._problem = staging.summary.problem
+            self._report(follower)
+            await asyncio.sleep(began + interval_s - loop.time())
+
+    async def _follow_rights(self, follower: Follower) -> NoReturn:
+        while True:
+            await asyncio.sleep(min(self._every_s, EVERY_SECONDS))
+            await follow_rights(self._source.connection, self._standby.connection, follower.staging)
+
+    def _report(self, follower: Follower) -> None:
+        self._summary = follower.staging.written or self._summary
+        self._on_status(status_of(self._role, self._summary._replace(problem=self._problem), now_ms()))

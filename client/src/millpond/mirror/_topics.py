@@ -1,0 +1,148 @@
+"""Makes each topic of a standby the copy that a moment describes (rule M3).
+
+The head says which copy each topic is. It is saved between a topic's creation and its first record, so a
+topic that the head does not know is empty or obsolete, and is deleted. `_following` and `_applying` call
+this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from millpond._core.backup.companions import owners_first, owners_of
+from millpond._transport.admin import topics as admin
+from millpond._transport.backup import restoring
+from millpond._transport.backup.calls import Stored, read_metadata
+from millpond._transport.backup.restoring import Bounds
+from millpond._transport.connection import Connection
+from millpond.backup._installing import create_topic, replication_for
+from millpond.mirror._staging import Staging, now_ms
+from millpond.wire.errors import UnknownTopic
+from millpond.wire.names import is_reserved_name
+from millpond.wire.record import TopicPartition
+
+OWN_SETTINGS: Final = ("flush", "catch_up_rate")
+"""The settings that a standby's topic does not follow: the first is fixed, and each cluster moves its own
+replicas.
+"""
+
+
+class Wanted(NamedTuple):
+    """A topic of the source, and the copy of it that the standby is to have."""
+
+    topic_id: str
+    copy_id: str
+    request: Mapping[str, Any]
+
+
+class Topics:
+    """The topics of a standby, for one holder of its role."""
+
+    def __init__(self, connection: Connection, staging: Staging) -> None:
+        self._connection = connection
+        self._staging = staging
+        self._made: dict[str, Wanted] = {}
+        """What each topic was last made to be, so that an unchanged one costs no call."""
+        self._bounds: dict[str, dict[int, Bounds]] = {}
+        self._stored: Stored | None = None
+        self._stored_version = 0
+
+    async def bounds(self, key: TopicPartition) -> Bounds:
+        """Return where a log begins and ends. The first call fences earlier mirrors at its leader."""
+        known = self._bounds.get(key.topic, {}).get(key.partition)
+        return known or self.note_bounds(key, await restoring.append(self._connection, key, -1, b""))
+
+    def note_bounds(self, key: TopicPartition, bounds: Bounds) -> Bounds:
+        self._bounds.setdefault(key.topic, {})[key.partition] = bounds
+        return bounds
+
+    def exists(self, name: str) -> bool:
+        """Whether the standby has the topic that the head names."""
+        _, topic_id = self._staging.head.placed.get(name, ("", ""))
+        topic = self._connection.view.topics.get(name)
+        return topic is not None and topic.topic_id.hex() == topic_id
+
+    async def make(self, wanted: Mapping[str, Wanted], only: Container[str] | None = None) -> None:
+        """Give the standby these topics with their settings, or `only` some of them."""
+        head = self._staging.head
+        ids = {name: topic.topic_id for name, topic in wanted.items()}
+        has_created = False
+        changed: set[str] = set()
+        for name in owners_first(wanted):
+            topic = wanted[name]
+            owner = next(owners_of(ids, name), None)
+            is_passed_on = owner in changed  # a companion inherits the changes of its owner
+            if not is_passed_on and only is not None and name not in only:
+                continue
+            placed_copy, _ = head.placed.get(name, ("", ""))
+            if placed_copy != topic.copy_id or not self.exists(name):
+                await self._delete(name)
+                owner_request = None if owner is None else wanted[owner].request
+                for note in await create_topic(self._connection, topic.request, owner_request):
+                    head.add_note(now_ms(), note)
+                head.placed[name] = topic.copy_id, self._connection.view.topics[name].topic_id.hex()
+                has_created = True
+                if owner is None:
+                    self._made[name] = topic
+            if is_passed_on or self._made.get(name) != topic:
+                if await self._alter(name, topic.request):
+                    changed.add(name)
+                self._made[name] = topic
+        if has_created:
+            await self._staging.save()
+
+    async def _alter(self, name: str, request: Mapping[str, Any]) -> bool:
+        """Give a topic the partitions and the settings of a request. Returns whether it has changed."""
+        connection = self._connection
+        present = await self._request_of(name)
+        config = {key: text for key, text in request.get("config", {}).items() if key not in OWN_SETTINGS}
+
+        async def alter(config: Mapping[str, str], unset: list[str], **others: Any) -> None:
+            options = {"partitions": None, "min_insync": None} | others
+            await admin.alter_topic(
+                connection, name, connection.deadline(None), config=config, unset=unset, **options
+            )
+
+        has_grown: bool = present["partitions"] < request["partitions"]
+        if has_grown:  # first, since a topic cannot grow once it is compacted
+            await alter({}, [], partitions=request["partitions"])
+            present = await self._request_of(name)
+        old = {key: text for key, text in present.get("config", {}).items() if key not in OWN_SETTINGS}
+        _, min_insync = replication_for(connection, request)
+        min_insync = min(min_insync, present["replicas"])
+        if (old, present["min_insync"]) == (config, min_insync):
+            return has_grown
+        if old.get("key_index") == "true" and old.get("key_hash") != config.get("key_hash"):
+            await alter({"key_index": "false"}, [])  # as the source has had to
+        await alter(config, sorted(old.keys() - config.keys()), min_insync=min_insync)
+        return True
+
+    async def _request_of(self, name: str) -> Mapping[str, Any]:
+        """Return how the standby has a topic. The client's view lacks which settings are set."""
+        connection = self._connection
+        if self._stored is None or self._stored_version < connection.view.version:
+            self._stored_version = connection.view.version
+            self._stored = await read_metadata(connection, connection.deadline(None))
+        if name not in self._stored.topics:
+            raise UnknownTopic(topic=name)
+        return self._stored.topics[name].request
+
+    async def keep_only(self, names: Container[str]) -> None:
+        """Delete all other topics."""
+        connection = self._connection
+        for name in [
+            name for name in connection.view.topics if not is_reserved_name(name) and name not in names
+        ]:
+            await self._delete(name)
+        head = self._staging.head
+        head.placed = {name: placed for name, placed in head.placed.items() if name in names}
+
+    async def _delete(self, name: str) -> None:
+        connection = self._connection
+        if name in connection.view.topics:
+            with suppress(UnknownTopic):  # it has gone with its owner
+                await admin.delete_topic(connection, name, connection.deadline(None))
+        self._made.pop(name, None)
+        self._bounds.pop(name, None)
