@@ -34,6 +34,7 @@ from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.serving.activity import Activity
 from millpond_broker.standby.roles import Roles
 from millpond_broker.standby.staging import Staging
+from millpond_broker.standby.summary import StandbyGauges
 from millpond_broker.system import ClusterClock, chore
 from millpond_broker.transactions.coordinator import Transactions
 
@@ -117,6 +118,7 @@ class Features:
         )
         self.roles = Roles(metadata, partitions)
         self.staging = Staging(metadata, partitions, others, broker_id=broker_id)
+        self._standby_gauges = StandbyGauges(metadata, self.staging, clock)
         self.activity = Activity(
             lambda: metadata.image,
             partitions,
@@ -138,6 +140,7 @@ class Features:
                 tasks.create_task(self.queues.run(), name="queues")
                 tasks.create_task(self.job_owners.run(), name="jobs")
                 tasks.create_task(chore(self._clock, self.keys.run), name="keys")
+                tasks.create_task(self._standby_gauges.run(), name="heads of a standby")
         finally:
             await self.record_checks.close()
             await self._others.close()
@@ -165,3 +168,4 @@ class Features:
         yield from self.transactions.open.gauges()
         yield from self.schemas.gauges()
         yield from self.record_checks.gauges()
+        yield from self._standby_gauges.gauges()

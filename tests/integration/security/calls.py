@@ -352,13 +352,15 @@ async def ask_all(cluster: Secured) -> dict[str, dict[str, str]]:
 
 def table(codes: Mapping[str, Mapping[str, str]]) -> str:
     """The table, as it stands in the manual."""
-    lines = [f"| call | needs | {' | '.join(CALLERS)} |", f"| --- | --- |{' --- |' * len(CALLERS)}"]
+    titles = ["call", "needs", *CALLERS, "read-only cluster"]
+    lines = [f"| {' | '.join(titles)} |", f"|{' --- |' * len(titles)}"]
     for method, answers in codes.items():
         row = ROWS[method]
         needs = [f"{need.operation} the {need.kind}" for need in row.needs]
         needs += [f"{row.each} each topic"] * (row.each is not None)
         text = " and ".join(needs) or "to be known"
         cells = [shown(code, row, title) for title, code in answers.items()]
+        cells.append(row.read_only.value)
         note = f"; {row.note}" if row.note else ""
         lines.append(f"| `{method.replace('Service/', '.')}` | {text}{note} | {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"

@@ -37,6 +37,7 @@ from millpond_broker.core.groups.requests import (
     CommitUnsubscribed,
     ExpireGroups,
     GroupSummary,
+    Join,
     Leave,
     ListGroups,
     Rebalance,
@@ -49,6 +50,7 @@ from millpond_broker.core.groups.sessions import Sessions
 from millpond_broker.core.groups.state import Group
 from millpond_broker.core.metadata.apply import EMPTY
 from millpond_broker.core.metadata.commands import GROUP_BEGINNINGS_LEVEL, PATTERNS_LEVEL
+from millpond_broker.core.metadata.image import ClusterRole
 from millpond_broker.core.transactions.requests import Inquiry
 from millpond_broker.groups.lag import LagMonitor
 from millpond_broker.groups.member_stream import MemberStream
@@ -127,8 +129,12 @@ class GroupCoordinator:
         retention_ms: int,
         metrics: BrokerMetrics,
         ask_about: Ask,
+        role: Callable[[], ClusterRole],
     ) -> None:
-        """`ask_about` asks for the outcome of transactions."""
+        """`ask_about` asks for the outcome of transactions. `role` returns the cluster's role."""
+        self._role = role
+        self._was_primary: bool | None = None
+        """Whether the cluster was a primary at the last tick. Only then are partitions assigned."""
         self._machine = GroupMachine()
         self.groups: Final[Mapping[str, Group]] = self._machine.state.groups
         self.reassignments: Final = Reassignments(self.groups, clock, metrics.reassignment_seconds)
@@ -171,6 +177,8 @@ class GroupCoordinator:
         `may_wait`: an offset commit may wait for the next multiple of COMMIT_TICK_SECONDS.
         """
         self.host.check_serving()
+        if isinstance(request, Commit | Join):  # they come on streams, which may be older than the role
+            self._role().check_writable()
         if isinstance(request, Commit):
             self._commits.append(CoordinatorCall(caller, request))
             self._has_commits.set()
@@ -197,6 +205,7 @@ class GroupCoordinator:
         if not calls:
             return
         try:
+            self._role().check_writable()
             self.host.serve(calls)
         except RecordTooLarge:  # together they do not fit into one batch
             for call in calls:
@@ -324,6 +333,7 @@ class GroupCoordinator:
                 self.serve(None, Leave(group, members))
                 self._staged.note_expired_members(group, members)
                 event(_log, logging.INFO, "members_expired", group=group, members=len(members))
+        self._follow_role()
         groups = self._machine.state.groups
         if any(group.depends_on_topics for group in groups.values()):
             by_name = self._topics().by_name
@@ -334,6 +344,18 @@ class GroupCoordinator:
                 self._due.update(name for name, group in groups.items() if group.depends_on_topics)
         if self._due or self._machine.unbalanced():
             self._may_need_rebalance.set()
+
+    def _follow_role(self) -> None:
+        """Have all groups rebalanced when a drain begins or is called off, and end the members' streams once
+        it is final (rule M1).
+        """
+        role = self._role()
+        if role.is_primary != self._was_primary:
+            self._was_primary = role.is_primary
+            self._due.update(name for name, group in self.groups.items() if group.members)
+        if not role.may_open_again:
+            for stream in list(self._streams.values()):
+                stream.fail(role.refusal())
 
     async def _rebalance(self) -> None:
         """Rebalance the groups that need it, one in each turn of the event loop, until cancelled."""
@@ -350,6 +372,7 @@ class GroupCoordinator:
                     self._topics(),
                     counts_partitions=level >= GROUP_BEGINNINGS_LEVEL,
                     remembers_patterns=level >= PATTERNS_LEVEL,
+                    withholds=not self._role().is_primary,
                 )
                 try:
                     self.host.serve([CoordinatorCall(_RebalanceRetrier(self._due, group), request)])
@@ -362,6 +385,8 @@ class GroupCoordinator:
         while True:
             tenth_of_retention_s = self._retention_ms / 10_000
             await asyncio.sleep(min(EXPIRE_SECONDS_MAX, tenth_of_retention_s))
+            if self._role().is_read_only:
+                continue
             with suppress(MillpondError):  # the next check finds the groups again
                 self.serve(None, ExpireGroups(self._clock.calendar_ms(self._retention_ms)))
 
@@ -415,6 +440,7 @@ class Groups:
                 retention_ms=retention_ms,
                 metrics=metrics,
                 ask_about=ask_about,
+                role=lambda: metadata.image.role,
             )
 
         self._coordinators = Coordinators(GROUPS, partitions, metadata, start, broker_id)

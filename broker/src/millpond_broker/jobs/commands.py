@@ -53,6 +53,9 @@ def submit(
             raise ValueError("it belongs to another partition")
         if caller is not None and not isinstance(command, Reading):
             caller.check_state(jobs.keys.partition.topic_id)
+        read_only = jobs.keys.partition.options.read_only
+        if read_only is not None and not isinstance(command, Reading):
+            raise read_only.refusal()
     except MillpondError as error:
         done(error)
     except (ValueError, RecursionError) as error:

@@ -15,7 +15,7 @@ from millpond._core.tasks.owner.change import Partition as Records
 from millpond._core.tasks.owner.change import Write
 from millpond._core.tasks.owner.commands import Answer, Command, decode_answer
 from millpond._runtime.job_owner import JobOwner
-from millpond.wire.errors import MillpondError, TooManyKeys
+from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, TooManyKeys
 from millpond.wire.jobs import CATALOG_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond_broker.core.keys.admission import KeyRules
@@ -63,7 +63,14 @@ class PartitionJobs:
             no_room=self._no_room,
             check_space=keys.partition.check_space,
         )
+        self.only_reads: Final = self._partition.options.read_only is not None
+        """Whether the owner was started in a cluster that takes no writes, and so has no timers (rule M1)."""
         self.owner: Final = JobOwner(self)
+
+    @property
+    def fits_role(self) -> bool:
+        """Whether the cluster's role still asks for the kind of owner that this is."""
+        return self.only_reads == (self._partition.options.read_only is not None)
 
     async def stop(self, error: MillpondError) -> None:
         await self.owner.stop(error)
@@ -89,6 +96,9 @@ class PartitionJobs:
     async def apply(self, change: Callable[[Records], Sequence[Write]]) -> asyncio.Future[None]:
         arrived_at = self.keys.current_end()
         if writes := change(self._records):
+            if self._partition.options.read_only is not None:
+                # Earlier writes for these commands may be in the log. Their senders ask again.
+                raise BrokerNotReady(reason="the cluster has stopped taking writes", outcome=Outcome.UNKNOWN)
             batch = batch_of(writes, self.now_ms())
             self._records.appended(writes, self._partition.append_keys(batch))
         return self.keys.committed(arrived_at)

@@ -21,6 +21,7 @@ from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, 
 from millpond.wire.jobs import JOBS_LEVEL
 from millpond.wire.ranges import Range
 from millpond_broker.coordinators.internal_producer import InternalProducer
+from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues.administration import State
 from millpond_broker.jobs.commands import overwrite
@@ -87,6 +88,7 @@ class JobOwners:
         self._turns: dict[int, asyncio.Semaphore] = {}
         """By broker: what bounds the requests that are under way to it."""
         self._is_running = False
+        self._is_read_only = metadata.image.role.is_read_only
         keys.on_index = self._note_index
 
     def _note_index(self, keys: PartitionKeys) -> None:
@@ -97,9 +99,13 @@ class JobOwners:
     async def run(self) -> None:
         """Keep an owner for each partition that needs one, until cancelled."""
         self._is_running = True
+        end_following = self._metadata.subscribe(self._follow_role)
         try:
             while True:
                 self._has_new.clear()
+                for keys in [keys for keys, jobs in self._led.items() if not jobs.fits_role]:
+                    await self._stop(keys)
+                    self._new.append(keys)
                 self._new = [keys for keys in self._new if not (keys.has_ended or keys in self._led)]
                 if self._metadata.image.feature_level >= JOBS_LEVEL:
                     for keys in self._new:
@@ -111,9 +117,16 @@ class JobOwners:
                 else:
                     await self._has_new.wait()
         finally:
+            end_following()
             self._is_running = False
             for keys in list(self._led):
                 await self._stop(keys)
+
+    def _follow_role(self, image: MetadataImage) -> None:
+        """Have the owners replaced when the cluster stops or begins to take writes (rule M1)."""
+        if image.role.is_read_only != self._is_read_only:
+            self._is_read_only = image.role.is_read_only
+            self._has_new.set()
 
     def _start(self, keys: PartitionKeys) -> None:
         name = _STATE_TOPIC.fullmatch(keys.partition.name.topic)
@@ -131,7 +144,7 @@ class JobOwners:
             ask=self._ask,
         )
         keys.overwriter = partial(overwrite, jobs)
-        if not is_idle(self._clock):
+        if not (jobs.only_reads or is_idle(self._clock)):
             jobs.owner.start_timers()
 
     async def _stop(self, keys: PartitionKeys) -> None:

@@ -162,6 +162,11 @@ class PartitionKeys:
         """Whether the leadership has ended, or the topic has given up its index."""
         return self.partition.keys is not self.index
 
+    @property
+    def _is_read_only(self) -> bool:
+        """Whether the cluster takes no writes. Its keys do not expire either (rule M1)."""
+        return self.partition.options.read_only is not None
+
     def read_log(self, offset: int, bytes_max: int) -> list[StoredBatch]:
         """Read batches up to the end of the log. Raises as `Partition.read`."""
         log, _ = self.partition.leading()
@@ -191,6 +196,7 @@ class PartitionKeys:
             # One step, which is enough for a short log.
             catch_up(self.index, log, self.read_log, self._is_cached)
             if not is_current(self.index, log):
+                self._has_work()  # on a standby, the log has grown without the index
                 name = self.partition.name
                 progress = f"offset {self.index.end} of {log.log_end}"
                 raise BrokerNotReady(
@@ -241,6 +247,8 @@ class PartitionKeys:
 
     def _delete_expired(self, keys: Iterable[bytes], now_ms: int) -> None:
         """Append tombstones for those of these keys that have expired (rule K5)."""
+        if self._is_read_only:
+            return
         if due := self.index.expired_among(keys, now_ms):
             bytes_max = self.partition.options.limits.record_bytes_max
             due = self._old_enough(due, now_ms)
@@ -314,7 +322,8 @@ class PartitionKeys:
             entry = index.entries.get(read.digest)
             is_locked = index.is_locked(read.digest) or entry[0] in index.jobs.tentative
             if is_locked or entry[0] == read.unless_version:
-                self._park(read, None if is_locked or entry[1] == NEVER else entry[1] - now_ms)
+                may_expire = not (is_locked or entry[1] == NEVER or self._is_read_only)
+                self._park(read, entry[1] - now_ms if may_expire else None)
             else:
                 results.append(current(read.id, KeyOutcome.READ, entry))
         if results:
@@ -389,6 +398,8 @@ class PartitionKeys:
         rules.check_placed([write.key for write in writes], partition.name)
         if its.has_begun(log.producers):
             raise ProducerFenced(producer_id=its.writer_id, epoch=0)
+        if partition.options.read_only is not None:
+            raise partition.options.read_only.refusal()
         self._check_space(writes)
         self._delete_expired((write.key for write in writes if write.if_version is not None), now_ms)
         bytes_max = partition.options.limits.record_bytes_max
@@ -472,6 +483,8 @@ class PartitionKeys:
             if self.index.changed and is_current(self.index, log):
                 self._retry_changed()
             return not self._is_cold
+        if self._is_read_only:
+            return False
         # This time is 0 while the cluster's time is in doubt, so that no search for expired keys begins.
         now_ms = self._clock.retention_ms()
         if expiring is None and self.index.entries.next_expiry_ms <= now_ms:

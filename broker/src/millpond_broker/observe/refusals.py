@@ -23,6 +23,7 @@ CAUSES: Final = frozenset(
         ErrorCode.INVALID_RECORD,
         ErrorCode.RECORD_TOO_LARGE,
         ErrorCode.CORRUPT_BATCH,
+        ErrorCode.CLUSTER_READ_ONLY,
     )
 )
 """The errors that are counted: those that a person has to act on. Clients deal with the others by themselves,

@@ -73,6 +73,8 @@ class _CachedState(NamedTuple):
     leader: object
     table: LeaseTable
     read_at: float
+    is_of_standby: bool = False
+    """Whether it was read on a standby, whose promotion installs another state."""
 
 
 class _DepthLimit(NamedTuple):
@@ -125,6 +127,12 @@ class Backlogs:
             if now - seen_at >= SEEN_SECONDS:
                 seen_at = now
                 self._forget_deleted_topics()
+                if (
+                    self._metadata.image.role.is_read_only
+                ):  # no worker can come, and retention deletes nothing
+                    self._partitions.health_monitor.clear(HealthProblemKind.QUEUE_UNATTENDED)
+                    self._partitions.health_monitor.announce(HealthProblemKind.DEAD_LETTERS_EXPIRE, "")
+                    continue
                 with suppress(MillpondError, TimeoutError):  # the next check tries again
                     await self._record_worker_activity()
                 self._warn_of_unattended()
@@ -143,8 +151,9 @@ class Backlogs:
     async def _refresh_state(self, place: Place) -> None:
         _, topic_id, number = place
         leader = self._partitions.find(topic_id, number).leader
+        is_standby = self._metadata.image.role.is_standby
         table = await self._dispatchers.view(*place)
-        self._read[place] = _CachedState(leader, table, self._clock.monotonic())
+        self._read[place] = _CachedState(leader, table, self._clock.monotonic(), is_standby)
 
     async def _record_worker_activity(self) -> None:
         """Record in the metadata, once a day, that a group has workers, or had one since the last check.
@@ -246,6 +255,8 @@ class Backlogs:
             return running
         cached = self._read.get(place)
         if cached is not None and cached.leader is not partition.leader:
+            cached = None
+        if cached is not None and cached.is_of_standby and not partition.options.is_mirrored:
             cached = None
         if cached is not None and not _is_same_queue(cached.table.settings, self._metadata.image, place):
             cached = None

@@ -16,7 +16,14 @@ from typing import Final
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.companions import DEAD_LETTERS, companion_id
-from millpond.wire.errors import InvalidRequest, MillpondError, OutOfOrderSequence, TopicExists, UnknownTopic
+from millpond.wire.errors import (
+    ClusterReadOnly,
+    InvalidRequest,
+    MillpondError,
+    OutOfOrderSequence,
+    TopicExists,
+    UnknownTopic,
+)
 from millpond.wire.record import NO_HEADERS, Record
 from millpond_broker.coordinators.internal_producer import PRODUCE_SECONDS_MAX, InternalProducer
 from millpond_broker.core.access.rules import is_tenant
@@ -106,6 +113,7 @@ class DeadLetters:
         image = self._metadata.image
         name = source.name.topic + DEAD_LETTERS
         if name not in image.topic_ids:
+            image.role.check_writable()
             command = new_topic(
                 image,
                 topic_id=companion_id(self._new_id(), source.topic_id),
@@ -203,7 +211,10 @@ class DeadLetterWriter:
                 pause_s = WRITE_BACKOFF.pause_s(retries)
                 level = logging.WARNING if pause_s >= 1 else logging.DEBUG
                 event(_log, level, "dead_letter_waits", log=log_name, error=str(error))
-                if isinstance(error, MillpondError) and not error.retriable:
+                is_final = isinstance(error, MillpondError) and not error.retriable
+                if is_final and not isinstance(
+                    error, ClusterReadOnly
+                ):  # which says nothing about the letters
                     pending.refused(batch)
                 await asyncio.sleep(pause_s)
                 retries += 1

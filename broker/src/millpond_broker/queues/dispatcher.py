@@ -43,6 +43,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.queues.counters import QueueCounters
 from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
 from millpond_broker.queues.filter_reader import FilterReader, FilterTurns
+from millpond_broker.queues.flush_timer import AT_ONCE_MS
 from millpond_broker.queues.key_reader import KeyReader
 from millpond_broker.queues.message_keys import MessageKeys
 from millpond_broker.queues.ordering import OFFER_SECONDS, PartitionOwnership, WorkerSubscription
@@ -60,6 +61,8 @@ COMMIT_POLL_SECONDS: Final = 0.1
 """The longest time between two checks of whether the records of earlier leaders are committed."""
 LEASE_POLL_SECONDS: Final = 0.05
 """The time between two checks of whether this broker has its leader lease again."""
+CLOSED_POLL_SECONDS: Final = 1.0
+"""The time between two checks of whether the leadership lasts, while the cluster takes no writes."""
 LATE_SECONDS: Final = 0.2
 """If a wait overruns by this much, the process or the machine was stalled."""
 IDLE_SECONDS: Final = 60.0
@@ -286,7 +289,7 @@ class Dispatcher:
         elif table is not None and settings is not table.settings:
             table.follow(settings)
             self._has_room_at = 0.0
-            self._wake.set()
+            self._wake.set()  # outside of a primary cluster, each image comes here, also that of a new role
 
     def catch_up(self, table: LeaseTable, now: float) -> None:
         """Bring the table up to date with the log and the time, without waiting for the task."""
@@ -551,6 +554,10 @@ class Dispatcher:
                 if not self._has_lease():
                     await self._wait_for_lease(table)
                     continue
+                if self.partition.options.read_only is not None:
+                    if await self._stand_still(table):
+                        continue
+                    break
                 now = self._clock.monotonic()
                 bounds = self.partition.stable_bounds()
                 if self._is_deleted():
@@ -657,6 +664,26 @@ class Dispatcher:
         while self._is_leading and not self._has_lease():
             await self._sleep(LEASE_POLL_SECONDS)
         table.extend_deadlines(self._clock.monotonic() - began)
+
+    async def _stand_still(self, table: LeaseTable) -> bool:
+        """Take no outcomes and let nothing expire while the cluster takes no writes (rule M1). Return whether
+        to go on, because it takes them again or the leadership has ended.
+
+        What the table has already is stored at once. So is the arrival of dead letters on their way.
+        """
+        began = self._clock.monotonic()
+        while self._is_leading and (role := self.partition.options.read_only) is not None:
+            self._end_subscriptions([*self._subscriptions.values()], role.refusal())
+            if table.changes.has_changes:
+                self._step_writer.store_soon(table)
+                self._step_writer.hurry(AT_ONCE_MS)
+            elif not role.may_open_again:
+                return False
+            if table.letters.has_next:
+                self._letter_writer.wake()
+            await self._sleep(CLOSED_POLL_SECONDS)
+        table.extend_deadlines(self._clock.monotonic() - began)
+        return True
 
     async def _sleep(self, seconds: float) -> None:
         """Sleep for `seconds`, or until the task is woken."""

@@ -110,9 +110,12 @@ class Dispatchers:
 
     def of(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
         """Return a group's dispatcher for a partition, starting it if necessary. Raises unless this broker
-        leads the partition.
+        leads the partition, and the cluster takes writes.
         """
         dispatcher = self._find(group, topic_id, number)
+        read_only = dispatcher.partition.options.read_only
+        if read_only is not None:
+            raise read_only.refusal()
         if self._running.get(dispatcher.key) is not dispatcher:
             assert self._tasks is not None, "the broker runs"
             self._running[dispatcher.key] = dispatcher
@@ -185,11 +188,21 @@ class Dispatchers:
         dispatcher = self._running.get((group, topic_id.hex(), number))
         return None if dispatcher is None else dispatcher.table
 
+    def check_stored(self, group: str, topic_id: bytes, number: int) -> None:
+        """Raise BrokerNotReady while a closed cluster's leader has outcomes that the coordinator lacks. The
+        last moment of a drain must have them (rule M5).
+        """
+        dispatcher = self._running.get((group, topic_id.hex(), number))
+        if dispatcher is None or dispatcher.table is None or dispatcher.partition.options.read_only is None:
+            return
+        if dispatcher.table.changes.has_changes:
+            raise BrokerNotReady(reason=f"the last outcomes of queue {group!r} are being stored")
+
     async def view(self, group: str, topic_id: bytes, number: int, end: int = 0) -> LeaseTable:
         """Return the lease table, for reading only. Raises as `of`.
 
         A dispatcher is started only for a queue with a filter, with deferred messages, or with dead letters
-        that the previous leader could not produce.
+        that the previous leader could not produce. In a cluster that takes no writes, none is.
 
         `end`: an offset that the caller knows to be committed. The table has all records before it.
         """
@@ -197,7 +210,8 @@ class Dispatchers:
         partition = dispatcher.partition
         if partition.bounds().high_watermark < min(end, dispatcher.leader.epoch_start):
             raise BrokerNotReady(reason="the partition's new leader does not know yet what is committed")
-        if self._settings(topic_id, group).filter and self._has_letters(topic_id):
+        has_filter = self._settings(topic_id, group).filter and self._has_letters(topic_id)
+        if has_filter and partition.options.read_only is None:
             return await self._wait_for_verdicts(group, topic_id, number)
         table = dispatcher.table
         if table is None:
@@ -220,7 +234,8 @@ class Dispatchers:
     ) -> LeaseTable:
         """Build a table from the coordinator's state, with the help of a dispatcher that has none."""
         partition = dispatcher.partition
-        only_if_small = self._level() >= DEFERRED_LEVEL
+        may_start = partition.options.read_only is None
+        only_if_small = may_start and self._level() >= DEFERRED_LEVEL
         loaded = await self._ask(ReadProgress(dispatcher.key, only_if_small, partition.history()))
         if loaded is None:  # the state is too large to fetch for each reader, so a dispatcher keeps it
             return await self._wait_for_table(self.of(group, topic_id, number))
@@ -228,7 +243,7 @@ class Dispatchers:
         table = dispatcher.build_table(loaded)
         bounds = partition.stable_bounds()
         table.advance(bounds.log_start, bounds.high_watermark)
-        if len(table.letters):  # they must not wait until a worker comes (rule Q9)
+        if may_start and len(table.letters):  # they must not wait until a worker comes (rule Q9)
             self.of(group, topic_id, number)
         return table
 

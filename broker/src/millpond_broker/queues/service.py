@@ -46,7 +46,8 @@ from millpond_broker.core.queues.administration import (
 )
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
-from millpond_broker.core.queues.settings import is_dead_letter_topic, settings_of
+from millpond_broker.core.queues.machine import ReadProgress
+from millpond_broker.core.queues.settings import effective_settings_of, is_dead_letter_topic
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.groups.coordinator import Groups
@@ -152,7 +153,7 @@ class WorkQueues:
             self.registry.ask,
             letters,
             clock,
-            settings=lambda topic_id, group: settings_of(metadata.image, topic_id, group),
+            settings=lambda topic_id, group: effective_settings_of(metadata.image, topic_id, group),
             level=lambda: metadata.image.feature_level,
             rates=self._rates,
             count=self._count_partitions,
@@ -164,12 +165,17 @@ class WorkQueues:
         self._single = SingleMessages(self._dispatchers, clock)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers, clock.now_ms)
         """Restores records and queues from backups."""
-        self.saving: Final = Saving(partitions, self._coordinators.read_part)
+        self.saving: Final = Saving(partitions, self._read_part_for_backup)
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
         self.growth: Final = Growth(metadata, partitions, self._dispatchers, others, broker_id)
         self.census: Final = QueueCensus(partitions, self._dispatchers, clock)
         self._gauges = QueueGauges(self.backlogs, partitions, self._dispatchers)
+
+    async def _read_part_for_backup(self, request: ReadProgress, rest: bytes) -> bytes:
+        group, topic_id, number = request.key
+        self._dispatchers.check_stored(group, bytes.fromhex(topic_id), number)
+        return await self._coordinators.read_part(request, rest)
 
     def _count_partitions(self, topic_id: bytes) -> int:
         topic = self._metadata.image.topics.get(topic_id)
@@ -195,6 +201,8 @@ class WorkQueues:
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the metrics that are computed at each scrape."""
+        if self._metadata.image.role.is_standby:
+            return  # it has no progress of queues yet, so all its records would seem to wait
         yield from self._gauges.gauges(self._metadata.image, self._clock.now_ms())
 
     # --- administrators -------------------------------------------------------------------------------

@@ -544,7 +544,9 @@ class Partition:
         """
         log, leader = self.leading()
         leader.check_in_sync(has_lease=self._host.has_lease())
-        if log.producers.needs_marker(transaction):
+        # In a standby's log, the marker of a transaction without records would take an offset of the source.
+        is_unwanted = self.options.is_mirrored and transaction not in log.producers.transactions.open
+        if log.producers.needs_marker(transaction) and not is_unwanted:
             self._append(log, leader, marker(transaction, is_committed=is_committed))
         return leader.wait(log.log_end, Acks.ALL, answer)
 

@@ -191,7 +191,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "BackupService/DescribeStandby": _served(_SEES_ALL),
         "BackupService/RestoreRecords": _ADMINISTRATOR,
         "BackupService/RestoreProgress": _ADMINISTRATOR,
-        "ScheduleService/Schedule": MethodRights(each=_WRITE, note=_OWNER_NOTE),
+        "ScheduleService/Schedule": _partly_served(MethodRights(each=_WRITE, note=_OWNER_NOTE)),
         "ScheduleService/ScheduleInTransaction": MethodRights(each=_WRITE, note=_OWNER_NOTE),
         "ScheduleService/Cancel": MethodRights((_topic(_WRITE, "topic_id"),), note=_OWNER_NOTE),
         "ScheduleService/Find": _served(MethodRights((_topic(_VIEW, "topic_id"),))),

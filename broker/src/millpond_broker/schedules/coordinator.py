@@ -50,6 +50,7 @@ from millpond_broker.core.schedules.requests import (
     validated_message,
 )
 from millpond_broker.core.schedules.runs import CLOCKS_DIFFER_MS, corrected_run, run_after
+from millpond_broker.metadata.acting import acting_since
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
@@ -267,6 +268,7 @@ class ScheduleCoordinator:
         await self._apply_committed_batches()
         found = await self.host.find_earlier_attempt(producer, len(messages))
         if found is None:
+            self._check_role()
             self._check_space(messages)
             now_ms = self._clock.now_ms()
             new = [
@@ -289,12 +291,20 @@ class ScheduleCoordinator:
             return [await self._stage_cancellation(producer, messages[0], guard)]
         found = await self.host.find_earlier_attempt(producer, len(messages))
         if found is None:
+            self._check_role()
             self._check_space(messages)
             new = self._accept_messages(messages, guard)
             replaces = [self._machine.find_by_id(each.topic_id, each.id) is not None for each in new]
             first = await self.host.stage(producer, [encode_message(each) for each in new])
             found = [StoredMessage(first + at, each.due_ms, replaces[at]) for at, each in enumerate(new)]
         return self._scheduled_ids(messages, found)
+
+    def _check_role(self) -> None:
+        """Raise ClusterReadOnly unless the cluster takes new messages from the caller (rule M1)."""
+        role = self._metadata.image.role
+        is_from_mirror = role.is_standby and acting_since() is not None
+        if not is_from_mirror:
+            role.check_writable()
 
     def _check_space(self, messages: Sequence[NewMessage]) -> None:
         """Raise StorageFull if the disk has no room for these messages (rule 73).

@@ -81,6 +81,8 @@ class Dispatcher:
         tidied_at = float("-inf")
         async with asyncio.TaskGroup() as tasks:
             while True:
+                # Any other cluster than a primary only finishes the batches that are open (rule M1).
+                may_fire = self._image().role.is_primary
                 await self._collect_due()
                 # Once in POLL_SECONDS_MAX, writers also do what can wait: they close the batches that have
                 # arrived, and retry the keys that had no room.
@@ -88,14 +90,19 @@ class Dispatcher:
                 tidied_at = self._clock.monotonic() if is_idle else tidied_at
                 for each in self._writers.values() if is_idle else ():
                     each.retry_keys_without_room()
-                open_to = [messages.target_number(place) for place in messages.batches] if is_idle else ()
-                for target in dict.fromkeys((*open_to, *messages.pending.targets())):
+                closes_batches = is_idle or not may_fire
+                targets = (
+                    [messages.target_number(place) for place in messages.batches] if closes_batches else []
+                )
+                if may_fire:
+                    targets += messages.pending.targets()
+                for target in dict.fromkeys(targets):
                     writer = self._writers.get(target)
                     if writer is None:
                         writer = self._writers[target] = self._new_writer(messages.targets[target], target)
                     if not writer.is_running:
                         writer.is_running = True
-                        tasks.create_task(writer.run(is_idle=is_idle), name=f"target {target}")
+                        tasks.create_task(writer.run(is_idle=closes_batches), name=f"target {target}")
                 await self._wait_for_next_check()
 
     async def _collect_due(self) -> None:

@@ -346,6 +346,9 @@ class TargetWriter:
         Messages that the topic does not accept are set aside, and those for a partition that is behind are
         held back.
         """
+        if not self._image().role.is_primary:  # rule M1
+            self._has_set_aside = False
+            return []
         pending = self._log.messages.pending
         limit = 0
         needs_keys = False

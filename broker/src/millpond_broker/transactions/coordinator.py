@@ -27,6 +27,7 @@ from millpond_broker.core.cluster.internal_topics import GROUPS, SCHEDULED, TRAN
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.leadership import Leadership, latest_leadership, leadership_of
 from millpond_broker.core.metadata.commands import LEADERSHIP_LEVEL, POWER_LOSS_LEVEL, TRANSACTIONS_LEVEL
+from millpond_broker.core.metadata.image import PRIMARY, ClusterRole
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.storage.producer_state import ActiveProducer
@@ -100,6 +101,7 @@ class TransactionCoordinator:
         tell_group: NotifyGroup,
         leadership: Callable[[], Leadership] = Leadership,
         leadership_of: LeadershipOf = lambda _topic_id, _number: None,
+        role: Callable[[], ClusterRole] = lambda: PRIMARY,
     ) -> None:
         """`has_ended`: called with a producer that may have left a transaction open in unknown partitions;
         its task is done when all brokers have checked. `tell_group`: sends an outcome to a consumer group,
@@ -117,6 +119,7 @@ class TransactionCoordinator:
         )
         self._clock = clock
         self._markers = markers
+        self._role = role
         self._gate = CommitGate()
         self._has_ended = has_ended
         self._tell_group = tell_group
@@ -221,6 +224,8 @@ class TransactionCoordinator:
             if _has_scheduled(request.written):
                 await self._wait_for_earlier_schedules(request)
             await self._gate.enter(request.name)
+            if self._is_open(request.transaction):  # otherwise it asks again for an outcome that is decided
+                self._role().check_writable()
         following: Transaction | None = await self._ask(request._replace(told=self._next_announced()))
         await self._wait_for_markers(request.transaction)
         return following
@@ -276,6 +281,9 @@ class TransactionCoordinator:
         self._used[request.name] = None
         if request.is_committed:
             await self._gate.enter(request.name)
+            holder = self._machine.state.holders.get(request.name)
+            if holder is not None and holder.contents.is_open:
+                self._role().check_writable()
         await self._wait_for_markers(await self._ask(request._replace(told=self._next_announced())))
 
     async def hold_commits(self, holder: int, seconds: float, topic_ids: set[bytes]) -> tuple[int, int]:
@@ -329,7 +337,10 @@ class TransactionCoordinator:
             if not inquiry.group and self._is_open(inquiry.transaction):
                 self._asked[inquiry.transaction] = None
         inquiries = [*map(self._excuse_if_delayed, request.inquiries)]
-        outcomes: Sequence[r.Outcome] = await self._ask(request._replace(inquiries=inquiries))
+        request = request._replace(inquiries=inquiries)
+        if self._role().is_read_only:  # no commit can follow (rule M1)
+            request = request._replace(abort_reason="the cluster has stopped taking writes")
+        outcomes: Sequence[r.Outcome] = await self._ask(request)
         left: list[Marker] = []
         metadata_version = 0
         for inquiry, outcome, decision in zip(request.inquiries, outcomes, decisions, strict=True):
@@ -496,6 +507,7 @@ class Transactions:
                 tell_group=self._tell_group,
                 leadership=lambda: leadership_of(metadata.image, *partition.key, leader_epoch),
                 leadership_of=self._storable_leadership_of,
+                role=lambda: metadata.image.role,
             )
 
         self._coordinators = Coordinators(TRANSACTIONS, partitions, metadata, start, broker_id)

@@ -156,7 +156,8 @@ class OpenTransactions:
                 ask_at = now if is_inherited else now + INQUIRY_BACKOFF.first_s
                 found = OpenTransaction(partition, leader, transaction, start, now, ask_at)
             found.open_ms = int((now - found.since) * 1000)
-            if transaction.producer_id in ended:
+            can_never_commit = partition.options.read_only is not None
+            if transaction.producer_id in ended or can_never_commit:
                 found.ask_at = now
             self._known[key] = found
         return sorted(self._known.values(), key=lambda found: found.since)

@@ -25,6 +25,7 @@ from millpond._core.backup.snapshot import (
     encode,
 )
 from millpond._transport.backup import calls
+from millpond._transport.backup.not_standby import check_not_standby
 from millpond.backup._copying import Copier, Earlier, Records
 from millpond.backup._copying import Progress as Progress  # noqa: PLC0414 - programs import it from here
 from millpond.backup._copying import Silent as Silent  # noqa: PLC0414 - as above
@@ -127,6 +128,7 @@ async def back_up(
     The client needs the right to administer the cluster. Raises UnknownTopic, OSError, what the brokers
     report, and OperationTimeout if committed records wait behind a transaction that does not end.
     """
+    await check_not_standby(client.connection)
     if keep is not None and not dry_run:
         await prune(store, keep, _sorted_topic_names(topics))
     scope = Scope(client.connection, _sorted_topic_names(topics), stopped)

@@ -25,7 +25,7 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     The reply is False if the request's metadata are older than the group's. They could lack a topic that
     exists, which would then be taken for deleted (rule G9).
     """
-    name, topics, counts_partitions, remembers_patterns = request
+    name, topics, counts_partitions, remembers_patterns, withholds = request
     if topics.version < group.metadata_version:
         return Decision(reply=False)
     subscriptions = _subscriptions(group, topics)
@@ -41,12 +41,13 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
             for pattern, matches in group.patterns.items()
             if pattern not in group.begun and _are_known(matches, topics)
         ]
-    may_be_unchanged = group.is_balanced and not (deleted or beginnings)
+    has_news = bool(deleted or beginnings) or withholds or _has_revocation_for_nobody(group)
+    may_be_unchanged = group.is_balanced and not has_news
     if may_be_unchanged and _holds_exactly_these_partitions(group, partitions):
         return Decision(reply=True)
 
     current = {partition: holding.target for partition, holding in group.held.items()}
-    plan = ASSIGNORS[assignor_of(group)](subscriptions, partitions, current)
+    plan = {} if withholds else ASSIGNORS[assignor_of(group)](subscriptions, partitions, current)
     moves = _Moves(name, epoch)
     for partition, member in plan.items():
         moves.move_to_member(partition, member, group)
@@ -58,6 +59,13 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     if events or not group.is_balanced:
         events.append(e.Rebalanced(name, topics.version))
     return Decision(events, reply=True, effects=effects)
+
+
+def _has_revocation_for_nobody(group: Group) -> bool:
+    """Whether a partition is being given up without a receiver, as during a drain that may be over by now."""
+    return any(
+        not group.held[partition].target for revoked in group.revoked.values() for partition in revoked
+    )
 
 
 def _are_known(matches: Matches, topics: Topics) -> bool:

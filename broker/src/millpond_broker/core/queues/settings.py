@@ -97,6 +97,12 @@ def settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSetti
     return topic.queues.get(group, DEFAULTS)
 
 
+def effective_settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSettings:
+    """The settings by which a leader leases. Only a primary cluster gives new leases (rule M1)."""
+    settings = settings_of(image, topic_id, group)
+    return settings if image.role.is_primary else replace(settings, is_paused=True)
+
+
 def queue_topic(image: MetadataImage, topic_id: bytes, group: str) -> TopicImage | None:
     """Return the topic that holds a group's settings for this topic; None if this topic does not exist.
 

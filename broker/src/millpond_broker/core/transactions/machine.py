@@ -394,11 +394,13 @@ class TransactionMachine:
                 outcomes.append(r.Outcome.ABORTED)
             else:
                 holder = self.state.holders[name]
-                if transaction == holder.transaction and not _is_timed_out_or_abandoned(holder, inquiry):
+                must_end = bool(request.abort_reason) or _is_timed_out_or_abandoned(holder, inquiry)
+                if transaction == holder.transaction and not must_end:
                     outcomes.append(r.Outcome.OPEN)
                     continue
                 if transaction == holder.transaction:
-                    decision = _decision_of(name, holder, is_committed=False, reason=_reason(holder, inquiry))
+                    reason = request.abort_reason or _reason(holder, inquiry)
+                    decision = _decision_of(name, holder, is_committed=False, reason=reason)
                     room -= _stored_bytes(decision)
                     if ended and room < 0:  # the batch is full: a later inquiry aborts the transaction
                         outcomes.append(r.Outcome.OPEN)

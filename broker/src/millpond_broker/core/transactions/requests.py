@@ -132,6 +132,8 @@ class Inquire(NamedTuple):
     inquiries: Sequence[Inquiry]
     new_producer_ids: Sequence[int]
     """One unused producer id for each inquiry."""
+    abort_reason: str = ""
+    """If given, the transactions that are still open are aborted for this reason, however young they are."""
 
 
 class Abort(NamedTuple):

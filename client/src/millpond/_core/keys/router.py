@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.retry import Backoff
 from millpond.wire.errors import (
+    ClusterReadOnly,
     InvalidConfig,
     InvalidRequest,
     MillpondError,
@@ -72,7 +73,18 @@ class RoutedCall:
     With `unless_version`, a read waits until the key has another version.
     """
 
-    __slots__ = ("command", "id", "key", "on_done", "result", "route", "unless_version", "was_sent", "write")
+    __slots__ = (
+        "command",
+        "id",
+        "key",
+        "on_done",
+        "result",
+        "route",
+        "unless_version",
+        "was_sent",
+        "was_sent_again",
+        "write",
+    )
 
     def __init__(
         self,
@@ -86,6 +98,7 @@ class RoutedCall:
         self.write: Final = write
         self.command: Final = command
         self.was_sent = False
+        self.was_sent_again = False
         self.on_done: Callable[[], None] = _nothing
         self.result = _NO_RESULT
         self.route: _Route | None = None
@@ -388,6 +401,7 @@ class Router:
         """Reserve `count` ids, and give each call the one at its position. The calls then count as sent."""
         for call, position in positions.items():
             call.id = self._next_id + position
+            call.was_sent_again = call.was_sent
             call.was_sent = True
             self._sent[call.id] = call
         self._next_id += count
@@ -431,6 +445,8 @@ class Router:
     def _failed(self, call: RoutedCall, route: _Route, error: MillpondError, now: float) -> None:
         """Handle a call's error: finish the call if the error is final, or else try again after a pause."""
         is_unknown = route.kind is Kind.WRITE and (route.is_resolving or error.outcome is Outcome.UNKNOWN)
+        if isinstance(error, ClusterReadOnly) and route.kind is Kind.COMMAND:
+            is_unknown = call.was_sent_again  # the cluster may have taken an earlier attempt before it closed
         if not (error.retriable or isinstance(error, _BROKER_BEHIND)):
             error = copy(error)
             error.outcome = Outcome.UNKNOWN if is_unknown else Outcome.NOT_WRITTEN

@@ -46,6 +46,7 @@ from millpond._core.tasks.released.notes import after_released_edit, found_by_re
 from millpond._core.tasks.released.workers import running_workers
 from millpond._core.tasks.status import JobInfo, State, Status, View, concluded, remembered_ms, stamp_of
 from millpond.wire.errors import (
+    ClusterReadOnly,
     Forbidden,
     InvalidRequest,
     MillpondError,
@@ -284,7 +285,7 @@ class Jobs:
             if status.phase != "failed":
                 raise
             return View(status)  # another job has the unique key, so the redrive will be rejected
-        except (Forbidden, TooManyKeys, UnsupportedFormat):
+        except (ClusterReadOnly, Forbidden, TooManyKeys, UnsupportedFormat):
             pass  # the owner cannot be told, or cannot store the change, but the view is right
         return await self._unless_changed(expected, job, stamp)
 

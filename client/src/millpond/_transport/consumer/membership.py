@@ -17,6 +17,7 @@ from typing import Final
 from millpond._core.cluster_view import ClusterView, is_turned_away
 from millpond._core.consumer import member as core
 from millpond._core.consumer.member import Member, Partition, Position
+from millpond._core.refusals import stays_read_only
 from millpond._core.retry import Backoff, Deadline
 from millpond._runtime.tasks import Tasks
 from millpond._transport.channel import WRITE_ERRORS, Link
@@ -186,7 +187,7 @@ class Membership:
             self.last_error = error or BrokerNotReady(reason="the coordinator ended the stream")
             named_leader = error.leader if isinstance(error, NotLeader) else None
             refusals = refusals + 1 if isinstance(error, UnsupportedFormat) else 0
-            if isinstance(error, Unauthenticated | Forbidden | QuotaExceeded):
+            if isinstance(error, Unauthenticated | Forbidden | QuotaExceeded) or stays_read_only(error):
                 member.failure = error
             if refusals > REFUSALS_PER_BROKER * len(self._connection.view.brokers):
                 member.failure = error

@@ -20,6 +20,7 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.partition_queue import Identity
 from millpond._core.retry import Deadline
 from millpond._core.schedule_times import When
+from millpond._transport.channel import may_have_arrived
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer import pipeline
@@ -228,6 +229,7 @@ class _PartitionScheduler:
             messages=[call.message for call in calls],
         )
         failures = 0
+        is_in_doubt = False
         while not all(call.done.done() for call in calls):
             try:
                 answer = await self._attempt(calls, request)
@@ -239,9 +241,12 @@ class _PartitionScheduler:
                     request.producer_id = self._producer_id
                     request.sequence = self._sequence
                 elif not is_transient(error):
+                    if is_in_doubt:
+                        error.outcome = Outcome.UNKNOWN
                     for call in calls:
                         call.fail(error)
                     break
+                is_in_doubt |= may_have_arrived(error)
                 for call in calls:
                     call.error = error
             else:

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.queue_topics import dead_letters_of, topics_of
+from millpond._core.refusals import stays_read_only
 from millpond._core.worker.messages import Verdict
 from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
@@ -347,7 +348,7 @@ class WorkerStreams:
             error = failed
         self.last_error = error or self.last_error
         # Another stream would be refused too.
-        if isinstance(error, Unauthenticated | Forbidden):
+        if isinstance(error, Unauthenticated | Forbidden) or stays_read_only(error):
             self.refusal = error
         self._progress()
 
@@ -499,7 +500,7 @@ class WorkerStreams:
         for ended in response.ended:
             stream.tier.ended(stream, ended.handle, now, random.random())  # noqa: S311 - spreads attempts
             self.last_error = error_of(ended.error)
-            if isinstance(self.last_error, InvalidRequest | Forbidden):
+            if isinstance(self.last_error, InvalidRequest | Forbidden) or stays_read_only(self.last_error):
                 self.refusal = self.last_error
                 self._progress()
             self._wake.set()
