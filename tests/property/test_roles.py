@@ -54,6 +54,15 @@ async def enqueue(tasks, name):
     await tasks._jobs.enqueue(call, is_named=True, is_stored=True)
 
 
+async def listed(tasks):
+    found, cursor = [], None
+    while True:
+        step = await tasks.scan(state="queued", after=cursor)
+        found += [job.info.id for job in step.items if job]
+        if (cursor := step.rest(len(step.items))) is None:
+            return found
+
+
 async def assigned(client, group):
     return sum(len(member.partitions) for member in (await client.admin.describe_group(group)).members)
 
@@ -100,7 +109,7 @@ def test_a_read_only_cluster_refuses_each_kind_of_write_and_serves_reads(role):
                 with pytest.raises(ClusterReadOnly, match="east:7070") as refused:
                     await write()
                 assert (refused.value.role, refused.value.outcome) == (role, "not_written")
-            assert [job.info.id for job in (await tasks.scan(state="queued")).items if job] == ["old"]
+            assert await listed(tasks) == ["old"]
         assert await values_of(client, "orders") == [b"first"]
         assert (await prices.get(b"tea")).value == b"3"
         assert (await admin.describe_queue("orders", "packers")).leased == 0

@@ -9,6 +9,8 @@ from millpond.v1 import backup_pb2 as pb
 from millpond.wire.batch import Producer
 from millpond.wire.record import TopicPartition
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
+from millpond_broker.core.metadata.apply import apply, from_snapshot, to_snapshot
+from millpond_broker.core.metadata.commands import DeleteTopic, Envelope
 from tests.sim.cluster.roles import as_mirror, batch_at, call, restore, set_role
 from tests.sim.cluster.script import leaders, play, values_of, within
 
@@ -46,6 +48,13 @@ def test_a_role_is_set_once_by_each_request_and_fences_the_mirror_before():
         with pytest.raises(ClusterReadOnly, match="write to its source at east:7070"):
             await restore(client, "orders", batches=batch_at(0, b"stranger"))
         assert await values_of(client, "orders") == []
+
+        image = from_snapshot(to_snapshot(world.image))
+        assert image.role == world.image.role
+        late = Envelope(bytes(16), 1, image.controller_epoch, DeleteTopic(image.topic_ids["orders"]), since)
+        after, result = apply(image, image.version + 1, late)
+        assert isinstance(result.error, MirrorFenced)
+        assert "orders" in after.topic_ids
 
     play(story)
 

@@ -43,6 +43,7 @@ from millpond_broker.core.metadata.commands import (
     SetLeaving,
     SetQueue,
     SetQueueDefaults,
+    SetRole,
     SetToken,
     SetTopicConfig,
     SetUser,
@@ -95,4 +96,5 @@ EXAMPLES: list[Command] = [
     ForgetBroker(2, "old", "new", loses_records=True),
     SetAgreedTime(2**41),
     SetBalancing(is_on=True, replace_after_ms=60_000, rate=1 << 20, status="balanced"),
+    SetRole("standby", replaces=7, other_cluster_id=bytes(16), other_address="east:7070", request_id=9),
 ]

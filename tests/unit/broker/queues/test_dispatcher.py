@@ -68,6 +68,7 @@ class Partition:
     stable_bounds = bounds
     stable_end = 10
     damage = ReplicaDamage()
+    options = SimpleNamespace(read_only=None)
 
     def without_aborted(self, stored):
         return [each.batch.data for each in stored]

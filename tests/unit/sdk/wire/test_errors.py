@@ -187,6 +187,8 @@ def test_an_error_of_a_send_says_whether_the_record_may_be_in_the_log() -> None:
         "ProducerFenced",
         "QueueFull",
         "TooManyKeys",
+        "ClusterReadOnly",
+        "MirrorFenced",
         "VersionConflict",
         "QuotaExceeded",
         "RecordTooLarge",
