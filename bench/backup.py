@@ -109,7 +109,7 @@ async def _backup_again(results: int, place: Path) -> list[Row]:
             began = time.monotonic()
             with patch.object(calls, "ask_leader", counted):
                 saved = await back_up(client, store)
-            costs = {"calls_to_leaders": asked["calls"], "answered_bytes": asked["bytes"]}
+            costs = {"calls_to_leaders": float(asked["calls"]), "answered_bytes": float(asked["bytes"])}
             rows.append(row(name, "bytes", [saved.new_bytes], seconds=time.monotonic() - began, **costs))
     return rows
 

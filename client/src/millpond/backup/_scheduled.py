@@ -16,7 +16,6 @@ from millpond._transport.backup import calls
 from millpond._transport.connection import Connection
 from millpond.backup._scope import Scope
 from millpond.backup._side_by_side import side_by_side
-from millpond.v1 import backup_pb2 as pb
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 
@@ -123,9 +122,7 @@ class ScheduledReader:
             seen |= {each.message.topic_id.hex() for each in answer.messages}
             messages = [each for each in answer.messages if each.message.topic_id.hex() in topic_ids]
             if messages:
-                piece = await self._add_page(
-                    pb.StoredScheduled(messages=messages).SerializeToString(), number
-                )
+                piece = await self._add_page(calls.page_of(messages), number)
                 found.append((Page(answer.offset, len(messages)), piece))
             if not answer.HasField("next_offset"):
                 break

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -202,6 +202,11 @@ async def read_scheduled(
     key = TopicPartition(SCHEDULED_TOPIC, partition)
     found: pb.StoredScheduled = await ask_leader(connection, key, "ReadScheduled", request)
     return found
+
+
+def page_of(messages: Iterable[pb.WaitingMessage]) -> bytes:
+    """Serialize scheduled messages as a snapshot stores them."""
+    return pb.StoredScheduled(messages=messages).SerializeToString()
 
 
 async def read_stamps(connection: Connection, outage: Outage, name: str) -> dict[int, LogStamp]:

@@ -27,6 +27,8 @@ HOLD_SECONDS: Final = (0.0, 3.0, 3.0, 8.0, 8.0)
 """How long each attempt may delay commits. The first delays none, since there may be none. The next are
 short, because they may run into a fail-over. All are well within a client's default timeout.
 """
+BUSY_MAX: Final = 4
+"""If at most this many coordinators have spoilt the attempt without a hold, the next holds only those."""
 
 
 class Hold(enum.Enum):
@@ -54,6 +56,7 @@ async def between_commits(
     """
     coordinators = _Coordinators(connection, outage, topic_ids)
     after = None
+    busy: Sequence[int] = ()
     for seconds in HOLD_SECONDS:
         # A hold of 0 seconds delays nobody. It waits until all coordinators answer, so that no commit is held
         # during an outage. The end of the last attempt may have shown that already.
@@ -64,7 +67,9 @@ async def between_commits(
             break
         began = connection.loop.time()
         try:
-            if seconds:
+            if busy:
+                before = await coordinators.hold_only(busy, seconds, before)
+            elif seconds:
                 before = await coordinators.hold(seconds, seconds)
             if before is None:
                 continue
@@ -75,11 +80,22 @@ async def between_commits(
         finally:
             if before != []:
                 count_held(min(seconds, connection.loop.time() - began))
-            after = await coordinators.hold(0.0, max(seconds, SHORT_SECONDS))
+            after = await coordinators.hold(0.0, max(seconds, SHORT_SECONDS), first=busy)
+            busy = ()
         # Each answer has a coordinator's leader epoch and count of commits, so equal answers mean no commit.
         if before == after:
             return found, Hold.KEPT
+        if not seconds:
+            busy = _few_busy(before, after)
     return await read(), Hold.UNSUPPORTED if coordinators.are_too_old else Hold.BROKEN
+
+
+def _few_busy(before: Sequence[object], after: Sequence[object] | None) -> list[int]:
+    """Return the numbers of the coordinators whose answers have changed, unless they are many."""
+    if after is None or len(after) != len(before):
+        return []
+    busy = [number for number, answer in enumerate(after) if answer != before[number]]
+    return busy if len(busy) <= BUSY_MAX else []
 
 
 class _Coordinators:
@@ -92,12 +108,27 @@ class _Coordinators:
         self._topic_ids = topic_ids
         self._holder = random.getrandbits(64)
 
-    async def hold(self, seconds: float, timeout: float | None) -> list[object] | None:
+    async def hold(
+        self, seconds: float, timeout: float | None, first: Sequence[int] = ()
+    ) -> list[object] | None:
         """Ask all coordinators to delay commits for `seconds` from now; 0 ends a hold. Returns their answers,
-        or None unless all have answered in time.
+        or None unless all have answered in time. Those in `first` are asked before the others.
         """
         topic = self._connection.view.topics.get(TRANSACTIONS_TOPIC)
         numbers = range(0 if topic is None else len(topic.partitions))
+        answers = await self._ask_each(sorted(numbers, key=lambda each: each not in first), seconds, timeout)
+        return None if answers is None else [answers[number] for number in numbers]
+
+    async def hold_only(
+        self, numbers: Sequence[int], seconds: float, last: Sequence[object]
+    ) -> list[object] | None:
+        """As `hold`, for some coordinators. The others keep their `last` answers, so a commit there shows."""
+        answers = await self._ask_each(numbers, seconds, seconds)
+        return None if answers is None else [answers.get(number, each) for number, each in enumerate(last)]
+
+    async def _ask_each(
+        self, numbers: Sequence[int], seconds: float, timeout: float | None
+    ) -> dict[int, object] | None:
         calls = (self._ask(number, seconds, timeout) for number in numbers)
         answers: list[object] = await asyncio.gather(*calls, return_exceptions=True)
         errors = [each for each in answers if isinstance(each, BaseException)]
@@ -108,7 +139,7 @@ class _Coordinators:
                 raise error
             elif timeout is None:
                 self._outage.note_error(error)
-        return None if errors else answers
+        return None if errors else dict(zip(numbers, answers, strict=True))
 
     async def _ask(self, number: int, seconds: float, timeout: float | None) -> object:
         request = pb.HoldCommitsRequest(
