@@ -1,10 +1,15 @@
 """Whole simulated brokers as a standby: its role, the fence, and what a mirror stages (rules M1 and M2)."""
 
+import asyncio
+
 import pytest
 from crc32c import crc32c
 
+from millpond._core.backup.snapshot import GroupPosition
 from millpond._transport.backup.calls import ask_leader
+from millpond._transport.backup.restoring import set_positions
 from millpond.errors import ClusterReadOnly, CorruptBatch, InvalidRequest, MirrorFenced, OffsetOutOfRange
+from millpond.receipts import Outcome
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.batch import Producer
 from millpond.wire.record import TopicPartition
@@ -106,5 +111,39 @@ def test_a_later_standby_finds_no_head_even_on_a_broker_that_was_away():
         await within(60, world.is_whole)
         assert world.image.role.staging_id != old_id
         assert await read_head(client) is None
+
+    play(story)
+
+
+def test_a_promotion_installs_queues_positions_and_schedules_in_topics_that_were_read_meanwhile():
+    async def story(_world, client):
+        connection = client.connection
+        await client.admin.create_topic("source", partitions=1)
+        async with client.producer() as producer:
+            await producer.send_many("source", [b"done", b"left"])
+        (first,) = await client.receipts.receive("source", "g", wait=5)
+        await client.receipts.settle([Outcome(receipt=first.receipt, outcome="ack")])
+        request = pb.ReadProgressRequest(group="g", topic_id=connection.view.topics["source"].topic_id)
+        stored = await ask_leader(connection, TopicPartition("source", 0), "ReadProgress", request)
+
+        with as_mirror(client, await set_role(client, "promoting")):
+            await client.admin.create_topic("copy", partitions=1)
+            await restore(client, "copy", batches=batch_at(0, b"done") + batch_at(1, b"left"))
+            await client.admin.alter_queue("copy", "g")
+            assert (await client.admin.describe_queue("copy", "g")).ready == 2
+            topic_id = connection.view.topics["copy"].topic_id
+            request = pb.RestoreProgressRequest(group="g", topic_id=topic_id, progress=stored.progress)
+            await ask_leader(connection, TopicPartition("copy", 0), "RestoreProgress", request)
+            await set_positions(connection, "readers", [GroupPosition("copy", 0, 1)], {})
+            async with client.producer() as producer:
+                await producer.schedule("copy", b"due", delay=1)
+        await asyncio.sleep(10)
+        await set_role(client, "primary")
+
+        await asyncio.sleep(2)
+        received = await client.receipts.receive("copy", "g", max_messages=9, wait=5)
+        assert [each.value for each in received] == [b"left", b"due"]
+        async with client.consumer("copy", group="readers", stop="end") as consumer:
+            assert [record.value async for record in consumer] == [b"left", b"due"]
 
     play(story)
