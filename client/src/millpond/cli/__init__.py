@@ -22,9 +22,13 @@ FAILED: Final = 1
 USAGE_ERROR: Final = 2
 """The exit status of invalid usage, and of a command whose packages are not installed."""
 INCOMPLETE: Final = 3
-"""The exit status of a backup or restore that finished with some data missing."""
+"""The exit status of a backup, restore or promotion that finished with some data missing."""
+STALE: Final = 3
+"""The exit status of `mirror status --max-age` if the cluster has no moment that is so recent."""
 DRIFT: Final = 3
 """The exit status of `apply --dry-run` if the cluster differs from the file."""
+REFUSED: Final = 4
+"""The exit status of a `mirror run` that was fenced or refused, so that starting it again cannot help."""
 INTERRUPTED: Final = 130
 """The exit status after Ctrl-C, as a shell reports it."""
 TERMINATED: Final = 143
@@ -73,6 +77,7 @@ COMMANDS: Final[Mapping[str, Command]] = MappingProxyType(
         "apply": Command("make a cluster match such a file"),
         "backup": Command("copy a cluster to a directory or an object store"),
         "restore": Command("restore what was copied"),
+        "mirror": Command("keep a standby cluster, and promote it"),
         "cluster": Command("show the state of the cluster, manage leaders and voters"),
         "check": Command("judge a history of what clients did: was anything lost?"),
         "bench": Command("measure the throughput and latency of a cluster"),

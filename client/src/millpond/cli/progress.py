@@ -1,6 +1,6 @@
 """Shows a progress bar on standard error if it is a terminal.
 
-Used by the commands `produce`, `backup`, `restore` and `cluster rebalance`.
+Used by the commands `produce`, `backup`, `restore`, `mirror run` and `cluster rebalance`.
 """
 
 from __future__ import annotations
@@ -109,10 +109,16 @@ class _Bar:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self.stop()
+
+    def stop(self) -> None:
+        """Remove the bar from the terminal."""
         if self._bar is not None:
             self._bar.stop()
+            self._bar = None
 
     def _start(self, text: str, total: float, **fields: float) -> None:
+        self.stop()
         if self._stream is None or not self._stream.isatty():
             return
         from rich.console import Console  # noqa: PLC0415 - only interactive use pays for it

@@ -115,11 +115,7 @@ def _options_in_environment(encryption: Mapping[str, str | bool | None]) -> Iter
     """Set the TLS and token options as environment variables during the block, so that every client of the
     command uses them, also in child processes.
     """
-    given = {
-        ENCRYPTION[name]: _variable_text(value) for name, value in encryption.items() if value is not None
-    }
-    if (token_file := encryption.get("token_file")) is not None:
-        given |= _token_variables(Path(str(token_file)))
+    given = variables_of(encryption)
     before = {name: os.environ.get(name) for name in given}
     os.environ.update(given)
     try:
@@ -130,6 +126,16 @@ def _options_in_environment(encryption: Mapping[str, str | bool | None]) -> Iter
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+
+
+def variables_of(encryption: Mapping[str, str | bool | None]) -> dict[str, str]:
+    """Return the environment variables that mean the same as the TLS and token options that were given."""
+    given = {
+        ENCRYPTION[name]: _variable_text(value) for name, value in encryption.items() if value is not None
+    }
+    if (token_file := encryption.get("token_file")) is not None:
+        given |= _token_variables(Path(str(token_file)))
+    return given
 
 
 def _variable_text(value: str | bool) -> str:
@@ -149,7 +155,8 @@ def _token_variables(path: Path) -> dict[str, str]:
         return {"MILLPOND_TOKEN": token, "MILLPOND_TOKEN_FILE": ""}
 
 
-def _checked_bootstrap(_context: click.Context, _parameter: click.Parameter, value: str) -> str:
+def checked_bootstrap(_context: click.Context, _parameter: click.Parameter, value: str) -> str:
+    """Check the addresses of brokers, as a callback of click."""
     from millpond._core.addresses import addresses_of  # noqa: PLC0415 - help needs none of it
 
     try:
@@ -167,7 +174,7 @@ _OPTIONS: Final = (
         envvar="MILLPOND_BOOTSTRAP",
         default="localhost:7070",
         show_default=True,
-        callback=_checked_bootstrap,
+        callback=checked_bootstrap,
         help="Some brokers of the cluster. Can also be set in the environment, as MILLPOND_BOOTSTRAP.",
     ),
     click.option(

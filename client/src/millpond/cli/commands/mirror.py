@@ -1,0 +1,344 @@
+"""`millpond mirror`: keep a standby cluster, and promote it. `millpond.mirror` does the work."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Final, NoReturn
+
+import click
+
+from millpond.cli import INCOMPLETE, REFUSED, STALE
+from millpond.cli.app import CommandGroup
+from millpond.cli.hints import here, is_default_cluster
+from millpond.cli.output import counted, say
+from millpond.cli.progress import RecordBar
+from millpond.cli.session import (
+    CLIENT_ID,
+    LONG_TIMEOUT_SECONDS,
+    TIMEOUT_SECONDS,
+    CommonOptions,
+    common,
+    common_with_long_timeout,
+    with_client,
+)
+from millpond.cli.source_cluster import Source, about_source, source_options
+from millpond.cli.standby_text import promoted_lines, span_text, status_lines
+from millpond.cli.values import Seconds
+from millpond.wire.credentials import without_secrets
+from millpond.wire.errors import (
+    BrokerNotReady,
+    ClusterUnavailable,
+    InvalidRequest,
+    MillpondError,
+    MirrorFenced,
+    OperationTimeout,
+    UnsupportedFormat,
+)
+
+if TYPE_CHECKING:
+    from millpond.client import Client
+    from millpond.mirror import MirrorStatus, Promoted
+
+DAY_SECONDS: Final = 86_400
+PAUSE_SECONDS: Final = 2.0
+"""The time between two tries to begin, while a cluster is down."""
+_OUTAGES: Final = (ClusterUnavailable, OperationTimeout, BrokerNotReady)
+
+
+@click.group("mirror", cls=CommandGroup)
+def command() -> None:
+    """Keep a standby cluster that has the jobs too, and promote it.
+
+    Examples:
+      millpond mirror run --from east:7070 -b west:7070
+      millpond mirror status -b west:7070
+      millpond mirror promote -b west:7070 --drain
+    """
+
+
+def _not_nan(_context: click.Context, _parameter: click.Parameter, number: float | None) -> float | None:
+    if number is not None and math.isnan(number):  # it passes every range
+        raise click.BadParameter("nan is not a number")
+    return number
+
+
+@asynccontextmanager
+async def _opened(
+    common: CommonOptions, source: Source, address: str, on_outage: Callable[[str], None] | None = None
+) -> AsyncIterator[Client]:
+    """Connect to the source. With `on_outage`, which is told why, this waits for as long as it is down."""
+    while True:
+        try:
+            client = await source.client(address, common.timeout or TIMEOUT_SECONDS)
+            break
+        except MillpondError as error:
+            if on_outage is None or not isinstance(error, _OUTAGES):
+                raise click.ClickException(about_source(error)) from None
+            on_outage(about_source(error))
+        await asyncio.sleep(PAUSE_SECONDS)
+    try:
+        client.connection.timeout = common.timeout or LONG_TIMEOUT_SECONDS
+        yield client
+    finally:
+        await client.close()
+
+
+@command.command("run")
+@source_options("Some brokers of the source.  [env: MILLPOND_FROM]")
+@click.option(
+    "--every",
+    type=Seconds(min=0.05, max=DAY_SECONDS),
+    callback=_not_nan,
+    default=2.0,
+    metavar="DURATION",
+    help="Begin a moment this often.  [default: 2s]",
+)
+@click.option(
+    "--rate",
+    type=click.FloatRange(0.001, 1e6),
+    callback=_not_nan,
+    metavar="MIB",
+    help="Copy at most this many MiB a second.  [default: no limit]",
+)
+@common
+def run(common: CommonOptions, *, source: Source, every: float, rate: float | None) -> int:
+    """Keep the cluster of -b a standby of the one of --from, until stopped. Run it beside the source.
+
+    It copies topics with their settings, groups, queues, jobs, scheduled messages, schemas and rights. The
+    standby has to be without topics at first. It can be read, and refuses writes. The mirror outlasts outages
+    of both clusters, and after a crash the same command goes on.
+
+    It needs the right to administer both. The source gets only the credentials and TLS settings of the
+    options --from-… and the variables MILLPOND_FROM_…, and never those of the standby.
+
+    The exit status is 4 if starting it again cannot help: a promotion or another mirror has taken over, or
+    these clusters cannot be source and standby.
+
+    Examples:
+      millpond mirror run --from east:7070 -b west:7070
+      millpond mirror run --from east:7070 --from-ca east.crt --from-token-file east.token --rate 50
+    """
+    from millpond import mirror  # noqa: PLC0415 - help needs none of it
+    from millpond.client import connect  # noqa: PLC0415 - as above
+
+    address = source.address
+    if address is None:
+        raise click.UsageError("name the source with --from HOST:PORT")
+    rate_bytes = None if rate is None else int(rate * (1 << 20))
+    bootstrap = None if is_default_cluster() else common.bootstrap
+    log = _MirrorLog(common)
+
+    @asynccontextmanager
+    async def reach(timeout_s: float) -> AsyncIterator[Client]:
+        while True:
+            try:
+                standby = await connect(bootstrap, client_id=CLIENT_ID, timeout=timeout_s, tracing=False)
+                break
+            except _OUTAGES as error:
+                log.waiting(f"the standby cannot be reached: {error}")
+            await asyncio.sleep(PAUSE_SECONDS)
+        try:
+            yield standby
+        finally:
+            await standby.close()
+
+    async def follow(standby: Client) -> NoReturn:
+        async with _opened(common, source, address, log.waiting) as primary:
+            primary.connection.timeout = standby.connection.timeout
+            while True:
+                try:
+                    await mirror.run(
+                        primary, standby, every=every, rate=rate_bytes, progress=log, on_status=log.show
+                    )
+                except _OUTAGES as error:  # only its first checks raise these
+                    log.waiting(str(error))
+                await asyncio.sleep(PAUSE_SECONDS)
+
+    try:
+        with log:
+            with_client(common, follow, reach=reach)
+    except (MirrorFenced, InvalidRequest, UnsupportedFormat) as error:
+        say(f"millpond: {error}")
+    return REFUSED
+
+
+class _MirrorLog(RecordBar):
+    """Shows the first copy, and says when a mirror begins to wait or to work. Problems are in its log."""
+
+    def __init__(self, common: CommonOptions) -> None:
+        super().__init__(sys.stderr)
+        self._common = common
+        self._outage = ""
+        self._has_begun = False
+        self._is_following = False
+
+    def waiting(self, outage: str) -> None:
+        if outage != self._outage:
+            say(f"millpond: {without_secrets(outage)}; waiting")
+        self._outage = outage
+
+    def begin(self, records: int) -> None:
+        if not self._has_begun:
+            say(f"millpond: the first copy has {counted(records, 'record')} to go")
+        self._has_begun = True
+        super().begin(records)
+
+    def show(self, status: MirrorStatus) -> None:
+        was_following = self._is_following
+        self._is_following = status.moment is not None and not status.problem
+        if was_following or not self._is_following:
+            return
+        self.stop()
+        if self._common.as_objects:
+            self._common.print_object(status.as_dict())
+        else:
+            print(f"{self._common.bootstrap} follows {status.other}, with {counted(status.topics, 'topic')}")
+        if sys.stdout is not None:
+            sys.stdout.flush()
+
+
+@command.command("status")
+@click.option(
+    "--max-age",
+    type=Seconds(min=0, min_open=True),
+    callback=_not_nan,
+    metavar="DURATION",
+    help="End with the status 3 unless this is a standby whose last complete moment is at most so old.",
+)
+@common
+def status(common: CommonOptions, *, max_age: float | None) -> int:
+    """Say how recent a standby is, and what holds it up. For another cluster, say its role.
+
+    It asks only that cluster, so it also works while the source or the mirror is down.
+
+    Examples:
+      millpond mirror status -b west:7070
+      millpond mirror status -b west:7070 --max-age 1m -o json
+    """
+    from millpond import mirror  # noqa: PLC0415 - help needs none of it
+
+    found = with_client(common, mirror.status)
+    if common.as_objects:
+        common.print_object(found.as_dict())
+    else:
+        print(*status_lines(common.bootstrap, found), sep="\n")
+    if max_age is None or (found.age is not None and found.age <= max_age):
+        return 0
+    if found.age is None:
+        say("millpond: this is no standby with a complete moment")
+    else:
+        say(f"millpond: the last complete moment is {span_text(found.age)} old, which is more than --max-age")
+    return STALE
+
+
+@command.command("promote")
+@click.option("--drain", is_flag=True, help="Close the source first, so that nothing is lost.")
+@click.option(
+    "--drain-timeout",
+    type=Seconds(min=0, max=DAY_SECONDS),
+    callback=_not_nan,
+    metavar="DURATION",
+    help="How long the source's running jobs may take to end.  [default: 60s]",
+)
+@source_options("Some brokers of the source.  [default: MILLPOND_FROM, or else those that the mirror had]")
+@common_with_long_timeout
+def promote(common: CommonOptions, *, drain: bool, drain_timeout: float | None, source: Source) -> int:
+    """Open a standby for writes at its last complete moment, and end its mirror. There is no way back.
+
+    What the source has acknowledged since that moment is lost, and the source is not told.
+
+    With --drain, the source begins no further job, lets the running ones end, and then refuses writes for
+    good. Nothing is lost. If the drain fails, the source works again, and the mirror has to be started again.
+
+    After an interruption, the same command goes on. The exit status is 3 if a part of the moment is missing.
+
+    Examples:
+      millpond mirror promote -b west:7070
+      millpond mirror promote -b west:7070 --drain --drain-timeout 5m
+    """
+    from millpond import mirror  # noqa: PLC0415 - help needs none of it
+
+    of_drain = source.flags if drain_timeout is None else ("--drain-timeout",)
+    if of_drain and not drain:
+        raise click.UsageError(f"{of_drain[0]} needs --drain; without it, the source is not asked")
+
+    async def work(standby: Client) -> tuple[str, Promoted]:
+        before = await mirror.status(standby)
+        if not drain:
+            return before.other, await mirror.promote(standby)
+        if before.moment is None:
+            raise click.ClickException(status_lines(common.bootstrap, before)[0])
+        address = source.address or before.other
+        options = {} if drain_timeout is None else {"drain_timeout": drain_timeout}
+        async with _opened(common, source, address) as primary:
+            say(f"millpond: draining {address}")
+            try:
+                return address, await mirror.promote(standby, drain_source=primary, **options)
+            except (MillpondError, asyncio.CancelledError):
+                say(f"millpond: see whether the source works with: millpond mirror status -b {address}")
+                say("millpond: repeat this command, or else see to it that the mirror runs again")
+                raise
+
+    address, promoted = with_client(common, work, call_timeout_s=LONG_TIMEOUT_SECONDS)
+    for note in (*promoted.notes, *(f"incomplete: {text}" for text in promoted.missing)):
+        say(f"millpond: {note}")
+    if common.as_objects:
+        common.print_object({"source": address, **promoted.as_dict()})
+    else:
+        print(*promoted_lines(common.bootstrap, address, promoted), sep="\n")
+    return INCOMPLETE if promoted.missing else 0
+
+
+@command.command("reset")
+@click.option("--yes", is_flag=True, help="Do it. Without this, the command only says what it would delete.")
+@common_with_long_timeout
+def reset(common: CommonOptions, *, yes: bool) -> None:
+    """Delete all topics of a cluster, permanently, and make it a standby that a mirror can fill.
+
+    This is for a cluster that its standby has replaced without a drain. It may have records that exist
+    nowhere else, so back it up first.
+
+    Examples:
+      millpond mirror reset -b east:7070 --yes
+    """
+    from millpond import mirror  # noqa: PLC0415 - help needs none of it
+
+    async def work(client: Client) -> int:
+        names = sorted(topic.name for topic in await client.admin.list_topics())
+        if not yes:
+            role = (await mirror.status(client)).role
+            example = f", such as {names[0]}" if names else ""
+            loss = f"would lose {counted(len(names), 'topic')}{example}"
+            advice = here("if you are sure: millpond mirror reset{b} --yes")
+            raise click.ClickException(f"{common.bootstrap} has the role {role}, and {loss}; {advice}")
+        await mirror.reset(client)
+        return len(names)
+
+    deleted = with_client(common, work, call_timeout_s=LONG_TIMEOUT_SECONDS)
+    if common.as_objects:
+        common.print_object({"role": "standby", "deleted_topics": deleted})
+    else:
+        print(f"deleted {counted(deleted, 'topic')}; {common.bootstrap} is an empty standby")
+        print(here("next: millpond mirror run --from HOST:PORT{b}"))
+
+
+@command.command("reopen")
+@click.option("--force", is_flag=True, help="Also if it is retired, although its successor may take writes.")
+@common
+def reopen(common: CommonOptions, *, force: bool) -> None:
+    """Let a source work again whose drain was interrupted. Its mirror then has to be started again.
+
+    Examples:
+      millpond mirror reopen -b east:7070
+    """
+    from millpond import mirror  # noqa: PLC0415 - help needs none of it
+
+    with_client(common, lambda client: mirror.reopen(client, force=force))
+    if common.as_objects:
+        common.print_object({"role": "primary"})
+    else:
+        print(f"{common.bootstrap} is a primary, and takes writes")

@@ -1,0 +1,103 @@
+"""Puts a cluster's role, and the result of a promotion, into words.
+
+Used by the commands `mirror` and `cluster status`.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Final
+
+from millpond.cli.hints import here
+from millpond.cli.output import counted, printable
+
+if TYPE_CHECKING:
+    from millpond.mirror import MirrorStatus, Promoted
+
+SILENT_SECONDS: Final = 30.0
+"""A mirror that has written nothing for longer is reported. One that works writes every few seconds."""
+
+
+def span_text(seconds: float) -> str:
+    """Return a duration as `4 s`, `12 min`, `5 h` or `3 days`."""
+    for unit, length_s in (("days", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length_s:
+            return f"{seconds / length_s:.0f} {unit}"
+    return f"{seconds:.0f} s"
+
+
+def _time_text(time: datetime) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def status_lines(name: str, status: MirrorStatus) -> list[str]:
+    """Describe the cluster `name`. The first line says what matters most."""
+    if status.role not in ("standby", "promoting"):
+        return [printable(f"{name} {_role_text(status)}")]
+    if status.moment is None or status.age is None:
+        lines = [f"{name} has no complete moment yet, and cannot be promoted"]
+    else:
+        lines = [
+            f"{name} has everything up to {span_text(status.age)} ago",
+            f"  moment: {_time_text(status.moment)}, with {counted(status.topics, 'topic')}",
+        ]
+    lines.append(f"  it {_role_text(status)}")
+    if status.wanted_records:
+        lines.append(f"  copying: {status.copied_records:,} of {counted(status.wanted_records, 'record')}")
+    if status.role == "standby" and status.silent is not None and status.silent > SILENT_SECONDS:
+        lines.append(f"  the mirror has been silent for {span_text(status.silent)}")
+    if status.problem:
+        lines.append(f"  problem: {status.problem}")
+    if status.gaps:
+        lines.append(f"  {counted(status.gaps, 'gap')}: the source deleted records before they were copied")
+    lines += [f"  {_time_text(note.at)}: {note.text}" for note in status.notes]
+    return [printable(line) for line in lines]
+
+
+def _role_text(status: MirrorStatus) -> str:
+    other = status.other
+    reopen = here("if no promotion is running: millpond mirror reopen{b}")
+    return {
+        "primary": "is a primary, and no standby",
+        "standby": f"is the standby of {other}" if other else "is a standby that no mirror has begun to fill",
+        "promoting": here("is being promoted; if that was interrupted: millpond mirror promote{b}"),
+        "draining": f"is being drained into {other}, and begins no further job; {reopen}",
+        "closed": f"is being drained into {other}, and takes no writes; {reopen}",
+        "retired": f"was drained into {other}, and takes no writes",
+    }[status.role]
+
+
+def promoted_lines(name: str, source: str, promoted: Promoted) -> list[str]:
+    """Say what the promoted cluster `name` has of its `source`, and what the operator has to do next."""
+    counts = (
+        counted(promoted.topics, "topic"),
+        counted(promoted.groups, "group"),
+        counted(promoted.queues, "queue"),
+        counted(promoted.scheduled, "scheduled message"),
+    )
+    lines = [f"promoted {name}, with {', '.join(counts)}"]
+    if not promoted.is_drained:
+        lines.append(
+            f"  what {source} has acknowledged since {_time_text(promoted.moment)} may be lost,"
+            " and work that it has done since then runs again"
+        )
+    elif not promoted.missing:
+        lines.append(f"  it has all that {source} has acknowledged")
+    if promoted.closed_seconds is not None:
+        lines.append(f"  writes were refused for {promoted.closed_seconds:.1f} s")
+    lines += [
+        f"  runs again: {job.id} of {job.topic} in the group {job.group}, which {job.worker} still had"
+        for job in promoted.left
+    ]
+    lines += [f"  kept, although the source had deleted it: {topic}" for topic in promoted.deleted]
+    mirror_back = f"millpond mirror run --from {name} -b {source}"
+    if promoted.is_drained:
+        lines.append(f"next, point the clients at {name}")
+        lines.append(f"  to make the old cluster its standby: {mirror_back}")
+    else:
+        lines.append(
+            f"next, keep the clients away from {source}, which may still work, and point them at {name}"
+        )
+        lines.append(f"  to make the old cluster its standby: millpond mirror reset -b {source}")
+        lines.append(f"  and then: {mirror_back}")
+    return [printable(line) for line in lines]

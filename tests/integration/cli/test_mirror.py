@@ -1,0 +1,86 @@
+"""`millpond mirror` between two brokers. The drill of the manual has the usual course."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+import millpond.sync
+from millpond.testing import LocalCluster
+from tests.support.cli import DEADLINE_SECONDS, Cli
+
+
+@contextmanager
+def mirroring(standby: Cli, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+    with standby.start("mirror", "run", "--every", "0.1", *words) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def test_a_standby_is_followed_drained_into_and_reset() -> None:
+    with LocalCluster() as first, LocalCluster() as second:
+        east = Cli(first.bootstrap)
+        west = Cli(second.bootstrap)
+        topic = east.topic()
+        east.run("produce", topic, stdin=b"one\ntwo\n")
+        assert b"is a primary" in west.run("mirror", "status", "--max-age", "1h", status=3).stdout
+        assert "no standby" in west.refusal("mirror", "promote", "--drain")
+        assert "the same cluster" in west.refusal("mirror", "run", "--from", west.bootstrap, status=4)
+
+        with mirroring(west, "--from", east.bootstrap, "--rate", "10") as process:
+            assert b"2 records to go" in process.stderr.readline()
+            assert f"follows {east.bootstrap}, with 1 topic" in process.stdout.readline().decode()
+            assert "has everything up to" in west.text("mirror", "status", "--max-age", "1h")
+            assert b"--max-age" in west.run("mirror", "status", "--max-age", "0.000001", status=3).stderr
+            with (
+                millpond.sync.connect(east.bootstrap) as client,
+                client.worker(topic, group="g", concurrency=1) as worker,
+            ):
+                while not (held := worker.poll(max_messages=1, timeout=1.0)):
+                    pass
+                said = west.run("mirror", "promote", "--drain", "--drain-timeout", "0").stdout.decode()
+            assert process.wait(DEADLINE_SECONDS) == 4
+            assert process.stdout.read() == b""
+        assert f"runs again: {held[0].id} of {topic}" in said
+        assert "writes were refused for" in said
+        assert east.json("mirror", "status")[0]["role"] == "retired"
+
+        assert "--force" in east.refusal("mirror", "reopen")
+        east.text("mirror", "reopen", "--force")
+        assert "mirror reset" in east.refusal("mirror", "run", "--from", west.bootstrap, status=4)
+        assert f"would lose 1 topic, such as {topic}" in east.refusal("mirror", "reset")
+        assert east.json("mirror", "reset", "--yes") == [{"role": "standby", "deleted_topics": 1}]
+        assert "no complete moment yet" in east.text("mirror", "status")
+
+
+def test_a_mirror_waits_for_clusters_that_are_down_until_it_is_ended() -> None:
+    with LocalCluster() as first, LocalCluster() as second:
+        first.stop(0)
+        second.stop(0)
+        words = ("--from", first.bootstrap, "--timeout", "1", "-o", "json")
+        with mirroring(Cli(second.bootstrap), *words) as process:
+            assert b"the standby cannot be reached" in process.stderr.readline()
+            second.restart(0)
+            assert any(b"the source cannot be reached" in line for line in process.stderr)
+            first.restart(0)
+            assert json.loads(process.stdout.readline())["role"] == "standby"
+        assert process.returncode == 143
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("run", "name the source"),
+        ("run --from {b} --rate nan", "not a number"),
+        ("promote --from {b}", "--from needs --drain"),
+        ("promote --drain-timeout 1m", "--drain-timeout needs --drain"),
+    ],
+)
+def test_wrong_options_are_refused(cli: Cli, words: str, said: str) -> None:
+    assert said in cli.refusal("mirror", *words.format(b=cli.bootstrap).split(), status=2)
