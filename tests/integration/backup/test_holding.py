@@ -11,7 +11,8 @@ from millpond._transport.backup import holding
 from millpond.backup import _copying, back_up, opened, restore
 from millpond.backup import _moment as moment
 from millpond.errors import BrokerNotReady, InvalidRequest
-from millpond_broker.transactions import commit_gate, coordinator
+from millpond_broker.coordinators import holds
+from millpond_broker.transactions import coordinator
 from millpond_broker.transactions.commit_gate import CommitGate
 from tests.support.cluster import values
 from tests.support.served_broker import serving
@@ -130,8 +131,8 @@ async def test_during_an_upgrade_a_backup_says_what_it_cannot_promise(shop, stor
 async def test_holds_are_bounded_in_length_and_number():
     gate = CommitGate()
     with pytest.raises(InvalidRequest):
-        gate.hold(0, commit_gate.HOLD_SECONDS_MAX + 1)
-    for holder in range(commit_gate.HOLDS_MAX):
-        gate.hold(holder, commit_gate.HOLD_SECONDS_MAX)
+        gate.hold(0, holds.HOLD_SECONDS_MAX + 1)
+    for holder in range(holds.HOLDS_MAX):
+        gate.hold(holder, holds.HOLD_SECONDS_MAX)
     with pytest.raises(BrokerNotReady):
         gate.hold(-1, 1.0)

@@ -210,6 +210,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "BackupService/ReadProgress": _queue(backup_pb2.ReadProgressRequest),
     "BackupService/ReadScheduled": lambda _: backup_pb2.ReadScheduledRequest(),
     "BackupService/HoldCommits": lambda _: backup_pb2.HoldCommitsRequest(),
+    "BackupService/HoldScheduled": lambda _: backup_pb2.HoldScheduledRequest(),
     "BackupService/DescribeRole": lambda _: backup_pb2.DescribeRoleRequest(),
     "BackupService/SetRole": lambda _: backup_pb2.SetRoleRequest(role="none"),
     "BackupService/ReadStaged": lambda _: backup_pb2.ReadStagedRequest(),

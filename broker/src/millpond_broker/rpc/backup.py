@@ -46,6 +46,7 @@ class BackupService:
             "ReadProgress": unary(pb.ReadProgressRequest, self._read_progress),
             "ReadScheduled": unary(pb.ReadScheduledRequest, self._read_scheduled),
             "HoldCommits": unary(pb.HoldCommitsRequest, self._hold_commits),
+            "HoldScheduled": unary(pb.HoldScheduledRequest, self._hold_scheduled),
             "RestoreRecords": unary(pb.RestoreRecordsRequest, self._restore_records, MESSAGE_BYTES_MAX),
             "RestoreProgress": unary(pb.RestoreProgressRequest, self._restore_progress, MESSAGE_BYTES_MAX),
         }
@@ -135,6 +136,10 @@ class BackupService:
             request.partition, request.holder, request.hold_ms / 1000, {*request.topic_ids}
         )
         return pb.HoldCommitsResponse(leader_epoch=leader_epoch, commits=commits)
+
+    async def _hold_scheduled(self, request: pb.HoldScheduledRequest) -> pb.HoldScheduledResponse:
+        held = await self._broker.schedules().hold(request.partition, request.holder, request.hold_ms / 1000)
+        return pb.HoldScheduledResponse(**held._asdict())
 
     async def _restore_records(self, request: pb.RestoreRecordsRequest) -> pb.RestoreRecordsResponse:
         restoring = self._broker.queues().restoring

@@ -185,6 +185,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "BackupService/ReadProgress": _served(_ADMINISTRATOR),
         "BackupService/ReadScheduled": _served(_ADMINISTRATOR),
         "BackupService/HoldCommits": _served(_ADMINISTRATOR),
+        "BackupService/HoldScheduled": _served(_ADMINISTRATOR),
         "BackupService/DescribeRole": _served(_SEES_ALL),
         "BackupService/SetRole": _served(_ADMINISTRATOR),
         "BackupService/ReadStaged": _served(_ADMINISTRATOR),

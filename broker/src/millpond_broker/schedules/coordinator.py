@@ -84,6 +84,9 @@ Position = tuple[int, ...]
 """
 
 CLOCK_POLL_SECONDS: Final = 1.0
+SETTLE_SECONDS: Final = 0.5
+"""How long a hold waits for the batches that are on their way. All other due messages wait with it."""
+SETTLE_POLL_SECONDS: Final = 0.005
 
 
 Guard = Callable[[Message], None] | None
@@ -104,6 +107,14 @@ class Listed(NamedTuple):
     id: str
     message: Message
     reason: str
+
+
+class Held(NamedTuple):
+    """The answer to a hold, as `HoldScheduledResponse` describes it."""
+
+    leader_epoch: int
+    batches: int
+    is_settled: bool
 
 
 class RefusedMessage(Exception):
@@ -478,6 +489,35 @@ class ScheduleCoordinator:
         await self.host.committed(self._machine.next_offset)
         return found
 
+    async def hold(self, holder: int, seconds: float) -> Held:
+        """Open no batch for `seconds`, and wait until the open ones are closed (rule 60). 0 ends a hold.
+        Raises as `Holds.hold` and `MachineHost.check_serving`.
+        """
+        host = self.host
+        host.check_serving()
+        host.holds.hold(holder, seconds)
+        batches = host.batches_opened
+        is_settled = not seconds or await self._settle()
+        if not is_settled:
+            host.holds.hold(holder, 0.0)
+        if not host.holds.is_held:
+            self._dispatcher.check_now()
+        if not seconds:
+            await host.partition.confirm_leadership()  # a successor would have known of no hold
+        host.check_serving()
+        return Held(host.leader.term.leader_epoch, batches, is_settled)
+
+    async def _settle(self) -> bool:
+        """Return whether the closing of all open batches was committed in time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SETTLE_SECONDS):
+                while self._machine.batches:
+                    self._dispatcher.check_now()
+                    await asyncio.sleep(SETTLE_POLL_SECONDS)
+                await self.host.committed(self.host.partition.leading()[0].log_end)
+                return True
+        return False
+
     async def wait_for_committed_transactions(self) -> None:
         """Wait until the effects of all transactions committed so far can be read. Raises as
         `MachineHost.ask`.
@@ -663,6 +703,10 @@ class Schedules:
         coordinator = self._coordinator_at(partition)
         await coordinator.wait_for_committed_transactions()
         return await coordinator.host.waiting(offset, changed_since)
+
+    async def hold(self, partition: int, holder: int, seconds: float) -> Held:
+        """Call `hold` of a partition's coordinator. Also raises as `Coordinators.at`."""
+        return await self._coordinator_at(partition).hold(holder, seconds)
 
     def counts(self) -> dict[bytes, Counter[str]]:
         """Count the messages that this broker coordinates, by topic id."""

@@ -53,11 +53,17 @@ class Dispatcher:
         self._writers: dict[int, TargetWriter] = {}
         self._next_check_ms = 0
         self._is_sooner = asyncio.Event()
+        self._is_urgent = False
 
     def wake_if_sooner(self, due_ms: int) -> None:
         """Note a new message, and wake up if it is due before the next check."""
         if due_ms < self._next_check_ms:
             self._is_sooner.set()
+
+    def check_now(self) -> None:
+        """Start the writers without waiting for the next tick, since a hold has begun or ended."""
+        self._is_urgent = True
+        self._is_sooner.set()
 
     def reason(self, entry: Entry, message: Message) -> str:
         """Return why a due message has not been produced; empty if it is not due or nothing is wrong."""
@@ -81,9 +87,10 @@ class Dispatcher:
         tidied_at = float("-inf")
         async with asyncio.TaskGroup() as tasks:
             while True:
-                # Any other cluster than a primary only finishes the batches that are open (rule M1).
-                may_fire = self._image().role.is_primary
                 await self._collect_due()
+                self._is_urgent = False
+                # Any other cluster than a primary only finishes the batches that are open (rule M1).
+                may_fire = self._image().role.is_primary and not self._log.holds.is_held
                 # Once in POLL_SECONDS_MAX, writers also do what can wait: they close the batches that have
                 # arrived, and retry the keys that had no room.
                 is_idle = self._clock.monotonic() - tidied_at >= POLL_SECONDS_MAX
@@ -133,7 +140,7 @@ class Dispatcher:
 
     async def _wait_for_next_check(self) -> None:
         """Wait for the next tick at which a message is due, but only about POLL_SECONDS_MAX at most."""
-        while True:
+        while not self._is_urgent:
             now_ms = self._clock.now_ms()
             first = self._log.messages.pending.later.first()
             latest_ms = now_ms + int(POLL_SECONDS_MAX * 1000)

@@ -23,6 +23,7 @@ from millpond.wire.compacted import is_lost
 from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch, MillpondError, NotLeader, Outcome, RecordTooLarge
 from millpond.wire.header import Attributes, BatchHeader
+from millpond_broker.coordinators.holds import Holds
 from millpond_broker.coordinators.host import READ_BYTES, MachineHost, Reply, TimeSlice
 from millpond_broker.core.coordination import CoordinatorCall
 from millpond_broker.core.metadata.commands import GIVING_UP_LEVEL
@@ -103,6 +104,9 @@ class ScheduledLog(MachineHost):
         self.messages: Final = machine
         self.produced: Counter[bytes] = Counter()
         """Messages that were produced, by topic id."""
+        self.holds: Final = Holds()
+        """While a backup holds the coordinator, batches are closed at once, and none is opened (rule 60)."""
+        self.batches_opened = 0
         self.is_release_late = False
         """Whether the release of committed batches has had to wait for the disk, and is not finished. Those
         batches may cancel or replace messages, so no message is chosen to be produced meanwhile (rule S4).

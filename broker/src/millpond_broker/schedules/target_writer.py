@@ -324,7 +324,8 @@ class TargetWriter:
             return None
         due = self._next_due_messages(topic)
         self._chosen.clear()
-        if not due and not (is_idle and self._sent):
+        closes_now = is_idle or self._log.holds.is_held
+        if not due and not (closes_now and self._sent):
             return None
         opened = [] if topic is None else self._plan_batches(topic, due)
         again = [] if topic is None else self._next_runs(due)
@@ -335,6 +336,7 @@ class TargetWriter:
             self._log.serve([CoordinatorCall(None, gone)])
         reply = Reply()
         self._log.serve([CoordinatorCall(reply, Produce(list(self._sent), opened, again))])
+        self._log.batches_opened += len(opened)
         self._sent.clear()
         if again:
             self._wake(min(each.due_ms for each in again))
@@ -346,7 +348,7 @@ class TargetWriter:
         Messages that the topic does not accept are set aside, and those for a partition that is behind are
         held back.
         """
-        if not self._image().role.is_primary:  # rule M1
+        if self._log.holds.is_held or not self._image().role.is_primary:  # rules 60 and M1
             self._has_set_aside = False
             return []
         pending = self._log.messages.pending

@@ -9,14 +9,8 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from millpond.wire.errors import BrokerNotReady, InvalidRequest
+from millpond_broker.coordinators.holds import HOLD_SECONDS_MAX, Holds
 
-HOLD_SECONDS_MAX: Final = 30.0
-"""The longest hold: half of a transaction's default time-out. No commit waits longer, however many holds
-follow each other.
-"""
-HOLDS_MAX: Final = 100
-"""The most holds at a time, which is more backups than ever run at once."""
 GRACE_SECONDS: Final = 2.0
 """How long after a hold its delayed transactions are still protected from an abort. A commit whose call has
 timed out needs that time to arrive again.
@@ -33,8 +27,7 @@ class CommitGate:
     def __init__(self) -> None:
         self.passed = 0
         """How many commits have passed."""
-        self._held_until: dict[int, float] = {}
-        """When each hold ends, by its holder's id. Times are of the event loop's clock."""
+        self._holds = Holds()
         self._delayed_until: dict[str, float] = {}
         """By transactional id, until when its commit counts as delayed by a hold."""
         self._changed = asyncio.Event()
@@ -43,22 +36,15 @@ class CommitGate:
         """Begin or renew a holder's hold, so that it ends in `seconds`; 0 ends it. Raises InvalidRequest and
         BrokerNotReady.
         """
-        if seconds > HOLD_SECONDS_MAX:
-            raise InvalidRequest(reason=f"commits can be held for up to {HOLD_SECONDS_MAX:g} s")
-        now = asyncio.get_running_loop().time()
-        holds = {other: until for other, until in self._held_until.items() if until > now and other != holder}
-        if seconds:
-            if len(holds) >= HOLDS_MAX:
-                raise BrokerNotReady(reason=f"{HOLDS_MAX} backups are holding commits")
-            holds[holder] = now + seconds
-        self._replace(holds)
+        self._holds.hold(holder, seconds)
+        self._note_change()
 
     def open(self) -> None:
         """End all holds."""
-        self._replace({})
+        self._holds = Holds()
+        self._note_change()
 
-    def _replace(self, holds: dict[int, float]) -> None:
-        self._held_until = holds
+    def _note_change(self) -> None:
         self._delayed_until = {name: at for name, at in self._delayed_until.items() if self.delays(name)}
         self._changed.set()
         self._changed = asyncio.Event()
@@ -69,12 +55,12 @@ class CommitGate:
 
     async def enter(self, name: str) -> None:
         """Wait until a commit may be decided, and count it. The caller must then decide it without
-        yielding.
+        yielding. No commit waits longer than the longest hold, however many follow each other.
         """
         clock = asyncio.get_running_loop().time
         latest = clock() + HOLD_SECONDS_MAX
         with suppress(TimeoutError):
-            while self._held_until and (until := min(latest, max(self._held_until.values()))) > clock():
+            while self._holds.until and (until := min(latest, self._holds.until)) > clock():
                 self._delayed_until[name] = until + GRACE_SECONDS
                 async with asyncio.timeout_at(until):
                     await self._changed.wait()

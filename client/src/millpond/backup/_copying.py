@@ -151,6 +151,8 @@ class Copied(NamedTuple):
     records: int
     new_records: int
     scheduled: int
+    may_repeat_scheduled: bool
+    """Whether a message was perhaps on its way to its topic, so that the snapshot has it twice."""
 
 
 class _CopyPlan(NamedTuple):
@@ -277,6 +279,7 @@ class Copier:
             records,
             new_records,
             moment.scheduled.messages,
+            moments.may_repeat_scheduled,
         )
 
     def _now_ms(self) -> int:

@@ -19,6 +19,7 @@ from millpond._core.queue_topics import dead_letters, tiers
 from millpond._transport.admin.ends import Logs, written_ends
 from millpond._transport.backup import calls
 from millpond._transport.backup.holding import Hold, between_commits
+from millpond._transport.backup.holding_scheduled import while_nothing_is_due
 from millpond._transport.backup.queue_states import QueueStates
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
@@ -62,6 +63,8 @@ class MomentFinder:
         self._connection = connection
         self._scope = scope
         self._scheduled = scheduled
+        self.may_repeat_scheduled = False
+        """Whether the last moment may have a scheduled message both as a record and as one that waits."""
         self.held_s = 0.0
         """For how long commits were held so far."""
         self._earlier = {
@@ -111,7 +114,12 @@ class MomentFinder:
         if is_dry or self._scope.stopped:
             return await read(), None
         chosen = [topic.id for topic in self._scope.topics.values()] if self._scope.topic_names else []
-        return await between_commits(connection, self._scope.outage, chosen, read, self._count_held)
+        outage = self._scope.outage
+        found, is_exact = await while_nothing_is_due(
+            connection, outage, lambda: between_commits(connection, outage, chosen, read, self._count_held)
+        )
+        self.may_repeat_scheduled = not is_exact and bool(found[0].scheduled.messages)
+        return found
 
     def _count_held(self, seconds: float) -> None:
         self.held_s += seconds

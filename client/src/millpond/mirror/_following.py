@@ -177,6 +177,7 @@ class Follower:
             for name, topic in copied.snapshot.topics.items()
         }
         moment = copies.moment_of(head, copied.snapshot, copied.began_ms, stable_ends)
+        moment = moment._replace(may_repeat_scheduled=copied.may_repeat_scheduled)
         for gap in copies.gaps_in(head.complete, moment):
             head.gaps += 1
             self._note(gap)

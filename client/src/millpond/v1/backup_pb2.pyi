@@ -136,6 +136,26 @@ class HoldCommitsResponse(_message.Message):
     commits: int
     def __init__(self, leader_epoch: _Optional[int] = ..., commits: _Optional[int] = ...) -> None: ...
 
+class HoldScheduledRequest(_message.Message):
+    __slots__ = ("partition", "holder", "hold_ms")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    holder: int
+    hold_ms: int
+    def __init__(self, partition: _Optional[int] = ..., holder: _Optional[int] = ..., hold_ms: _Optional[int] = ...) -> None: ...
+
+class HoldScheduledResponse(_message.Message):
+    __slots__ = ("leader_epoch", "batches", "is_settled")
+    LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    IS_SETTLED_FIELD_NUMBER: _ClassVar[int]
+    leader_epoch: int
+    batches: int
+    is_settled: bool
+    def __init__(self, leader_epoch: _Optional[int] = ..., batches: _Optional[int] = ..., is_settled: bool = ...) -> None: ...
+
 class RestoreRecordsRequest(_message.Message):
     __slots__ = ("topic_id", "partition", "log_end", "batches", "begin_at", "staged", "trim_before")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
