@@ -30,6 +30,7 @@ CALL: Final = "call"
 CONNECT_SECONDS: Final = 2.0
 """As the SDK has it for one attempt to connect."""
 TUNNELS_MAX: Final = 64
+DOMAIN: Final = "sim"
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,9 +259,9 @@ def _failed(status: Status) -> grpc.aio.AioRpcError:
     return grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), trailing, status.details)
 
 
-def client_address_of(broker_id: int) -> str:
+def client_address_of(broker_id: int, domain: str = DOMAIN) -> str:
     """Where clients reach it."""
-    return f"broker-{broker_id}.sim:7070"
+    return f"broker-{broker_id}.{domain}:7070"
 
 
 def broker_of(address: str) -> int:

@@ -198,7 +198,7 @@ class BrokerHost:
         world.network.serve(self.broker_id, CALL, serve_calls(methods_of(broker), self._watch))
         told = "stopped"
         try:
-            await broker.run(client_address_of(self.broker_id), ready, self._stopping)
+            await broker.run(client_address_of(self.broker_id, world.domain), ready, self._stopping)
         except Exception as error:  # whatever ends a broker: it is the world's to judge
             told = f"ended by itself: {error!r}"
             if not owner.is_dead:

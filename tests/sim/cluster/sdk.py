@@ -21,6 +21,7 @@ from weakref import WeakSet
 import grpc.aio
 
 import millpond
+import millpond.mirror
 import millpond.worker
 from millpond import _system
 from millpond._runtime import own_loop, process
@@ -34,7 +35,7 @@ from millpond.wire.errors import ClusterUnavailable
 from tests.sim.cluster.calls import Channel, client_address_of
 from tests.sim.cluster.clients import Client
 from tests.sim.cluster.ports import EPOCH_MS
-from tests.sim.cluster.world import World
+from tests.sim.cluster.world import Neighbour, World
 from tests.sim.loop import OWNER, Owner
 
 CALL_SECONDS = 10.0
@@ -44,17 +45,22 @@ CALL_SECONDS = 10.0
 class SdkProcess(Client):
     """A process that has the SDK. `connected` runs in it, with a client, until it ends by itself."""
 
+    neighbour: Neighbour | None = None
+    """The cluster that it connects to in place of its world's. Set it before the process begins to run."""
+
     def run(self, connected: Callable[[SdkClient], Any]) -> None:
         """Begin to."""
         self.begin(self._connected(connected))
 
     async def _connected(self, connected: Callable[[SdkClient], Any]) -> None:
-        brokers = list(self.world.hosts)
+        await connected(await self.connect_to(self.neighbour or self.world))
+
+    async def connect_to(self, cluster: World) -> SdkClient:
+        """Return a client that knows some of its brokers, once one of them answers."""
+        brokers = list(cluster.hosts)
         self.random.shuffle(brokers)
         some = brokers[: self.random.randint(1, len(brokers))]
-        bootstrap = ",".join(map(client_address_of, some))
-        client = await self._connect(bootstrap)
-        await connected(client)
+        return await self._connect(",".join(client_address_of(each, cluster.domain) for each in some))
 
     async def _connect(self, bootstrap: str) -> SdkClient:
         while True:
@@ -79,7 +85,9 @@ class SdkProcess(Client):
         self.resume()
         self.world.note(f"crash {self.name}")
         self.owner.is_dead = True
-        self.world.network.down(self.host_id)
+        for cluster in (self.world, *self.world.neighbours):
+            if self.owner in cluster.network.hosts_of:
+                cluster.network.down(self.host_id)
         for task in self.owner.tasks():
             task.cancel()
 
@@ -163,7 +171,11 @@ def installed(world: World) -> Iterator[None]:
     def channel(address: str, **_options: Any) -> Channel:
         owner = OWNER.get()
         assert owner is not None, "a channel is opened by some process"
-        return Channel(world.network, owner, hosts[owner], address)
+        network = next((each for each in world.neighbours if each.domain in address), world).network
+        if owner not in network.hosts_of:
+            network.add(hosts[owner])
+            network.up(hosts[owner], owner)
+        return Channel(network, owner, hosts[owner], address)
 
     real_channel, state = grpc.aio.insecure_channel, random.getstate()
     logger, logs = logging.getLogger("millpond"), _Logs(world)

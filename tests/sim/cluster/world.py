@@ -15,7 +15,7 @@ from millpond_broker.config import Config
 from millpond_broker.core.metadata.apply import BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Voter
 from millpond_broker.core.replication.leader import Acks
-from tests.sim.cluster.calls import Seen
+from tests.sim.cluster.calls import DOMAIN, Seen
 from tests.sim.cluster.metadata import Voters
 from tests.sim.cluster.network import Network
 from tests.sim.cluster.peers import SimPeerStreams, address_of, through_codecs
@@ -25,6 +25,8 @@ from tests.sim.loop import OWNER, Owner, SimLoop, simulated
 TRACE_EVENTS: Final = 400
 """The latest ones, told when a run fails."""
 
+NEIGHBOUR_SEEDS: Final = 1_000_000_007
+"""Is added to a seed for the second cluster, so that its ids differ."""
 CODECS_EVERY: Final = 3
 """In one world of so many messages between brokers pass through their codecs, which takes time."""
 
@@ -41,6 +43,9 @@ class Anomaly(Exception):
 class World:
     """The time, machines, network and voters of one run. Made inside `running`."""
 
+    domain = DOMAIN
+    """Of the addresses at which clients reach its brokers."""
+
     def __init__(
         self,
         loop: SimLoop,
@@ -55,6 +60,7 @@ class World:
         self.seed = seed
         self.loop = loop
         self.random = Random(f"world {seed}")
+        self.neighbours: list[Neighbour] = []
         self.skipped_s = 0
         self.counts: dict[str, int] = {}
         self.trace: deque[tuple[float, str, Any]] = deque(maxlen=TRACE_EVENTS)
@@ -180,7 +186,8 @@ class World:
 
     def is_crashing(self, owner: Owner | None) -> bool:
         """Whether this process has died inside a call on its disk, and is ended after this round."""
-        return any(host.owner is owner and host.disk._crashed for host in self._machines)
+        hosts = [host for cluster in (self, *self.neighbours) for host in cluster._machines]
+        return any(host.owner is owner and host.disk._crashed for host in hosts)
 
     def broker_gone(self, host: BrokerHost) -> None:
         """A process of a broker ended, however."""
@@ -208,6 +215,28 @@ class World:
         self.note(f"failed {owner}: {told}")
         if self.failure is None:
             self.failure = Anomaly("exception", f"{owner}: {told}")
+
+
+class Neighbour(World):
+    """A second cluster in the run of `first`, with machines, voters and a network of its own. It shares the
+    time, the trace and the counts. Clients that call it get a host in both networks.
+    """
+
+    domain = "west.sim"
+
+    def __init__(self, first: World, brokers: int) -> None:
+        self._first = first
+        on_failure = first.loop.on_failure
+        super().__init__(first.loop, first.seed + NEIGHBOUR_SEEDS, brokers)
+        first.loop.on_failure = on_failure
+        first.neighbours.append(self)
+        first.on_round.append(self.look)
+
+    def note(self, what: str, about: Any = None) -> None:
+        self._first.note(f"west {what}", about)
+
+    def count(self, what: str) -> None:
+        self._first.count(f"west {what}")
 
 
 def _flat(error: BaseException) -> str:
@@ -268,12 +297,13 @@ def running(make: Callable[[SimLoop], World]) -> Iterator[World]:
 
 
 def _end(world: World) -> None:
-    for host in world.hosts.values():
-        if host.owner is not None:
-            host.kill()
-    for owner in world.network.hosts_of:
-        if owner.is_paused:
-            world.loop.resume(owner)
+    for cluster in (world, *world.neighbours):
+        for host in cluster.hosts.values():
+            if host.owner is not None:
+                host.kill()
+        for owner in cluster.network.hosts_of:
+            if owner.is_paused:
+                world.loop.resume(owner)
     world.loop.on_round = lambda: None
     left = world.loop.end()
     assert not left, f"these tasks do not end: {left}"

@@ -21,8 +21,18 @@ from tests.sim.cluster.__main__ import TOLD_MAX, collect
 from tests.sim.cluster.covered import lines_told
 from tests.sim.mixed import reach
 from tests.sim.mixed.features import Meeting, meetings_told
-from tests.sim.mixed.run import RUN_SECONDS, MixedReport, Plan, covering_plan, plan_with_tasks, run
+from tests.sim.mixed.run import (
+    RUN_SECONDS,
+    MixedReport,
+    Plan,
+    covering_plan,
+    plan_with_standby,
+    plan_with_tasks,
+    run,
+)
 from tests.support.results import print_result
+
+PLANS = {"": Plan, "tasks": plan_with_tasks, "standby": plan_with_standby}
 
 
 def main() -> int:
@@ -32,7 +42,7 @@ def main() -> int:
         os.environ["PYTHONHASHSEED"] = "0"
         os.execv(sys.executable, [sys.executable, "-m", "tests.sim.mixed", *sys.argv[1:]])
     options = _options()
-    plan_of = partial(plan_with_tasks if options.tasks else Plan, seconds=options.seconds)
+    plan_of = partial(PLANS[options.kind], seconds=options.seconds)
     if options.replay is not None:
         report = run(plan_of(options.replay))
         print(*report.trace, report.counts, f"fingerprint {report.fingerprint}", sep="\n")
@@ -50,7 +60,8 @@ def main() -> int:
     _tell(reports, time.monotonic() - began, options)
     failed = sum(report.anomaly is not None for report in reports)
     result = f"FAILED ({failed})" if failed else "clean"
-    print_result(f"sim{'-with-tasks' * options.tasks} SEEDS={len(seeds)} ({seeds[0]}-{seeds[-1]}) {result}")
+    name = f"sim-with-{options.kind}" if options.kind else "sim"
+    print_result(f"{name} SEEDS={len(seeds)} ({seeds[0]}-{seeds[-1]}) {result}")
     return int(failed > 0)
 
 
@@ -60,7 +71,9 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--first", type=int, default=0, help="the first of them")
     parser.add_argument("--seconds", type=float, default=RUN_SECONDS, help="of faults, in each of them")
     parser.add_argument("--replay", type=int, metavar="SEED", help="this seed alone, with its last events")
-    parser.add_argument("--tasks", action="store_true", help="jobs of tasks, in place of the other features")
+    kinds = parser.add_mutually_exclusive_group()
+    for kind, what in (("tasks", "jobs of tasks alone"), ("standby", "a second cluster, and few features")):
+        kinds.add_argument(f"--{kind}", dest="kind", action="store_const", const=kind, default="", help=what)
     parser.add_argument("--coverage", action="store_true", help="which lines of the product run: slow")
     parser.add_argument("--processes", type=int, help="as many as there are cores if not given")
     return parser.parse_args()
@@ -79,7 +92,7 @@ def _tell(reports: list[MixedReport], seconds: float, options: argparse.Namespac
         f" {sum(report.cpu_seconds for report in reports) / len(reports):.1f} s of a core for each seed"
     )
     flags = "" if options.seconds == RUN_SECONDS else f" --seconds {options.seconds:g}"
-    flags += " --tasks" if options.tasks else ""
+    flags += f" --{options.kind}" if options.kind else ""
     for report in failed[:TOLD_MAX]:
         print(f"{report.anomaly}: python -m tests.sim.mixed --replay {report.seed}{flags}")
 

@@ -27,6 +27,7 @@ from tests.sim.mixed import (
     orders,
     receivers,
     repeaters,
+    standby,
     tourists,
     travellers,
 )
@@ -48,6 +49,9 @@ SHARES: Final = {"transactions": 0.85, "backlogs": 1.0, "balancing": 0.15, "jour
 """Of the runs, those that have these features."""
 TASKS_FIRST_SEED: Final = 1000
 """Earlier seeds are those of the quick tests, which run tasks apart."""
+STANDBY_FIRST_SEED: Final = 100_000
+NOT_WITH_STANDBY: Final = frozenset({"tunnels", "balancing"})
+"""These replace parts of every broker, and know only one cluster."""
 
 
 def _nothing(_stage: Stage) -> None:
@@ -203,6 +207,7 @@ FEATURES: Final = (
     Feature("sendfile", from_files.begin),
     Feature("tour", tourists.Tourist, lambda stage: stage.own_topics.update(tourists.TOPICS)),
     Feature("tasks", orders.begin),
+    Feature("standby", standby.begin),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 
@@ -212,7 +217,17 @@ def drawn(seed: int) -> frozenset[str]:
     random = Random(f"features {seed}")
     share = random.choice((0.25, 0.5, 0.8))
     chosen = whole(name for name in NAMES if random.random() < SHARES.get(name, share))
+    if seed < STANDBY_FIRST_SEED or not chosen.isdisjoint(NOT_WITH_STANDBY):
+        chosen -= {"standby"}
     return chosen if seed >= TASKS_FIRST_SEED else chosen - {"tasks"}
+
+
+def drawn_with_standby(seed: int) -> tuple[str, ...]:
+    """A standby, the bank or tasks, and a few other features."""
+    random = Random(f"features {seed}")
+    others = [name for name in NAMES if name not in {*NOT_WITH_STANDBY, "standby", "ledger", "tasks"}]
+    usual = [name for name in ("transactions", "groups", "schedules", "compaction") if random.random() < 0.4]
+    return ("standby", random.choice(("ledger", "tasks")), *usual, *random.sample(others, 2))
 
 
 def whole(names: Iterable[str]) -> frozenset[str]:

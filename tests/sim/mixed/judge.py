@@ -40,7 +40,8 @@ Single keys are linearizable registers: see `registers`. Slots and cancellations
 dead letters, priorities and pauses in `queues`, and schedules that recur in `cron`. Sums of
 balances, and restores to a new cluster, are in `ledger`; order, turns, rates and long waits in `backlogs`.
 
-What a run that loses committed records has to keep is in `losses`.
+What a run that loses committed records has to keep is in `losses`, and what a promoted standby has in
+`promoted`.
 
 Programs name what they see themselves: see `transactors`, `readers` and `inspection`.
 """

@@ -156,7 +156,7 @@ def judge_restore(registrar: Registrar) -> None:
 
     async def audit(client: Client) -> None:
         await restore(client, registrar.store, snapshot=snapshot)
-        await _judge_books(client, snapshot)
+        await judge_books(client, snapshot)
         await client.close()
         ended.set()
 
@@ -169,7 +169,8 @@ def judge_restore(registrar: Registrar) -> None:
             raise Anomaly("stuck", f"the restore of {snapshot} does not end")
 
 
-async def _judge_books(client: Client, snapshot: str) -> None:
+async def judge_books(client: Client, snapshot: str) -> None:
+    """Do the jobs that a copy of the bank has left. Raises Anomaly."""
     judge_sum(snapshot, {each.key: each.value for each in await _read(client, BALANCES)})
     wanted = Counter(each.value for each in await _read(client, ORDERS) + await _read(client, JOBS))
     found = Counter(

@@ -65,6 +65,9 @@ class Book:
     app: str
     unfinished: list[str] = field(default_factory=list)
     charges: dict[str, bytes] = field(default_factory=dict)
+    ordered_at: dict[str, float] = field(default_factory=dict)
+    charged_at: dict[str, float] = field(default_factory=dict)
+    """When the step of each job was first acknowledged."""
     children: dict[int, str] = field(default_factory=dict)
     """By the number of their order."""
     items: dict[str, list[OutputItem]] = field(default_factory=dict)
@@ -83,6 +86,15 @@ class Book:
 
     def outstanding(self) -> Iterator[Anomaly]:
         return (Anomaly("job-unfinished", f"job {job} of {self.app}") for job in self.unfinished)
+
+    def as_of(self, time: float) -> Book:
+        """Return what a copy of the app has to have, if that has all from before this time."""
+        return Book(
+            self.app,
+            unfinished=[job for job, at in self.ordered_at.items() if at < time],
+            charges={job: self.charges[job] for job, at in self.charged_at.items() if at < time},
+            may_be_purged=self.may_be_purged,
+        )
 
     def charged(self, job: str, value: bytes) -> None:
         if (known := self.charges.setdefault(job, value)) != value:
@@ -125,6 +137,7 @@ class Customer(_User):
         job = await jobs.enqueue(call, is_named=kind == "named")
         if job.id not in self.book.unfinished:
             self.book.unfinished.append(job.id)
+        self.book.ordered_at.setdefault(job.id, self.model.now())
         self.world.count("orders")
         await self.rest(0.4)
 
@@ -259,6 +272,7 @@ class Clerk(_User):
             steps.pending.append(Entry("charge", "done", jobs.port.now_ms(), value=value))
             await steps.flush(jobs)
         self.book.charged(job, charge := bytes(steps.history.steps["charge"].value))
+        self.book.charged_at.setdefault(job, self.model.now())
 
         child = self.new_call(jobs, "child", int(charge))
         waits = (

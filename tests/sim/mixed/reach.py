@@ -96,7 +96,13 @@ def watching(world: World) -> Iterator[Callable[[], frozenset[str]]]:
         return noting
 
     with patch.object(BrokerHost, "_watch", watching_answers):
-        yield lambda: frozenset((*methods, *_commands(world), *_settings(world)))
+        yield lambda: frozenset((*methods, *_in_metadata(world)))
+
+
+def _in_metadata(world: World) -> Iterator[str]:
+    for cluster in (world, *world.neighbours):
+        yield from _commands(cluster)
+        yield from _settings(cluster)
 
 
 def _commands(world: World) -> Iterator[str]:

@@ -70,6 +70,13 @@ def plan_with_tasks(seed: int, seconds: float = RUN_SECONDS) -> Plan:
     return Plan(seed, seconds, features=("tasks",))
 
 
+def plan_with_standby(seed: int, seconds: float = RUN_SECONDS) -> Plan:
+    """Return a run with a second cluster, under the faults and losses that the seed draws."""
+    loss = losses.drawn(seed)
+    seconds += 0 if loss is None else losses.EXTRA_SECONDS
+    return Plan(seed, seconds, features=features.drawn_with_standby(seed), loss=loss)
+
+
 @dataclass(frozen=True)
 class MixedReport(Report):
     """What came of it."""

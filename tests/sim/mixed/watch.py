@@ -61,11 +61,11 @@ class Watch:
 
         def putting(log: StoredLog, headers: Sequence[BatchHeader], buffers: Any, *rest: Any) -> None:
             put(log, headers, buffers, *rest)
-            if not is_reserved_name(log.directory.name):
+            if self._is_watched and not is_reserved_name(log.directory.name):
                 self._put(log, headers, b"".join(buffers))
 
         def trimming(log: StoredLog, log_start: int) -> None:
-            if log_start > log.log_start:
+            if self._is_watched and log_start > log.log_start:
                 self._invariants.look_again(self._broker_id, log)
             trim(log, log_start)
 
@@ -77,6 +77,11 @@ class Watch:
 
         with patch.multiple(StoredLog, _write_batches=putting, trim=trimming, note_cleaned=cleaned):
             yield
+
+    @property
+    def _is_watched(self) -> bool:
+        """Whether the broker whose code runs is none of a second cluster."""
+        return OWNER.get() in self._world.network.hosts_of
 
     @property
     def _broker_id(self) -> int:

@@ -1,0 +1,206 @@
+"""Judges a promoted standby: it is one moment of its source, and its work goes on from there.
+
+standby-lacks       it has every topic and record that was acknowledged before its moment
+standby-hole        and every record of a log before its last one, but for transactions that ended later
+standby-differs     and nothing else, nor at another offset, nor what is not committed
+torn-backup, backup-revives
+                    as for a snapshot
+standby-skips       a group's position is not past a record that no member has done
+standby-schedule    a message that was scheduled before the moment comes once
+wrong-sum, restored-twice, restored-never
+                    the books of the bank hold (`ledger`)
+job-unfinished, job-lost, step-changed
+                    orders from before the moment end there, and keep their steps (`orders`)
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Container, Iterator
+from typing import Any, Final, NamedTuple
+
+from millpond.client import Client
+from millpond.wire.errors import UnknownGroup
+from tests.sim.cluster.world import Anomaly, Neighbour
+from tests.sim.mixed import ledger, orders
+from tests.sim.mixed.judge import acknowledged, judge_deleted, judge_read, judge_whole
+from tests.sim.mixed.model import EXPIRING, Backup, Entry, Team, Told, Topic, Write, name_of
+from tests.sim.mixed.stage import Phase, Program, Stage
+
+WHO: Final = "the standby"
+FIRING_SECONDS: Final = 8.0
+"""For which scheduled messages are waited for. A source's clock may have put them off for days."""
+ON_ITS_WAY_SECONDS: Final = 0.5
+
+
+class Promotion(NamedTuple):
+    """The standby has all that was acknowledged before `moment_at`, and nothing from after `ended_at`."""
+
+    moment_at: float
+    ended_at: float
+    may_repeat_scheduled: bool
+
+
+class Examiner(Program):
+    """It reads the promoted standby, and lets clerks work there."""
+
+    last_phase = Phase.FINISHING
+
+    def __init__(self, stage: Stage, cluster: Neighbour, promotion: Promotion) -> None:
+        super().__init__(stage, "examiner")
+        self.neighbour = cluster
+        self._promotion = promotion
+        self._has_judged_books = "ledger" not in stage.features
+        stage.awaited.append(self._outstanding)
+        for customer in [each for each in stage.programs if isinstance(each, orders.Customer)][:1]:
+            book = customer.book.as_of(promotion.moment_at)
+            orders.Clerk(stage, "west clerk", book).neighbour = cluster
+            orders.Approver(stage, "west approver", book).neighbour = cluster
+            stage.awaited.append(book.outstanding)
+
+    def _outstanding(self) -> list[Anomaly]:
+        return [] if self.stopping else [Anomaly("stuck", "the standby cannot be read")]
+
+    async def once(self, client: Client) -> None:
+        assert self.neighbour is not None, "it is set at the start"
+        if self.stage.phase is Phase.BUSY or not self.neighbour.is_whole():
+            await asyncio.sleep(0.25)
+            return
+        if not self._has_judged_books:
+            self._has_judged_books = True  # that does the jobs, and so cannot be repeated
+            await ledger.judge_books(client, WHO)
+        present = [topic.name for topic in await client.admin.list_topics()]
+        names = sorted({topic.name for topic in self.model.topics.values()} & {*present})
+        waiting = [name for name in names if not await self._has_fired(client, name)]
+        await asyncio.sleep(ON_ITS_WAY_SECONDS)
+        backups = {}
+        for name in sorted({topic.name for topic in self.model.topics.values()}):
+            records = await _read(client, name) if name in names else None
+            partitions = (await client.admin.describe_topic(name)).partitions if name in names else ()
+            backup = self._judge_topic(name, records, [each.log_start for each in partitions])
+            if backup is not None and records is not None:
+                backups[backup.topic] = backup
+                await self._judge_positions(client, backup)
+                self._judge_scheduled(backup.topic, records, has_fired=name not in waiting)
+        judge_whole(WHO, backups)
+        self.world.count("standbys judged")
+        self.stopping = True
+
+    async def _has_fired(self, client: Client, name: str) -> bool:
+        until = self._promotion.ended_at + FIRING_SECONDS
+        while any(not each.cron for each in await client.admin.list_scheduled(name)):
+            if self.model.now() > until:
+                return False
+            await asyncio.sleep(0.5)
+        return True
+
+    def _judge_topic(self, name: str, records: list[Any] | None, starts: list[int]) -> Backup | None:
+        """Return what the standby has of the source's topic, unless that was replaced around the moment."""
+        moment_at, ended_at, _ = self._promotion
+        topic = next(
+            (
+                each
+                for each in self.model.topics.values()
+                if each.name == name and each.made_at < moment_at and each.deleted_at > ended_at
+            ),
+            None,
+        )
+        if topic is None:
+            return None
+        if records is None:
+            if any(acknowledged(topic, moment_at)):
+                raise Anomaly("standby-lacks", f"{WHO} lacks {topic}")
+            return None
+        entries = {(entry.log.number, entry.offset): entry for entry in self._copied(topic, records)}
+        got = set(entries.values())
+        promised = acknowledged(topic, moment_at)
+        owed = {entry.write.act for entry in (*promised, *got)}
+        removed = dict.fromkeys(_removed_since(topic, records, entries, starts))
+        gone = [entry for entry in removed if entry.write.act in owed]
+        judge_deleted(WHO, [entry for entry in promised if entry not in gone], got)
+        entries |= {(entry.log.number, entry.offset): entry for entry in gone}
+        got.update(gone)
+        judge_read("standby-lacks", WHO, promised, got)
+        for log in topic.logs:
+            last = max((entry.offset for entry in got if entry.log is log), default=-1)
+            alone = [entry for entry in log.entries.values() if entry.part is None and entry.offset < last]
+            alone = [entry for entry in alone if entry not in removed]
+            judge_read("standby-hole", WHO, alone if not log.was_cut else (), got)
+        return Backup(WHO, topic, moment_at, entries, ())
+
+    def _copied(self, topic: Topic, records: list[Any]) -> Iterator[Entry]:
+        """Yield the source's entry of each record, except those that the standby has written itself."""
+        for record in records:
+            write = self.model.writes.get(name_of(record.key, record.value))
+            may_be_its_own = record.key in EXPIRING if write is None else write.is_scheduled
+            try:
+                entry = self.model.find(WHO, topic.id, record)
+            except Anomaly as found:
+                if may_be_its_own:
+                    continue
+                raise Anomaly("standby-differs", found.detail) from None
+            if may_be_its_own and entry.stored_at > self._promotion.moment_at:
+                continue  # both clusters may have written it at the same offset
+            if not (entry.is_visible or entry.write.act.is_torn):
+                raise Anomaly("standby-differs", f"{WHO} has {entry}, which is not committed")
+            yield entry
+
+    async def _judge_positions(self, client: Client, backup: Backup) -> None:
+        for team in self.model.teams:
+            if team.is_queue or team.starts_at_end or backup.topic.name not in team.topics:
+                continue
+            try:
+                offsets = (await client.admin.describe_group(team.name)).offsets
+            except UnknownGroup:
+                continue
+            committed = {
+                each.partition: each.committed for each in offsets if each.topic == backup.topic.name
+            }
+            for (number, offset), entry in backup.entries.items():
+                if offset < (committed.get(number) or 0) and _is_skipped(team, entry, backup):
+                    raise Anomaly("standby-skips", f"{team.name} is at {committed}, and has not done {entry}")
+
+    def _judge_scheduled(self, topic: Topic, records: list[Any], *, has_fired: bool) -> None:
+        if topic.restored_from is not None or any(log.was_cut for log in topic.logs):
+            return
+        found = Counter(name_of(record.key, record.value) for record in records)
+        keeps_all = not topic.is_compacted and not any(log.start for log in topic.logs)
+        keeps_all &= topic.image.config.retention_bytes is None
+        for write in self.model.writes.values():
+            if not write.is_scheduled or write.recurs_until or write.topic_id != topic.id:
+                continue
+            is_lost = has_fired and keeps_all and self._is_promised(write) and not found[write.name]
+            is_repeated = found[write.name] > 1 + self._promotion.may_repeat_scheduled
+            if is_lost or is_repeated or (found[write.name] and write.act.counts is False):
+                raise Anomaly("standby-schedule", f"{WHO} has {write} {found[write.name]} times")
+
+    def _is_promised(self, write: Write) -> bool:
+        is_done = write.act.told is Told.DONE and write.act.told_at < self._promotion.moment_at
+        return is_done and write.cancelled is Told.NOT_DONE
+
+
+def _removed_since(
+    topic: Topic, records: list[Any], copied: Container[tuple[int, int]], starts: list[int]
+) -> Iterator[Entry]:
+    """Yield the source's records that the standby's own retention or compaction may have removed."""
+    own = [record for record in records if (record.partition, record.offset) not in copied]
+    replaced = {(record.partition, record.key): record.offset for record in own if topic.is_compacted}
+    has_retention = topic.image.config.retention_bytes is not None
+    for log, start in zip(topic.logs, starts, strict=False):
+        for entry in log.entries.values():
+            is_replaced = entry.offset < replaced.get((log.number, entry.key), 0)
+            is_gone = is_replaced or (has_retention and entry.offset < start)
+            if is_gone and (log.number, entry.offset) not in copied:
+                yield entry
+
+
+def _is_skipped(team: Team, entry: Entry, backup: Backup) -> bool:
+    log = entry.log
+    may_be_gone = entry.offset < log.start or log.was_cut or backup.topic.is_compacted
+    return not (may_be_gone or any(team.done.get(each) for each in entry.lineage()))
+
+
+async def _read(client: Client, topic: str) -> list[Any]:
+    async with client.consumer(topic, stop="end") as consumer:
+        return [record async for record in consumer]

@@ -1,0 +1,186 @@
+"""A second cluster with faults of its own, a mirror that dies and loses its link, and a promotion at a random
+time (rules M1 to M5). `promoted` judges what the standby then has.
+
+The source goes on after the promotion, so that the rest of the run is judged as always. After a drain, it is
+opened again by force.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from typing import Final
+
+from millpond import mirror
+from millpond.client import Client
+from millpond.mirror._promoting import MAY_REPEAT_SCHEDULED
+from millpond.wire.errors import InvalidRequest, MillpondError, MirrorFenced
+from tests.sim.cluster.disks import ROT
+from tests.sim.cluster.nemesis import FAR_SECONDS, Mix, Nemesis
+from tests.sim.cluster.ports import EPOCH_MS
+from tests.sim.cluster.run import ALL_FAULTS
+from tests.sim.cluster.world import Anomaly, Neighbour
+from tests.sim.mixed.keepers import Keeper
+from tests.sim.mixed.promoted import Examiner, Promotion
+from tests.sim.mixed.stage import Phase, Program, Stage
+
+FAULTS: Final = tuple(kind for kind in ALL_FAULTS if kind not in (ROT, "clock", "wrong clock", "client dies"))
+"""Of the standby. Rot may take all replicas of a record, and the clocks would make the judgement wait."""
+LOOK_SECONDS: Final = 0.25
+MISHAPS: Final = ("dies", "gets a twin", "stands still", "loses its link", "has a slow link")
+PROMOTED_WITHIN_SECONDS: Final = 9.0
+
+
+class Site:
+    """The standby's machines, and whoever keeps a mirror running for them."""
+
+    def __init__(self, stage: Stage) -> None:
+        self.stage = stage
+        self.random = Random(f"standby {stage.world.seed}")
+        self.cluster = Neighbour(stage.world, stage.habit(self.random, "standby's brokers", 1, 3, 3))
+        self.is_promoted = False
+        self._mirrors: list[Mirror] = []
+        for host in self.cluster.hosts.values():
+            host.start()
+        is_replicated = len(self.cluster.hosts) > 1
+        count = self.random.choice((1, 2, 4)) if stage.faults else 0
+        kinds = self.random.sample(FAULTS if is_replicated else ("kill", "power", "stop", "pause"), count)
+        self._nemesis = Nemesis(self.cluster, Mix(tuple(kinds), self.random.choice((1.0, 2.0))))
+        if kinds:
+            self._nemesis.begin()
+        self._has_faults = bool(kinds)
+        self._look()
+
+    def _look(self) -> None:
+        if self._has_faults and self.stage.phase is not Phase.BUSY:
+            self._has_faults = False
+            self._nemesis.heal()
+        if self.is_promoted:
+            return
+        self.stage.world.loop.call_later(LOOK_SECONDS, self._look)
+        running = [each for each in self._mirrors if not each.has_ended]
+        if not running:
+            self._start_mirror()
+        elif self._has_faults and self.random.random() < LOOK_SECONDS / 3:
+            self._strike(running[-1], self.random.choice(MISHAPS))
+
+    def _start_mirror(self) -> None:
+        self._mirrors.append(Mirror(self, f"mirror{len(self._mirrors)}"))
+
+    def _strike(self, victim: Mirror, mishap: str) -> None:
+        self.stage.world.count(f"mirror {mishap}")
+        seconds = self.random.choice((0.3, 1.5, 5.0))
+        if mishap == "dies":
+            victim.crash()
+            victim.has_ended = True
+        elif mishap == "gets a twin":
+            self._start_mirror()
+        elif mishap == "stands still":
+            victim.pause(seconds)
+        elif victim.owner in self.cluster.network.hosts_of:
+            self._strike_link(victim.host_id, seconds, is_cut=mishap == "loses its link")
+
+    def _strike_link(self, host_id: int, seconds: float, *, is_cut: bool) -> None:
+        network = self.cluster.network
+        for broker_id in self.cluster.hosts:
+            for pair in ((host_id, broker_id), (broker_id, host_id)):
+                if is_cut:
+                    network.cut(*pair)
+                    network.loop.call_later(seconds, network.repair, *pair)
+                else:
+                    network.link(*pair).delay = FAR_SECONDS / 3
+
+
+class Mirror(Program):
+    """It ends when it is fenced or refused."""
+
+    last_phase = Phase.FINISHING
+
+    def __init__(self, site: Site, name: str) -> None:
+        self._site = site
+        super().__init__(site.stage, name)
+
+    async def once(self, client: Client) -> None:
+        every = self.habit("mirrors every", 0.3, 1.0, 2.0)
+        async with await self.connect_to(self._site.cluster) as standby:
+            try:
+                await mirror.run(client, standby, every=every, on_status=self._count)
+            except (MirrorFenced, InvalidRequest) as error:
+                self.heard(error)
+                await asyncio.sleep(1.0)  # its successor would be refused too
+            finally:
+                self.stopping = True
+
+    def _count(self, status: mirror.MirrorStatus) -> None:
+        self.world.count("mirror's problems" if status.problem else "mirror's moments")
+
+
+class Promoter(Keeper):
+    """It promotes the standby once, and insists on that."""
+
+    last_phase = Phase.FINISHING
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self.drains = site.stage.habit(site.random, "drains", False, False, True)
+        super().__init__(site.stage, "promoter", self._nothing, 0.0)
+
+    async def _nothing(self, *_given: object) -> None: ...
+
+    def outstanding(self) -> list[Anomaly]:
+        return [] if self.stopping else [Anomaly("not-promoted", "the standby cannot be promoted")]
+
+    async def once(self, client: Client) -> None:
+        await asyncio.sleep(self.habit("promotes after", self.random.uniform(1.0, PROMOTED_WITHIN_SECONDS)))
+        async with await self.connect_to(self._site.cluster) as standby:
+            promotion = None
+            while promotion is None:
+                try:
+                    promotion = await self._promote(client, standby)
+                except MillpondError as error:
+                    self.heard(error)
+                    await asyncio.sleep(0.5)
+                if promotion is None and self.world.rotted:  # the source may never have a whole moment again
+                    await self._end_drain(client)
+                    self._site.is_promoted = self.stopping = True
+                    await self.insist(lambda: mirror.reset(standby))
+                    return
+        self._site.is_promoted = True
+        await self._end_drain(client)
+        self.world.count("drains" if self.drains else "promotions")
+        Examiner(self.stage, self._site.cluster, promotion)
+        self.stopping = True
+
+    async def _promote(self, client: Client, standby: Client) -> Promotion | None:
+        """Returns None if the standby has no moment yet."""
+        status = await mirror.status(standby)
+        if status.role == "primary" and status.other:  # the last attempt has done it, and did not hear of it
+            return self._promotion(self._moment, may_repeat=not self.drains)
+        if status.moment is None:
+            await asyncio.sleep(LOOK_SECONDS)
+            return None
+        self._moment = status.moment.timestamp()
+        options = {"drain_source": client, "drain_timeout": self.habit("waits for jobs", 0.0, 1.0)}
+        promoted = await mirror.promote(standby, **options if self.drains else {})
+        if promoted.missing:
+            raise Anomaly("standby-lacks", f"{promoted.missing}")
+        may_repeat = MAY_REPEAT_SCHEDULED in promoted.notes
+        self.world.count(f"promotions that may repeat scheduled messages: {may_repeat}")
+        return self._promotion(promoted.moment.timestamp(), may_repeat=may_repeat)
+
+    def _promotion(self, moment: float, *, may_repeat: bool) -> Promotion:
+        now = self.model.now()
+        at = now if self.drains else moment - EPOCH_MS / 1000
+        return Promotion(at, now, may_repeat)
+
+    async def _end_drain(self, client: Client) -> None:
+        if self.drains:
+            await self.insist(lambda: mirror.reopen(client, force=True))
+
+
+def begin(stage: Stage) -> None:
+    """Start the second cluster and its programs."""
+    promoter = Promoter(Site(stage))
+    stage.awaited.append(promoter.outstanding)
+    if promoter.drains:
+        stage.faults = (*stage.faults, "a drain")
