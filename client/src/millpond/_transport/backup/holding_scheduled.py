@@ -18,7 +18,7 @@ from millpond._transport.retry import is_transient
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.errors import MillpondError, UnsupportedFormat
 from millpond.wire.record import TopicPartition
-from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
+from millpond.wire.schedules import SCHEDULED_TOPIC
 
 T = TypeVar("T")
 
@@ -74,7 +74,8 @@ async def _hold(connection: Connection, holder: int, seconds: float) -> list[pb.
             return None
         return answer
 
-    numbers = range(PARTITIONS if SCHEDULED_TOPIC in connection.view.topics else 0)
+    topic = connection.view.topics.get(SCHEDULED_TOPIC)
+    numbers = range(0 if topic is None else len(topic.partitions))
     answers = await asyncio.gather(*map(ask, numbers), return_exceptions=True)
     for answer in answers:
         if isinstance(answer, BaseException):
