@@ -125,7 +125,7 @@ class Examiner(Program):
         for log in topic.logs:
             last = max((entry.offset for entry in got if entry.log is log), default=-1)
             alone = [entry for entry in log.entries.values() if entry.part is None and entry.offset < last]
-            alone = [entry for entry in alone if entry not in removed]
+            alone = [entry for entry in alone if entry not in removed and not _may_be_its_own(entry.write)]
             judge_read("standby-hole", WHO, alone if not log.was_cut else (), got)
         return Backup(WHO, topic, moment_at, entries, ())
 
@@ -133,7 +133,7 @@ class Examiner(Program):
         """Yield the source's entry of each record, except those that the standby has written itself."""
         for record in records:
             write = self.model.writes.get(name_of(record.key, record.value))
-            may_be_its_own = record.key in EXPIRING if write is None else write.is_scheduled
+            may_be_its_own = record.key in EXPIRING if write is None else _may_be_its_own(write)
             try:
                 entry = self.model.find(WHO, topic.id, record)
             except Anomaly as found:
@@ -193,6 +193,11 @@ def _removed_since(
             is_gone = is_replaced or (has_retention and entry.offset < start)
             if is_gone and (log.number, entry.offset) not in copied:
                 yield entry
+
+
+def _may_be_its_own(write: Write) -> bool:
+    """Whether brokers make this write by themselves: a scheduled message, or the deletion of a key."""
+    return write.is_scheduled or write.name in {name_of(key, None) for key in EXPIRING}
 
 
 def _is_skipped(team: Team, entry: Entry, backup: Backup) -> bool:

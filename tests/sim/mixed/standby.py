@@ -123,6 +123,9 @@ class Promoter(Keeper):
     def __init__(self, site: Site) -> None:
         self._site = site
         self.drains = site.stage.habit(site.random, "drains", False, False, True)
+        self.drains &= (
+            "receipts" not in site.stage.features
+        )  # those are promised a message while one is ready
         super().__init__(site.stage, "promoter", self._nothing, 0.0)
 
     async def _nothing(self, *_given: object) -> None: ...
