@@ -207,7 +207,7 @@ FEATURES: Final = (
     Feature("sendfile", from_files.begin),
     Feature("tour", tourists.Tourist, lambda stage: stage.own_topics.update(tourists.TOPICS)),
     Feature("tasks", orders.begin),
-    Feature("standby", standby.begin),
+    Feature("standby", standby.begin, standby.shape),
 )
 NAMES: Final = tuple(feature.name for feature in FEATURES)
 

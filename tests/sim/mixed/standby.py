@@ -18,7 +18,7 @@ from millpond.wire.errors import InvalidRequest, MillpondError, MirrorFenced
 from tests.sim.cluster.disks import ROT
 from tests.sim.cluster.nemesis import FAR_SECONDS, Mix, Nemesis
 from tests.sim.cluster.ports import EPOCH_MS
-from tests.sim.cluster.run import ALL_FAULTS
+from tests.sim.cluster.run import ALL_FAULTS, START_SECONDS
 from tests.sim.cluster.world import Anomaly, Neighbour
 from tests.sim.mixed.keepers import Keeper
 from tests.sim.mixed.promoted import Examiner, Promotion
@@ -37,15 +37,13 @@ class Site:
     def __init__(self, stage: Stage) -> None:
         self.stage = stage
         self.random = Random(f"standby {stage.world.seed}")
-        self.cluster = Neighbour(stage.world, stage.habit(self.random, "standby's brokers", 1, 3, 3))
+        (self.cluster,) = stage.world.neighbours
         self.is_promoted = False
         self._mirrors: list[Mirror] = []
-        for host in self.cluster.hosts.values():
-            host.start()
         is_replicated = len(self.cluster.hosts) > 1
         count = self.random.choice((1, 2, 4)) if stage.faults else 0
         kinds = self.random.sample(FAULTS if is_replicated else ("kill", "power", "stop", "pause"), count)
-        self._nemesis = Nemesis(self.cluster, Mix(tuple(kinds), self.random.choice((1.0, 2.0))))
+        self._nemesis = Nemesis(self.cluster, Mix(tuple(kinds), self.random.choice((1.0, 3.0))))
         if kinds:
             self._nemesis.begin()
         self._has_faults = bool(kinds)
@@ -55,9 +53,9 @@ class Site:
         if self._has_faults and self.stage.phase is not Phase.BUSY:
             self._has_faults = False
             self._nemesis.heal()
+        self.stage.world.loop.call_later(LOOK_SECONDS, self._look)
         if self.is_promoted:
             return
-        self.stage.world.loop.call_later(LOOK_SECONDS, self._look)
         running = [each for each in self._mirrors if not each.has_ended]
         if not running:
             self._start_mirror()
@@ -181,8 +179,17 @@ class Promoter(Keeper):
             await self.insist(lambda: mirror.reopen(client, force=True))
 
 
+def shape(stage: Stage) -> None:
+    """Start the second cluster, and wait for it."""
+    brokers = stage.habit(Random(f"brokers {stage.world.seed}"), "standby's brokers", 1, 3, 3)
+    cluster = Neighbour(stage.world, brokers)
+    for host in cluster.hosts.values():
+        host.start()
+    stage.world.run(START_SECONDS, cluster.is_ready)
+
+
 def begin(stage: Stage) -> None:
-    """Start the second cluster and its programs."""
+    """Start its faults and programs."""
     promoter = Promoter(Site(stage))
     stage.awaited.append(promoter.outstanding)
     if promoter.drains:
