@@ -12,6 +12,7 @@ _add = Gathering.add
 
 PLANTED = {
     "a failure reaches all jobs": (Halving, "settle", lambda _, jobs, end: [(job, end) for job in jobs]),
+    "a suspect shares a call": (Gathering, "add_alone", lambda self, job, now: _add(self, job, "a", now)),
     "keys are mixed": (Gathering, "add", lambda self, job, _key, now: _add(self, job, "", now)),
 }
 

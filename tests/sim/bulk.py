@@ -11,6 +11,7 @@ import logging
 import math
 import random
 import sys
+from contextvars import ContextVar
 from dataclasses import dataclass
 
 from msgspec import Raw
@@ -32,6 +33,8 @@ OUTCOMES = {
     "unfit": "unfit",
 }
 
+trace = ContextVar("trace", default="")
+
 
 @dataclass
 class Item:
@@ -39,6 +42,7 @@ class Item:
     group: str
     kind: str
     runs_alone: bool
+    is_suspect: bool = False
     is_cancelled: bool = False
     calls: int = 0
 
@@ -75,6 +79,7 @@ class World:
             await asyncio.sleep(self.random.choice([0, 0, 0, 0.01, 0.2]))
             (kind,) = self.random.choices(list(KINDS), list(KINDS.values()))
             item = Item(str(number), self.random.choice("aab"), kind, self.random.random() < 0.03)
+            item.is_suspect = self.random.random() < 0.03
             self.items[item.id] = item
             handlers.append(loop.create_task(self.handle(lane, item)))
             if self.random.random() < 0.15:
@@ -98,7 +103,8 @@ class World:
 
     async def handle(self, lane, item):
         task = self.random.choice(self.tasks)
-        seat = Seat(task)
+        seat = Seat(task, is_suspect=item.is_suspect)
+        trace.set(item.id)
         try:
             if not await lane.enter(seat, item.group):
                 assert self.is_stopping, "a job was turned away"
@@ -123,7 +129,8 @@ class World:
         assert len(items) <= task.size
         assert {each.task for each in call.calls} == {task.name}
         assert len({item.group for item in items}) == 1, "a call mixes keys"
-        assert len(items) == 1 or not any(item.runs_alone for item in items)
+        assert len(items) == 1 or not any(item.runs_alone or item.is_suspect for item in items)
+        assert trace.get() == items[0].id, "a call is in the trace of another job"
         for item in items:
             item.calls += 1
         self.running.append(task)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
+from contextlib import closing
 from dataclasses import dataclass
 
 import pytest
 
-from millpond.tasks import JobFailed, current
+from millpond.tasks import App, JobFailed, current
 from tests.integration.tasks import bodies
+from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 NEVER = 3600
@@ -199,3 +203,56 @@ def test_the_halves_of_a_late_call_wait_until_its_thread_has_ended(real):
     real.start()
     assert ends_of(jobs) == [1, 2]
     assert events == [2, 1, 1]
+
+
+def test_a_worker_that_can_hold_no_more_jobs_does_not_wait_for_more(real):
+    @real.app.bulk_task(size=600, wait=NEVER, by="{tenant}")
+    def note(texts: list[Text]) -> None:
+        pass
+
+    enqueue_all(note, [Text(tenant, number) for number in range(500) for tenant in "xy"])
+    worker = real.start()
+    block_until(lambda: worker.metrics.tasks[note.name].done == 500)
+
+
+def test_a_job_that_waits_for_a_call_does_not_make_its_worker_lease_a_backlog_again_and_again(real):
+    may_end = threading.Semaphore(0)
+    begun = []
+
+    @real.app.task
+    def plain(number: int) -> None:
+        begun.append(number)
+        assert may_end.acquire(timeout=WAIT_SECONDS)
+
+    real.app.bulk_task(name="waits", size=500, wait=NEVER)(lambda _items: None).enqueue(1)
+    worker = real.start(concurrency=1)
+    real.stack.callback(may_end.release, 100)
+    block_until(lambda: worker._dispatch._seats)
+    (lane,) = worker._dispatch._bulk_lanes.values()
+    limits = []
+    hold = lane._hold
+    lane._hold = lambda further: (limits.append(further), hold(further))
+    enqueue_all(plain, range(20))
+    block_until(lambda: limits[-1:] == [1])  # only the job that waits
+    may_end.release(3)
+    block_until(lambda: len(begun) == 4)
+
+
+@pytest.mark.real
+def test_a_job_that_workers_have_died_with_waits_for_no_others(millpond_cluster, name):
+    """Its lane begins nothing else meanwhile (rule Q6), so none could come."""
+    program = f"""
+import os
+from millpond.tasks import App
+app = App({name!r}, bootstrap={millpond_cluster.bootstrap!r})
+app.bulk_task(name="echo", size=2, wait={NEVER}, retries=[0] * 5)(lambda items: os._exit(3))
+app.running().run()
+"""
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap)) as app:
+        echo = app.bulk_task(name="echo", size=2, wait=NEVER, retries=[0] * 5)(lambda items: items)
+        jobs = enqueue_all(echo, [1, 2])
+        for _ in range(2):
+            ended = subprocess.run([sys.executable, "-c", program], timeout=WAIT_SECONDS, check=False)
+            assert ended.returncode == 3
+        with working(app):
+            assert [job.result(WAIT_SECONDS) for job in jobs] == [1, 2]

@@ -35,6 +35,7 @@ from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.passes import Admission
 from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import FAILED_MS, Progress, Status, first_wait
+from millpond._core.worker.lease import Lease
 from millpond._core.worker.messages import Message
 from millpond._runner.failures import DescribedError, Failures
 from millpond._runner.job import JOBS_LOG
@@ -206,7 +207,9 @@ class Dispatch:
 
     def add_lane(self, gate: Gate, queue: Budget, pool: Budget, hold: Callable[[int], None]) -> None:
         """Prepare for the bulk jobs of a lane. The other arguments are those of `BulkLane`."""
-        self._bulk_lanes[gate] = BulkLane(self._bulk_calls, queue, pool, self._run_call, hold)
+        lane = BulkLane(self._bulk_calls, queue, pool, self._run_call, hold)
+        self._bulk_lanes[gate] = lane
+        gate.on_surplus = lane.note_surplus
 
     def stop(self) -> None:
         """Note that the grace period has begun. A job with steps then goes back at its next step."""
@@ -303,7 +306,8 @@ class Dispatch:
         """Wait for the places of a job. The result is False if its message has gone back instead."""
         if isinstance(task, BulkTask):
             with suppress(InvalidArguments):  # such a job is unrunnable, and joins no call
-                return self._gather(gate, message, Seat(task), task.group_of(call))
+                seat = Seat(task, is_suspect=_is_suspect(message))
+                return self._gather(gate, message, seat, task.group_of(call))
         return gate.enter(message, call, task.settings.is_in_process)
 
     async def _gather(self, gate: Gate, message: Message[Any, Any], seat: Seat, group: str) -> bool:
@@ -615,6 +619,11 @@ class Dispatch:
 def _without_pool(task: Task[Any, Any]) -> AttemptOutcome:
     reason = f"{task.name} was defined after the worker's start, so there is no pool for it"
     return body.outcome_of_error("unfit", InvalidConfig(key="run_in", reason=reason))
+
+
+def _is_suspect(message: Message[Any, Any]) -> bool:
+    """Whether a message is handled alone, since workers have died with it. Only brokers know suspects."""
+    return isinstance(message.lease, Lease) and message.lease.is_suspect
 
 
 def _is_exclusive(message: Message[Any, Any], call: TaskCall) -> bool:

@@ -37,7 +37,7 @@ class Gathering(Generic[J]):
         self._waiting: dict[J, tuple[str, float]] = {}
         """The key of each job, and when its wait is over. Oldest first."""
         self._full: dict[str, None] = {}
-        """The keys that have at least `size` jobs."""
+        """The keys that wait for no further job: they have at least `size`, or one that runs alone."""
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -48,6 +48,17 @@ class Gathering(Generic[J]):
         group[job] = None
         if len(group) >= self.size:
             self._full[key] = None
+
+    def add_alone(self, job: J, now: float) -> None:
+        """Add a job that waits for no other, and has a call to itself."""
+        key = f"alone {id(job)}"
+        self.add(job, key, now)
+        self._full[key] = None
+
+    def hurry(self, now: float) -> None:
+        """End the wait of the oldest job. There must be one."""
+        job, (key, at) = next(iter(self._waiting.items()))
+        self._waiting[job] = key, min(at, now)
 
     def remove(self, job: J) -> None:
         """Forget a job, if it is waiting."""
@@ -97,16 +108,17 @@ class Gathering(Generic[J]):
         return jobs
 
 
-def further_jobs(gatherings: Sequence[Gathering[J]], in_calls: int, now: float) -> int:
+def further_jobs(gatherings: Sequence[Gathering[J]], in_calls: int, ahead_max: int, now: float) -> int:
     """Return how many jobs a lane may hold beyond its `concurrency`. `in_calls` of them have a place.
 
-    The number grows only with the jobs that really come, so a backlog of plain jobs stays in its queue.
+    The number grows only with the jobs that really come, so a backlog of plain jobs stays in its queue. At
+    most `ahead_max` of them are jobs that have not come yet, and that may turn out to be plain.
     """
     waiting = sum(map(len, gatherings))
     if not (waiting or in_calls):
         return 0
     sizes = sum(gathering.size for gathering in gatherings)
-    room = sizes + 2 * waiting
+    room = waiting + min(sizes + waiting, ahead_max)
     if any(gathering.is_backed_up(now) for gathering in gatherings):
         room = min(room, WAITING_CALLS * sizes)
     return in_calls + room

@@ -156,6 +156,8 @@ class Gate:
         self._inside: dict[int, tuple[list[Budget], float]] = {}
         """For each admitted message, by its `id`: the budgets in which it has places, and since when."""
         self._is_closed = False
+        self.on_surplus: Callable[[], None] = lambda: None
+        """Called for each job that gets no place."""
 
     @property
     def has_jobs_away(self) -> bool:
@@ -210,6 +212,7 @@ class Gate:
         self, message: Message[Any, Any], call: TaskCall, full: Budget, *, has_rare_token: bool
     ) -> None:
         """Deal with a job that has got no place in a budget, and begin to wait for a place for its lane."""
+        self.on_surplus()
         if not self._is_mixed:  # each job of the lane needs both places
             self._reserve([self._queue, self._pool], pauses=True)
         elif full is self._pool:

@@ -17,10 +17,11 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from contextvars import Context, copy_context
 from typing import Any, Final
 
 from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.gathering import Gathering, Halving, further_jobs
+from millpond._core.tasks.gathering import SIZE_MAX, Gathering, Halving, further_jobs
 from millpond._runtime.tasks import Tasks
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
@@ -35,9 +36,11 @@ _log: Final = logging.getLogger("millpond")
 class Seat:
     """One job, from `enter` to `leave`."""
 
-    def __init__(self, task: BulkTask[Any, Any]) -> None:
+    def __init__(self, task: BulkTask[Any, Any], *, is_suspect: bool = False) -> None:
         loop = asyncio.get_running_loop()
         self.task = task
+        self.is_suspect = is_suspect
+        """Whether workers have died with the job. Its lane then begins no other until it ends (rule Q6)."""
         self.has_place: asyncio.Future[bool] = loop.create_future()
         self.is_decided: asyncio.Future[None] = loop.create_future()
         """Done once it is known whether the job is to run."""
@@ -45,6 +48,8 @@ class Seat:
         """It is cancelled if the handler no longer waits for it."""
         self.job: Current | None = None
         self.runs_alone = False
+        self.context = Context()
+        """The variables of the job's handler, which have its trace."""
 
 
 class BulkLane:
@@ -65,6 +70,8 @@ class BulkLane:
         self._has_changed: dict[BulkTask[Any, Any], asyncio.Event] = {}
         """Wakes the starter of a task's calls."""
         self._in_calls: set[Seat] = set()
+        self._ahead_max = SIZE_MAX
+        """How many messages the lane may ask for in the hope that they are bulk jobs."""
         self._is_adjusting = False
         self._is_closed = False
 
@@ -78,9 +85,15 @@ class BulkLane:
         if task not in self._gatherings:
             self._gatherings[task] = Gathering(task.size, task.wait)
             self._has_changed[task] = asyncio.Event()
-            self._starters[task] = self._tasks.start(self._start_calls(task), "gathering")
-        self._gatherings[task].add(seat, group, self._now())
+            # The starter outlives this job, so it must not inherit the job's variables.
+            self._starters[task] = Context().run(self._tasks.start, self._start_calls(task), "gathering")
+        if seat.is_suspect:
+            self._gatherings[task].add_alone(seat, self._now())
+        else:
+            self._gatherings[task].add(seat, group, self._now())
         self._has_changed[task].set()
+        self._ahead_max = min(self._ahead_max + 1, SIZE_MAX)
+        self._hurry_if_full()
         self._adjust()
         return await seat.has_place
 
@@ -88,6 +101,7 @@ class BulkLane:
         """Let a job take part in its call. Raises TimeoutError if a call outlasts its worker."""
         seat.job = job
         seat.runs_alone = runs_alone
+        seat.context = copy_context()
         seat.is_decided.set_result(None)
         return await seat.outcome
 
@@ -100,6 +114,13 @@ class BulkLane:
         seat.outcome.cancel()
         self._adjust()
 
+    def note_surplus(self) -> None:
+        """Note that a plain job has gone back for lack of a place. The lane then stops asking ahead, since it
+        would lease a backlog of those again and again. Each bulk job that comes lets it ask for one more.
+        """
+        self._ahead_max = 0
+        self._adjust()
+
     def close(self) -> None:
         """Begin no more calls, and turn away the jobs that wait for one. Calls that have begun go on."""
         self._is_closed = True
@@ -109,6 +130,16 @@ class BulkLane:
                 if not seat.has_place.done():
                     seat.has_place.set_result(False)
 
+    def _hurry_if_full(self) -> None:
+        """If all handlers of the lane wait for calls, no job can join them, and none can pass them. So one
+        call need not wait any longer.
+        """
+        if sum(map(len, self._gatherings.values())) < SIZE_MAX:
+            return
+        task = max(self._gatherings, key=lambda each: len(self._gatherings[each]))
+        self._gatherings[task].hurry(self._now())
+        self._has_changed[task].set()
+
     def _adjust(self) -> None:
         """Tell the lane how many jobs to hold, once for all changes in this turn of the loop."""
         if not self._is_adjusting:
@@ -117,7 +148,8 @@ class BulkLane:
 
     def _tell_lane(self) -> None:
         self._is_adjusting = False
-        self._hold(further_jobs(list(self._gatherings.values()), len(self._in_calls), self._now()))
+        gatherings = list(self._gatherings.values())
+        self._hold(further_jobs(gatherings, len(self._in_calls), self._ahead_max, self._now()))
 
     # --- calls ------------------------------------------------------------------------------------------
 
@@ -205,7 +237,7 @@ class BulkLane:
             except TimeoutError as error:
                 return error
 
-        running = self._tasks.start(run(), "function")
+        running = seats[0].context.run(self._tasks.start, run(), "function")  # in the trace of its first job
         waiting = {seat.outcome for seat in seats}
 
         def note_leaving(outcome: asyncio.Future[AttemptOutcome]) -> None:
