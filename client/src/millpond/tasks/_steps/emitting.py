@@ -28,7 +28,7 @@ from millpond._core.tasks.output.writing import (
 )
 from millpond._core.tasks.passes import Overtaken
 from millpond.tasks._raised import RunningStep, running_step
-from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.errors import InvalidRequest, MillpondError, StorageFull
 
 if TYPE_CHECKING:
     from millpond.tasks._steps.stepper import Stepper
@@ -67,6 +67,7 @@ class Emitter:
         """Whether a writer is at work in the background, and will see the next event."""
         self._has_failed = False
         """Whether a write has failed for good, and has stopped the pass."""
+        self._has_warned_of_space = False
         self._emitted_bytes = 0
         self._stored_bytes = 0
         """How many of the emitted bytes are known to be stored."""
@@ -191,8 +192,19 @@ class Emitter:
     async def store(self, jobs: Jobs) -> None:
         """The rule that stores all that was emitted so far."""
         emitted_bytes = self._emitted_bytes
-        await self._stepper.rules.flush_output(jobs)
+        try:
+            await self._stepper.rules.flush_output(jobs)
+        except MillpondError as error:
+            self._warn_if_full(error)
+            raise
         self._stored_bytes = emitted_bytes
+
+    def _warn_if_full(self, error: MillpondError) -> None:
+        """Say once that the pass waits for space. That counts no attempt, so no status will show it."""
+        cause = error.__cause__ if isinstance(error.__cause__, StorageFull) else error
+        if isinstance(cause, StorageFull) and not self._has_warned_of_space:
+            self._has_warned_of_space = True
+            _log.warning("job %s cannot store its output; trying again: %s", self._stepper.call.id, cause)
 
     def _start_writer(self) -> None:
         session = self._stepper.session

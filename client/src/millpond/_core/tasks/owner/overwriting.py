@@ -17,6 +17,7 @@ from millpond._core.tasks.owner.batches import continued
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Answer, Done, Later, Overtaken, Overwrite
 from millpond._core.tasks.owner.finalizing import BULK_MS, end
+from millpond._core.tasks.owner.output import withdraw_strays
 from millpond._core.tasks.owner.records import load, owned_of, save, with_owned, woken
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.status import Status, decode_status, has_expired
@@ -55,6 +56,8 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
         status = replace(status, withdraw_ms=change.now_ms + BULK_MS)
     if written.has_steps:
         status = with_owned(status, has_released_steps=True)
+    if status.phase == "done":  # a released worker cannot emit, so all items are of other attempts
+        status = withdraw_strays(change, status, delivery_id="")
 
     if status.is_final:
         end(change, status)
