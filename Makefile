@@ -274,7 +274,7 @@ address: ## set the public address: URL=https://HOST/OWNER/NAME, and IMAGE=REGIS
 search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
 	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \
 	try() { echo "== make $$*"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  make $$*"; }; \
-	for simulation in sim 'sim TASKS=1' sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-forgetful sim-tasks sim-bodies 'sim-bodies WILD=1' fuzz; do \
+	for simulation in sim 'sim TASKS=1' 'sim STANDBY=1' sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-forgetful sim-tasks sim-bodies 'sim-bodies WILD=1' fuzz; do \
 		try $$simulation FIRST=$$first SEEDS=$(SEARCH_SEEDS); done; \
 	try search-tests FIRST=$$first; \
 	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \
@@ -287,7 +287,7 @@ search-tests: $(VENV)/.installed-dev ## the part of it that is tests: those with
 	SEARCH_FIRST=$(FIRST) $(PYTEST) --timeout=1800 -m 'search or hypothesis' $(PYTEST_ARGS)
 
 sim: $(VENV)/.installed-dev ## SEEDS=n runs of the mixed world, where all features meet under faults, from FIRST on, or one: SEED=n; COVERAGE=1: lines
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.mixed $(if $(COVERAGE),--coverage) $(if $(TASKS),--tasks) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.mixed $(if $(COVERAGE),--coverage) $(if $(TASKS),--tasks) $(if $(STANDBY),--standby) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
 sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wire; GROUP=1, QUEUE=1: each with a consumer group, a work queue
 	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))

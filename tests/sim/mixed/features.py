@@ -217,7 +217,7 @@ def drawn(seed: int) -> frozenset[str]:
     random = Random(f"features {seed}")
     share = random.choice((0.25, 0.5, 0.8))
     chosen = whole(name for name in NAMES if random.random() < SHARES.get(name, share))
-    if seed < STANDBY_FIRST_SEED or not chosen.isdisjoint(NOT_WITH_STANDBY):
+    if seed < STANDBY_FIRST_SEED:
         chosen -= {"standby"}
     return chosen if seed >= TASKS_FIRST_SEED else chosen - {"tasks"}
 
@@ -231,8 +231,10 @@ def drawn_with_standby(seed: int) -> tuple[str, ...]:
 
 
 def whole(names: Iterable[str]) -> frozenset[str]:
-    """These, and what they need."""
+    """These, and what they need. A standby is left out if another feature cannot have one."""
     chosen = frozenset(names)
+    if not chosen.isdisjoint(NOT_WITH_STANDBY):
+        chosen -= {"standby"}
     assert chosen <= set(NAMES), f"{sorted(chosen)} are features"
     return chosen.union(*(feature.needs for feature in FEATURES if feature.name in chosen))
 

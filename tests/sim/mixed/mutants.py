@@ -68,6 +68,7 @@ from tests.sim.mixed.loss_mutants import LOSSES
 from tests.sim.mixed.path_mutants import PATHS
 from tests.sim.mixed.planting import Mutant, around
 from tests.sim.mixed.setting_mutants import SETTINGS
+from tests.sim.mixed.standby_mutants import STANDBY
 from tests.sim.mixed.storage_mutants import STORAGE
 from tests.sim.mixed.stories import (
     Story,
@@ -903,4 +904,5 @@ MUTANTS: Final = (
     *QUEUES,
     *SETTINGS,
     *PATHS,
+    *STANDBY,
 )

@@ -42,6 +42,10 @@ _LIKELY: Final = (
         {"method AdminService/DrainBroker", "method AdminService/GiveUpDamaged"},
     ),
     (
+        _plan("standby", "schedules", habits={"standby brokers": 1}),
+        {"command SetRole", "method BackupService/ReadStaged", "method BackupService/HoldScheduled"},
+    ),
+    (
         _plan("queues", "restore"),
         {
             "method BackupService/RestoreProgress",

@@ -181,7 +181,7 @@ class Promoter(Keeper):
 
 def shape(stage: Stage) -> None:
     """Start the second cluster, and wait for it."""
-    brokers = stage.habit(Random(f"brokers {stage.world.seed}"), "standby's brokers", 1, 3, 3)
+    brokers = stage.habit(Random(f"brokers {stage.world.seed}"), "standby brokers", 1, 3, 3)
     cluster = Neighbour(stage.world, brokers)
     for host in cluster.hosts.values():
         host.start()

@@ -1,0 +1,20 @@
+"""A promoted standby is one moment of its source, on simulated brokers (rules M1 to M5).
+
+With faults, and more seeds: `make sim STANDBY=1`.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim.mixed.run import run
+from tests.sim.mixed.standby_mutants import promotion
+
+pytestmark = pytest.mark.simulated
+
+
+@pytest.mark.parametrize(("work", "drains"), [("ledger", False), ("tasks", True)])
+def test_work_goes_on_in_the_promoted_standby(work, drains):
+    report = run(promotion(work, "schedules", drains=drains)(0))
+    assert (report.anomaly, report.detail) == (None, "")
+    assert report.counts["standbys judged"] == 1

@@ -1,0 +1,47 @@
+"""Planted bugs in the mirror and in a promotion."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from millpond._transport.backup import restoring
+from millpond.backup import _moment
+from millpond.mirror import _draining
+from tests.sim.mixed.planting import Mutant
+from tests.sim.mixed.stories import Story, story
+
+
+def promotion(*features: str, drains: bool = False, **habits: Any) -> Story:
+    """A short run without faults, with a standby of one broker."""
+    habits |= {"drains": drains, "promotes_after": 2.0, "mirrors_every": 0.3, "standby_brokers": 1}
+    return story("standby", *features, seconds=2.5, **habits)
+
+
+async def _nothing(*_given: object) -> None:
+    return
+
+
+async def _without_a_hold(_connection: object, _outage: object, read: Any) -> tuple[object, bool]:
+    return await read(), True
+
+
+STANDBY: Final = (
+    Mutant(
+        "a promotion installs no states of queues (rule M4)",
+        ("restored-twice",),
+        ((restoring, "set_progress", _nothing),),
+        promotion("ledger", writers=0, teller_rests=0.1),
+    ),
+    Mutant(
+        "due messages are not held for a moment (rule 60)",
+        ("standby-schedule",),
+        ((_moment, "while_nothing_is_due", _without_a_hold),),
+        promotion("schedules", writers=0, scheduler_rests=0.05),
+    ),
+    Mutant(
+        "a drain takes no moment of the closed source (rule M5)",
+        ("standby-lacks",),
+        ((_draining, "_copy_all", _nothing),),
+        promotion(drains=True, writer_rests=0.01),
+    ),
+)
