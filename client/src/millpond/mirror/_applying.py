@@ -115,7 +115,7 @@ class Applier:
         bounds = await self.topics.bounds(key)
         if bounds.log_end >= offset:
             return bounds
-        if bounds.log_start == bounds.log_end:
+        if not bounds.log_end:  # a log that has had records would have to be deleted for that
             return self.topics.note_bounds(key, await restoring.begin(self._connection, key, offset))
         return await self.append(key, nothing_in(bounds.log_end, offset))
 
