@@ -7,9 +7,11 @@ import asyncio
 import pytest
 
 import millpond
-from millpond._transport.backup import holding
+from millpond._transport.admin.metadata import catch_up
+from millpond._transport.backup import holding, holding_scheduled
 from millpond.backup import _copying, back_up, opened, restore
 from millpond.backup import _moment as moment
+from millpond.backup._scope import Scope
 from millpond.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.coordinators import holds
 from millpond_broker.transactions import coordinator
@@ -112,6 +114,38 @@ async def test_what_a_later_transaction_schedules_is_left_out_with_it(shop, stor
     await back_up(shop, store)
     await restore_all(shop, store)
     assert await values(shop, "invoices") == []
+
+
+async def test_a_reader_that_has_seen_commits_since_its_last_read_holds_them_at_once(shop):
+    seen = holding.CommitsSeen()
+    outage = Scope(shop.connection, (), None).outage
+    await catch_up(shop.connection, shop.connection.deadline(None))
+
+    async def is_held():
+        holds_s = []
+        _, hold = await holding.between_commits(
+            shop.connection, outage, (), lambda: asyncio.sleep(0), count_held=holds_s.append, seen=seen
+        )
+        assert (hold, len(holds_s)) == (holding.Hold.KEPT, 1)
+        return holds_s[0] > 0
+
+    assert not await is_held()
+    await bill(shop)
+    assert await is_held()
+    assert not await is_held()
+
+
+async def test_due_messages_are_held_for_longer_after_a_read_has_outlasted_their_hold(shop, monkeypatch):
+    async def read():
+        await producer.schedule("invoices", b"reminder", delay=0)
+        return await consumer.poll(timeout=next(waits_s))
+
+    waits_s = iter((60, 0.5))
+    monkeypatch.setattr(holding_scheduled, "HOLD_SECONDS", 0.001)
+    outage = Scope(shop.connection, (), None).outage
+    async with shop.producer() as producer, shop.consumer("invoices") as consumer:
+        await producer.schedule("invoices", b"creates the coordinators", delay=3600)
+        assert await holding_scheduled.while_nothing_is_due(shop.connection, outage, read) == ([], True)
 
 
 async def test_a_snapshot_is_incomplete_if_the_last_hold_runs_out(shop, store, monkeypatch):

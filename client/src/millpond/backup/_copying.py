@@ -39,7 +39,7 @@ from millpond._core.backup.snapshot import (
 from millpond._transport.admin.ends import Logs
 from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
-from millpond._transport.backup.holding import Hold
+from millpond._transport.backup.holding import CommitsSeen, Hold
 from millpond._transport.backup.records import CREDIT_BYTES, Diverged, RecordReader
 from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._moment import MomentFinder
@@ -135,6 +135,8 @@ class Earlier(NamedTuple):
     """The files of those that are intact."""
     spent: Container[tuple[str, int]] = ()
     """By topic id and partition, the copies that are to be made anew if their logs have ever grown since."""
+    commits: CommitsSeen | None = None
+    """Given by a program whose runs follow each other within seconds."""
 
 
 class Copied(NamedTuple):
@@ -198,6 +200,7 @@ class Copier:
         self._before = earlier.copies
         self._files = earlier.files
         self._spent = earlier.spent
+        self._commits = earlier.commits or CommitsSeen()
         self._logs: Logs = {}
         """The offsets of the logs at the current round's moment."""
 
@@ -210,7 +213,7 @@ class Copier:
         scheduled = ScheduledReader(connection, self._scope, self._destination.add_scheduled)
         if last is not None:
             scheduled.continue_from(last, self._files)
-        moments = MomentFinder(connection, self._scope, scheduled, self._earlier)
+        moments = MomentFinder(connection, self._scope, scheduled, self._earlier, self._commits)
         new_records = 0
         rounds = 0
         has_begun = False

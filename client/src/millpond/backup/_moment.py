@@ -18,7 +18,7 @@ from millpond._core.backup.snapshot import (
 from millpond._core.queue_topics import dead_letters, tiers
 from millpond._transport.admin.ends import Logs, written_ends
 from millpond._transport.backup import calls
-from millpond._transport.backup.holding import Hold, between_commits
+from millpond._transport.backup.holding import CommitsSeen, Hold, between_commits
 from millpond._transport.backup.holding_scheduled import while_nothing_is_due
 from millpond._transport.backup.queue_states import QueueStates
 from millpond._transport.connection import Connection
@@ -59,10 +59,12 @@ class MomentFinder:
         scope: Scope,
         scheduled: ScheduledReader,
         earlier: Sequence[Snapshot],
+        commits: CommitsSeen,
     ) -> None:
         self._connection = connection
         self._scope = scope
         self._scheduled = scheduled
+        self._commits = commits
         self.may_repeat_scheduled = False
         """Whether the last moment may have a scheduled message both as a record and as one that waits."""
         self.held_s = 0.0
@@ -116,7 +118,11 @@ class MomentFinder:
         chosen = [topic.id for topic in self._scope.topics.values()] if self._scope.topic_names else []
         outage = self._scope.outage
         found, is_exact = await while_nothing_is_due(
-            connection, outage, lambda: between_commits(connection, outage, chosen, read, self._count_held)
+            connection,
+            outage,
+            lambda: between_commits(
+                connection, outage, chosen, read, count_held=self._count_held, seen=self._commits
+            ),
         )
         self.may_repeat_scheduled = not is_exact and bool(found[0].scheduled.messages)
         return found

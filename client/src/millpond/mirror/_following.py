@@ -20,7 +20,7 @@ from millpond._core.mirror import copies
 from millpond._core.mirror.head import Mark, Moment
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup.calls import StoredTopic
-from millpond._transport.backup.holding import Hold
+from millpond._transport.backup.holding import CommitsSeen, Hold
 from millpond.backup._copying import Copied, Copier, Earlier, Progress, Records
 from millpond.backup._scope import Scope
 from millpond.backup._side_by_side import side_by_side
@@ -58,6 +58,7 @@ class Follower:
         self._rate = rate
         self._progress = progress
         self._throttled_until = 0.0
+        self._commits = CommitsSeen()
         self._ids: dict[str, str] = {}
         """The source's topics in the current run."""
         self._direct: set[str] = set()
@@ -108,7 +109,8 @@ class Follower:
         self._staged = set()
         self._diverged = set()
         snapshots = [] if head.complete is None else [head.complete.snapshot]
-        earlier = Earlier(snapshots, copies.earlier_copies(head) | await self._direct_copies(), _Everything())
+        earlier_copies = copies.earlier_copies(head) | await self._direct_copies()
+        earlier = Earlier(snapshots, earlier_copies, _Everything(), commits=self._commits)
         scope = Scope(self._source.connection, (), None)
         copier = Copier(
             self._source, self, scope, snapshot_id=f"mirror-{now_ms()}", earlier=earlier, progress=self

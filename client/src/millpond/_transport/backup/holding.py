@@ -41,12 +41,21 @@ class Hold(enum.Enum):
     UNSUPPORTED = enum.auto()
 
 
+class CommitsSeen:
+    """What the coordinators answered at the end of the last read. It only chooses the first attempt."""
+
+    def __init__(self) -> None:
+        self.answers: Sequence[object] = ()
+
+
 async def between_commits(
     connection: Connection,
     outage: Outage,
     topic_ids: Sequence[bytes],
     read: Callable[[], Awaitable[T]],
+    *,
     count_held: Callable[[float], None],
+    seen: CommitsSeen,
 ) -> tuple[T, Hold]:
     """Call `read` while commits are held, and repeat that until an attempt has seen no commit. If none
     succeeds, `read` is called once more without a hold. Returns its last result, and whether the hold was
@@ -65,6 +74,11 @@ async def between_commits(
             before = await coordinators.hold(0.0, SHORT_SECONDS if outage.down else None)
         if before is None:
             break
+        is_committing = len(seen.answers) == len(before) and seen.answers != before
+        if is_committing and not seconds:  # a read without a hold would most likely be in vain
+            busy = _few_busy(seen.answers, before)
+            after = before
+            continue
         began = connection.loop.time()
         try:
             if busy:
@@ -84,6 +98,7 @@ async def between_commits(
             busy = ()
         # Each answer has a coordinator's leader epoch and count of commits, so equal answers mean no commit.
         if before == after:
+            seen.answers = before
             return found, Hold.KEPT
         if not seconds:
             busy = _few_busy(before, after)

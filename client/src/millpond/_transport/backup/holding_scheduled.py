@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 HOLD_SECONDS: Final = 3.0
 """How long due messages wait at most, if the reading is slow or its program dies."""
+SLOW_HOLD_SECONDS: Final = 20.0
+"""The same after an attempt that has outlasted its hold, as on overloaded brokers."""
 ASK_SECONDS: Final = 2.0
 ATTEMPTS: Final = 2
 
@@ -38,11 +40,13 @@ async def while_nothing_is_due(
     """
     holder = random.getrandbits(64)
     attempts = 0
+    hold_s = HOLD_SECONDS
     while True:
         attempts += 1
         if outage.affects(SCHEDULED_TOPIC):
             return await read(), False
-        before = await _hold(connection, holder, HOLD_SECONDS)
+        began = connection.loop.time()
+        before = await _hold(connection, holder, hold_s)
         try:
             found = await read()
         finally:
@@ -53,6 +57,9 @@ async def while_nothing_is_due(
         is_blocked = any(answer is not None and not answer.is_settled for answer in before)
         if is_exact or is_blocked or attempts == ATTEMPTS:
             return found, is_exact
+        have_all_answered = None not in (*before, *after)
+        if have_all_answered and connection.loop.time() - began >= hold_s:
+            hold_s = SLOW_HOLD_SECONDS
 
 
 async def _hold(connection: Connection, holder: int, seconds: float) -> list[pb.HoldScheduledResponse | None]:
