@@ -135,6 +135,8 @@ class _Mirror:
                 interval_s = max(interval_s, min(copied.held_s / HELD_SHARE, STRETCHED_SECONDS_MAX))
                 held_share = copied.held_s / max(interval_s, loop.time() - began)
                 staging.summary = staging.summary._replace(held_share=held_share)
+            if staging.summary.problem not in ("", self._problem):
+                _log.warning("mirror: %s; trying again", staging.summary.problem)
             self._problem = staging.summary.problem
             self._report(follower)
             await asyncio.sleep(began + interval_s - loop.time())
