@@ -1,3 +1,5 @@
+"""The two clusters of each test."""
+
 from __future__ import annotations
 
 import pytest_asyncio

@@ -75,7 +75,7 @@ async def test_a_drain_that_fails_opens_the_source_again(pair, monkeypatch):
 
     await pair.source.admin.create_topic("t", partitions=1)
     await pair.mirror_once()
-    with monkeypatch.context() as patch, pytest.raises(OperationTimeout):  # noqa: PT012
+    with monkeypatch.context() as patch, pytest.raises(OperationTimeout):  # noqa: PT012 - patched for it
         patch.setattr("millpond.mirror._draining._copy_all", time_out)
         await mirror.promote(pair.standby, drain_source=pair.source)
     assert (await role_of(pair.source), await role_of(pair.standby)) == ("primary", "standby")
@@ -91,7 +91,7 @@ async def test_a_promotion_that_was_interrupted_is_finished_by_the_next(pair, mo
     await fill(pair.source)
     await pair.mirror_once()
     expected = await contents(pair.source)
-    with monkeypatch.context() as patch, pytest.raises(OperationTimeout):  # noqa: PT012
+    with monkeypatch.context() as patch, pytest.raises(OperationTimeout):  # noqa: PT012 - patched for it
         patch.setattr("millpond.mirror._promoting.schedule_again", time_out)
         await mirror.promote(pair.standby, drain_source=pair.source)
     assert (await role_of(pair.source), await role_of(pair.standby)) == ("retired", "promoting")

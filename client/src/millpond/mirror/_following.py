@@ -117,7 +117,7 @@ class Follower:
         )
         try:
             copied = await copier.run()
-        except Exception:
+        except Exception:  # the `Copier` may have wrapped the failure of the standby in any error
             if self._failure is None:
                 raise
             raise self._failure from None
