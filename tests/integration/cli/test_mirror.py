@@ -49,7 +49,8 @@ def test_a_standby_is_followed_drained_into_and_reset() -> None:
             assert process.stdout.read() == b""
         assert f"runs again: {held[0].id} of {topic}" in said
         assert "writes were refused for" in said
-        assert east.json("mirror", "status")[0]["role"] == "retired"
+        assert east.json("cluster", "status")[0]["role"] == "retired"
+        assert f"was drained into {west.bootstrap}" in east.text("cluster", "status")
 
         assert "--force" in east.refusal("mirror", "reopen")
         east.text("mirror", "reopen", "--force")

@@ -35,14 +35,14 @@ class Source:
     flags: tuple[str, ...]
     """The options that the command line has."""
 
-    def client(self, address: str, timeout_s: float) -> Client:
-        """Return a client that is not open yet. Raises InvalidConfig."""
+    async def connect(self, address: str, timeout_s: float) -> Client:
+        """Return an open client. Raises the errors of `millpond.connect`."""
         from millpond._transport.authorization import authorization_of  # noqa: PLC0415 - help needs no grpc
         from millpond._transport.tls import switch, tls_files  # noqa: PLC0415 - as above
         from millpond.client import DIRECT_VARIABLE, Client  # noqa: PLC0415 - as above
 
-        # Not `connect`, which would take what is missing from the standby's variables.
-        return Client(
+        # Not `millpond.connect`, which would take what is missing from the standby's variables.
+        return await Client(
             address,
             CLIENT_ID,
             timeout_s,

@@ -17,6 +17,7 @@ from millpond.cli.hints import here
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import move_bar
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common, with_client
+from millpond.cli.standby_text import status_lines
 from millpond.cli.values import Seconds, seconds_of
 from millpond.wire.errors import BrokerNotReady, ClusterUnavailable, MillpondError, OperationTimeout
 
@@ -27,10 +28,13 @@ if TYPE_CHECKING:
     from millpond.admin import BrokerDescription, ClusterStatus, TopicDescription
     from millpond.admin.rebalance import Balancing
     from millpond.client import Client
+    from millpond.mirror import MirrorStatus
     from millpond.wire.record import TopicPartition
 
 MEASURE_SECONDS: Final = 2.0
-"""How long `status` waits to learn which writes brokers refuse: no longer than it waits for their state."""
+"""How long `status` waits to learn the cluster's role, and which writes brokers refuse: no longer than it
+waits for their state.
+"""
 WAIT_PAUSE_SECONDS: Final = 0.5
 """The time between two polls of `wait`."""
 POLL_TIMEOUT_SECONDS_MIN: Final = 1.0
@@ -89,13 +93,23 @@ def status(common: CommonOptions) -> None:
     refuses records with acks=all because too few are. Each broker is asked directly, for two seconds at most.
     If no majority of the voters can be reached, the last known state is shown. The exit status is 0 whether
     or not the cluster is healthy, and 1 if no broker answers. It also names full queues, and topics that have
-    refused writes in the last minute. Those alone leave the cluster healthy.
+    refused writes in the last minute. Those alone leave the cluster healthy, and so does a role other than
+    primary, such as standby.
 
     Examples:
       millpond cluster status
       test "$(millpond cluster status -o json | jq .healthy)" = true
     """
+    from millpond import mirror  # noqa: PLC0415 - help needs none of it
+
     refusals: list[Problem] = []
+    role: MirrorStatus | None = None
+
+    async def note_role(client: Client) -> None:
+        nonlocal role
+        with suppress(MillpondError, TimeoutError):  # the status says what is wrong with the brokers
+            async with asyncio.timeout(MEASURE_SECONDS):
+                role = await mirror.status(client)
 
     async def note_refusals(client: Client) -> None:
         with suppress(MillpondError):  # the status says what is wrong with the brokers
@@ -104,6 +118,7 @@ def status(common: CommonOptions) -> None:
     async def work(client: Client) -> ClusterStatus:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(note_refusals(client))
+            tasks.create_task(note_role(client))
             return await client.admin.status()
 
     found = with_client(common, work)
@@ -115,10 +130,13 @@ def status(common: CommonOptions) -> None:
         age = {"told_by": found.told_by, "unheard_seconds": round(found.unheard_seconds, 3)}
         told = [{**problem.as_dict(), "do": here(problem.do)} for problem in problems]
         lists = {"problems": told, "refusals": [{**it.as_dict(), "do": here(it.do)} for it in refusals]}
-        common.print_object({"healthy": healthy, "current": found.current, **age, **facts, **lists})
+        state = {"healthy": healthy, "current": found.current, "role": None if role is None else role.role}
+        common.print_object({**state, **age, **facts, **lists})
         return
     for name, value in {"healthy": "yes" if healthy else "no", **facts}.items():
         print(f"{name.replace('_', ' ') + ':':<20}{'-' if value is None else value}")
+    if role is not None and role.role != "primary":
+        print("", *status_lines("this cluster", role), sep="\n")
     if not found.current:
         print(f"\n{_stale_status_text(found)}, except for ANSWERS")
     print()

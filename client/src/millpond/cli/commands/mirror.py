@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, NoReturn
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
@@ -43,10 +44,11 @@ if TYPE_CHECKING:
     from millpond.client import Client
     from millpond.mirror import MirrorStatus, Promoted
 
+T = TypeVar("T")
+
 DAY_SECONDS: Final = 86_400
 PAUSE_SECONDS: Final = 2.0
 """The time between two tries to begin, while a cluster is down."""
-_OUTAGES: Final = (ClusterUnavailable, OperationTimeout, BrokerNotReady)
 
 
 @click.group("mirror", cls=CommandGroup)
@@ -66,22 +68,24 @@ def _not_nan(_context: click.Context, _parameter: click.Parameter, number: float
     return number
 
 
-@asynccontextmanager
-async def _opened(
-    common: CommonOptions, source: Source, address: str, on_outage: Callable[[str], None] | None = None
-) -> AsyncIterator[Client]:
-    """Connect to the source. With `on_outage`, which is told why, this waits for as long as it is down."""
+async def _until_up(attempt: Callable[[], Awaitable[T]], on_outage: Callable[[MillpondError], None]) -> T:
+    """Repeat something for as long as a cluster is down, and tell `on_outage` each time."""
     while True:
         try:
-            client = await source.client(address, common.timeout or TIMEOUT_SECONDS)
-            break
-        except MillpondError as error:
-            if on_outage is None or not isinstance(error, _OUTAGES):
-                raise click.ClickException(about_source(error)) from None
-            on_outage(about_source(error))
+            return await attempt()
+        except (ClusterUnavailable, OperationTimeout, BrokerNotReady) as error:
+            on_outage(error)
         await asyncio.sleep(PAUSE_SECONDS)
+
+
+@asynccontextmanager
+async def _as_source(opening: Awaitable[Client]) -> AsyncIterator[Client]:
+    """Connect to the source. An error says that it is about that cluster, and not about the one of -b."""
     try:
-        client.connection.timeout = common.timeout or LONG_TIMEOUT_SECONDS
+        client = await opening
+    except MillpondError as error:
+        raise click.ClickException(about_source(error)) from None
+    try:
         yield client
     finally:
         await client.close()
@@ -134,29 +138,26 @@ def run(common: CommonOptions, *, source: Source, every: float, rate: float | No
 
     @asynccontextmanager
     async def reach(timeout_s: float) -> AsyncIterator[Client]:
-        while True:
-            try:
-                standby = await connect(bootstrap, client_id=CLIENT_ID, timeout=timeout_s, tracing=False)
-                break
-            except _OUTAGES as error:
-                log.waiting(f"the standby cannot be reached: {error}")
-            await asyncio.sleep(PAUSE_SECONDS)
+        standby = await _until_up(
+            lambda: connect(bootstrap, client_id=CLIENT_ID, timeout=timeout_s, tracing=False),
+            lambda error: log.waiting(f"the standby cannot be reached: {error}"),
+        )
         try:
             yield standby
         finally:
             await standby.close()
 
-    async def follow(standby: Client) -> NoReturn:
-        async with _opened(common, source, address, log.waiting) as primary:
-            primary.connection.timeout = standby.connection.timeout
-            while True:
-                try:
-                    await mirror.run(
-                        primary, standby, every=every, rate=rate_bytes, progress=log, on_status=log.show
-                    )
-                except _OUTAGES as error:  # only its first checks raise these
-                    log.waiting(str(error))
-                await asyncio.sleep(PAUSE_SECONDS)
+    async def follow(standby: Client) -> None:
+        opening = _until_up(
+            lambda: source.connect(address, standby.connection.timeout),
+            lambda error: log.waiting(about_source(error)),
+        )
+        async with _as_source(opening) as primary:
+            following = partial(
+                mirror.run, primary, standby, every=every, rate=rate_bytes, progress=log, on_status=log.show
+            )
+            # Only the first checks of `run` fail for an outage.
+            await _until_up(following, lambda error: log.waiting(str(error)))
 
     try:
         with log:
@@ -274,7 +275,8 @@ def promote(common: CommonOptions, *, drain: bool, drain_timeout: float | None, 
             raise click.ClickException(status_lines(common.bootstrap, before)[0])
         address = source.address or before.other
         options = {} if drain_timeout is None else {"drain_timeout": drain_timeout}
-        async with _opened(common, source, address) as primary:
+        async with _as_source(source.connect(address, common.timeout or TIMEOUT_SECONDS)) as primary:
+            primary.connection.timeout = standby.connection.timeout
             say(f"millpond: draining {address}")
             try:
                 return address, await mirror.promote(standby, drain_source=primary, **options)
