@@ -6,6 +6,7 @@ from playwright.sync_api import expect
 
 from millpond.testing import LocalCluster
 from tests.support.browser import MARKUP
+from tests.support.cli import Cli
 from tests.support.gateway import running
 
 
@@ -58,4 +59,31 @@ def test_a_broker_that_is_down_needs_attention(console):
         expect(page.get_by_text("1 of 2", exact=True)).to_be_visible()
         expect(page.get_by_role("row").last).to_contain_text(re.compile("unreachable|fenced"))
         console.check("broker-down")
+        page.close()
+
+
+def test_every_view_says_that_a_cluster_is_a_standby_until_it_is_promoted(console):
+    with LocalCluster() as source, LocalCluster() as standby, running(standby.bootstrap) as gateway:
+        cli = Cli(standby.bootstrap)
+        cli.run("mirror", "reset", "--yes")
+        page = console.open("/topics", gateway=gateway)
+        role = page.locator(".role")
+        expect(role).to_contain_text(
+            "This cluster is a standby, and takes no writes. It has no complete moment"
+        )
+        with cli.start("mirror", "run", "--from", source.bootstrap) as mirror:
+            try:
+                page.get_by_role("link", name="Overview").click()
+                expect(role).to_contain_text(re.compile(f"standby of {source.bootstrap}.*everything up to"))
+                expect(page.get_by_text("Nothing needs attention.")).to_be_visible()
+                console.check("overview-standby")
+            finally:
+                mirror.terminate()
+        troubled = {"age": 600, "silent": 300, "gaps": 2, "problem": MARKUP}
+        answer = gateway.ok("GET", "/v1/role") | troubled
+        page.route("**/v1/role", lambda route: route.fulfill(json=answer))
+        expect(role.locator(".bad")).to_contain_text(re.compile("10 min ago.*silent for 5 min.*2 gaps.*<img"))
+        page.unroute("**/v1/role")
+        cli.run("mirror", "promote")
+        expect(role).to_have_count(0)
         page.close()

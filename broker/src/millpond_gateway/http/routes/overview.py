@@ -1,9 +1,10 @@
-"""Routes about the cluster as a whole: what needs attention, the last hour, and the brokers."""
+"""Routes about the cluster as a whole: what needs attention, the last hour, the brokers, and its role."""
 
 from __future__ import annotations
 
 import msgspec
 
+from millpond import mirror
 from millpond.admin.activity import History
 from millpond_gateway.http.attention import Finding, finding_of_refused, findings, folded, rank_of
 from millpond_gateway.http.gateway import Gateway
@@ -125,8 +126,14 @@ async def list_brokers(gateway: Gateway, call: HttpCall) -> BrokerSummaries:
     return BrokerSummaries(brokers=brokers, current=status.current, total=total, next=after)
 
 
+async def describe_role(gateway: Gateway, _call: HttpCall) -> mirror.MirrorStatus:
+    """Return the cluster's role, and for a standby the age of its last complete moment."""
+    return await mirror.status(await gateway.cluster.client())
+
+
 OPERATIONS = (
     Operation(method="GET", path="/v1/attention", run=attention, query=FindingListing, answer=Findings),
     Operation(method="GET", path="/v1/history", run=history, query=HistoryOf, answer=History),
     Operation(method="GET", path="/v1/brokers", run=list_brokers, query=Listing, answer=BrokerSummaries),
+    Operation(method="GET", path="/v1/role", run=describe_role, answer=mirror.MirrorStatus),
 )

@@ -7,6 +7,7 @@ import { Icon } from "./icons.js";
 import { h, html, render, useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "./libraries.js";
 import { refresh, useData, useLoad } from "./loading.js";
 import { Empty, Notice, Page, Spinner } from "./parts.js";
+import { Role } from "./role.js";
 import { identity } from "./session.js";
 import { ThemeChoice } from "./theme.js";
 import { Toasts } from "./toasts.js";
@@ -108,6 +109,7 @@ function App({ sections, routes }) {
               <button type="button" class="small" onClick=${reload}>Try now</button>
             <//>
           </div>`}
+        ${data && html`<${Role} />`}
         ${data && html`<${View} key=${path} routes=${routes} parts=${parts} />`}
       </main>
       <${OpenDialog} />
