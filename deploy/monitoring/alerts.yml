@@ -356,3 +356,29 @@ groups:
           runbook_url: docs/operate/runbook.md#idempotency-keys-last-less-than-a-day
           summary: "{{ $labels.topic }} remembers idempotency keys for only {{ $value }} s"
           description: A send that is repeated later is stored twice. Usually the topic's `idempotency_keys_max` is too low; the runbook has other causes.
+
+      - alert: MillpondStandbyBehind
+        expr: max by (job) (millpond_standby_moment_age_seconds) > 60
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: docs/operate/runbook.md#a-standby
+          summary: The standby's last complete moment is {{ $value }} s old
+          description: A promotion would lose all that came later. `millpond mirror status` says what holds the mirror up.
+
+      - alert: MillpondStandbyGap
+        expr: max by (job) (millpond_standby_gaps) > min by (job) (min_over_time(millpond_standby_gaps[1h]))
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#a-standby
+          summary: The source has deleted records before the standby had them
+          description: The mirror goes on after them. `millpond mirror status` names the partitions.
+
+      - alert: MillpondPromotionUnfinished
+        expr: max by (job) (millpond_cluster_role{role=~"draining|closed|promoting"}) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: docs/operate/runbook.md#a-standby
+          summary: A drain or a promotion has not ended
+          description: The cluster runs no new jobs, and may refuse writes. `millpond mirror status` says what to do.

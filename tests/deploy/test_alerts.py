@@ -58,6 +58,10 @@ BY_BROKER: Final = {
     'millpond_transaction_open_seconds{topic="invoices"}': "2",
     'millpond_scheduled_set_aside{topic="emails"}': "0",
     'millpond_idempotency_window_seconds{topic="orders",partition="0"}': "86400",
+    "millpond_standby_moment_age_seconds": "4",
+    "millpond_standby_gaps": "1",  # from long ago
+    'millpond_cluster_role{role="standby"}': "1",
+    'millpond_cluster_role{role="closed"}': "0",
     **{
         f'millpond_{name}_seconds_bucket{{le="{bound}"}}': "0+600"
         for name in ("sync", "loop_lag")
@@ -112,6 +116,9 @@ FAULTS: Final = {
     "MillpondIdempotencyWindowShort": {
         'millpond_idempotency_window_seconds{topic="orders",partition="0"}': "600"
     },
+    "MillpondStandbyBehind": {"millpond_standby_moment_age_seconds": "0+60"},
+    "MillpondStandbyGap": {"millpond_standby_gaps": "1+1"},
+    "MillpondPromotionUnfinished": {'millpond_cluster_role{role="closed"}': "1"},
 }
 """By the one alert that each makes fire. It befalls broker 2, and of what the whole cluster tells, all."""
 

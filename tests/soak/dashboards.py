@@ -34,8 +34,8 @@ from tests.support.gateway import running
 
 MONITORING: Final = Path(__file__).parents[2] / "deploy" / "monitoring"
 VARIABLES: Final = {"$job": "millpond", "$__rate_interval": "30s"}
-QUIET: Final = frozenset({"Refused batches", "Replicas not in sync"})
-"""Panels that are empty while nothing is wrong."""
+QUIET: Final = frozenset({"Refused batches", "Replicas not in sync", "Standby: age"})
+"""Panels that are empty in a primary while nothing is wrong."""
 EXPECTED: Final = {
     "Brokers up": 3,
     "Controllers": 1,

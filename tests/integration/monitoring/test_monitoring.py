@@ -20,6 +20,7 @@ from millpond.testing import LocalCluster
 from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES, SCHEDULED, TRANSACTIONS
 from tests.architecture.headings import anchors
 from tests.support.awake import awake
+from tests.support.cli import Cli
 from tests.support.waiting import block_until
 
 ROOT = Path(__file__).parents[3]
@@ -94,10 +95,19 @@ def _scrape(cluster: LocalCluster, broker: int) -> str:
 
 
 @pytest.fixture(scope="module")
-def known(scraped: list[str]) -> Scrape:
+def scraped_standby() -> list[str]:
+    """/metrics of a standby that has no moment yet."""
+    with LocalCluster() as cluster:
+        Cli(cluster.bootstrap).run("mirror", "reset", "--yes")
+        block_until(lambda: _values([_scrape(cluster, 0)], "millpond_standby_moment_age_seconds"))
+        return [_scrape(cluster, 0)]
+
+
+@pytest.fixture(scope="module")
+def known(scraped: list[str], scraped_standby: list[str]) -> Scrape:
     """What there is to ask for."""
     found: Scrape = {"up": set()}
-    for text in scraped:
+    for text in (*scraped, *scraped_standby):
         for family in text_string_to_metric_families(text):
             for sample in family.samples:
                 found.setdefault(sample.name, set()).update(sample.labels)
