@@ -14,8 +14,9 @@ import pytest
 import yaml
 
 from deploy.address import image_of
-from millpond.cli.commands import apply, backup, gateway
+from millpond.cli.commands import apply, backup, gateway, mirror
 from millpond_broker.config import load
+from tests.support.recipes import recipe
 
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "millpond"
 VERSIONS = ("1.28", "1.33")
@@ -47,7 +48,7 @@ EVERYTHING: dict[str, Any] = {
     "definitions": {"file": "topics:\n  orders: {}\n", "prune": True, "envSecret": "webhooks"},
     "monitoring": {"serviceMonitor": True, "rules": True, "dashboard": True, "labels": {"release": "p"}},
 }
-COMPONENTS = ("broker", "gateway", "mqtt", "kafka", "definitions", "backup")
+COMPONENTS = ("broker", "gateway", "mqtt", "kafka", "definitions", "backup", "mirror")
 DIGEST = f"sha256:{'0' * 64}"
 POLICY = {"enabled": True, "clients": [{"podSelector": {"matchLabels": {"app": "shop"}}}]}
 PROMETHEUS = {"namespaceSelector": {"matchLabels": {"name": "monitoring"}}}
@@ -94,6 +95,8 @@ PLATFORM["backup"] |= {
     "timeZone": "Etc/UTC",
     "serviceAccountName": "saver",
 }
+MIRROR = {"enabled": True, "standby": {"bootstrap": "west:7070"}}
+PLATFORM["mirror"] |= MIRROR | {"tokenSecret": "of-mirror"}
 PLATFORM["gateway"] |= {
     "extraArgs": ["--allow-origin=https://shop.example"],
     "ingress": {"enabled": True, "host": "log.example", "className": "c", "tlsSecretName": "public"},
@@ -213,6 +216,9 @@ def test_an_upgrade_without_a_change_restarts_nothing(tmp_path: Path) -> None:
         ({**SECRET, "serviceAccount": {"annotations": {"a": "b"}}}, "needs serviceAccount.create"),
         ({**SECRET, "gateway": {"ingress": {"enabled": True, "host": "h"}}}, "set security.required"),
         ({**SECRET, "backup": {"enabled": True}}, "one place"),
+        ({**SECRET, "mirror": {"enabled": True}}, "mirror.standby.bootstrap"),
+        ({**SECRET, "mirror": MIRROR, "security": {"required": True}}, "mirror.tokenSecret"),
+        ({**SECRET, "mirror": MIRROR, "networkPolicy": POLICY | {"restrictEgress": True}}, "its standby"),
         (PLATFORM | {"security": {"required": True}, "definitions": {}}, "backup.tokenSecret"),
         ({**SECRET, "networkPolicy": POLICY, "broker": {"directPorts": {"peers": 0}}}, "a random port"),
         (
@@ -436,3 +442,25 @@ def test_the_ingress_leads_to_the_gateway_and_backups_go_to_their_store(tmp_path
     with backup.command.make_context(name, arguments) as context:
         assert context.params["keep"] == 14
         assert "s3://b/p" in context.params.values()
+
+
+def test_one_mirror_runs_and_gives_each_cluster_only_its_own_secrets(tmp_path: Path) -> None:
+    values = EVERYTHING | yaml.safe_load(recipe("standby.md", "caSecret"))
+    deployment = rendered(tmp_path, values)["Deployment", "log-millpond-mirror"]["spec"]
+    assert (deployment["replicas"], deployment["strategy"]) == (1, {"type": "Recreate"})
+    pod = deployment["template"]["spec"]
+    (container,) = pod["containers"]
+    assert (pod["restartPolicy"], container["env"]) == ("Always", [])
+    secrets = {volume["name"]: volume["secret"] for volume in pod["volumes"]}
+    secret_of = {
+        f"{mount['mountPath']}/{item['path']}": secrets[mount["name"]]["secretName"]
+        for mount in container["volumeMounts"]
+        for item in secrets[mount["name"]]["items"]
+    }
+    assert container["args"][:2] == ["mirror", "run"]
+    with mirror.run.make_context("run", container["args"][2:]) as context:
+        given = context.params
+    assert (given["bootstrap"], given["rate"]) == ("west.example:7070", 50)
+    assert "log-millpond" in given["from_address"]
+    files = ("from_ca", "from_token_file", "ca", "token_file")
+    assert [secret_of[given[name]] for name in files] == ["certificates", "first", "west-ca", "west-token"]

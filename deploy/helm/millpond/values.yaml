@@ -120,6 +120,20 @@ backup:
     requests: {cpu: 250m, memory: 256Mi}
     limits: {memory: 1Gi}
 
+# Keeps another cluster a standby of this one, with `millpond mirror run`: docs/operate/standby.md.
+mirror:
+  enabled: false
+  standby:
+    bootstrap: "" # HOST:PORT,…
+    caSecret: "" # if it has TLS: a Secret with its authority under the key `ca.crt`
+    tokenSecret: "" # if it is secured: a Secret with a token of its administrator under the key `token`
+  # With security.required: a Secret with a token of this cluster's administrator under the key `token`.
+  tokenSecret: "" # by default security.firstTokenSecret
+  extraArgs: [] # such as --rate=50
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+    limits: {memory: 1Gi}
+
 # Who may connect. Each list has peers as in a NetworkPolicy's `from`. The release's own pods always reach the brokers,
 # and only brokers reach the ports for brokers.
 networkPolicy:

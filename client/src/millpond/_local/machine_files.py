@@ -90,6 +90,7 @@ def scripts_of(layout: Layout, machine: Machine) -> dict[str, str]:
     files = {
         "millpond-broker.service": systemd_units.first_broker(layout.program),
         "millpond-gateway.service": systemd_units.gateway(layout.program, layout.bootstrap, gateway),
+        "millpond-mirror.service": systemd_units.mirror(layout.program, layout.bootstrap),
         "install.sh": script.replace("@CHECKSUMS@", " ".join(systemd_units.CHECKSUMS)),
     }
     if layout.brokers_per_machine > 1:
@@ -176,8 +177,8 @@ _INSTALL: Final = r"""#!/bin/sh
 #
 #   install.sh --restart [WHEEL]
 #
-# first stops the brokers and the gateway, and installs that wheel of millpond while nothing runs. It leaves
-# the certificate and its key alone, and so does
+# first stops the brokers, the gateway and a mirror, and installs that wheel of millpond while nothing runs.
+# It leaves the certificate and its key alone, and so does
 #
 #   install.sh --add-brokers
 #
@@ -308,9 +309,11 @@ done
 if [ -n "$restart" ] && [ -z "${DESTDIR:-}" ]; then
     pip="$(dirname "$(realpath @PROGRAM@)")/pip"
     [ -z "$wheel" ] || [ -x "$pip" ] || fail "$pip is missing: upgrade millpond yourself"
+    mirror=
+    ! systemctl is-active --quiet millpond-mirror || mirror=millpond-mirror
     # If a step fails, the machine serves again with what it has then.
-    trap 'systemctl start --no-block millpond-broker $further millpond-gateway' EXIT
-    systemctl stop millpond-gateway 'millpond-broker*'
+    trap 'systemctl start --no-block millpond-broker $further millpond-gateway $mirror' EXIT
+    systemctl stop $mirror millpond-gateway 'millpond-broker*'
     [ -z "$wheel" ] || (umask 022; "$pip" install --quiet "$wheel[all]")
 fi
 

@@ -15,6 +15,7 @@ CHECKSUMS: Final = (
     "93538bb1e6fb3e2f",  # the gateway
     "ad35ad81ffa54b63",  # the first broker
     "f2b213adc732ec9d",  # further brokers
+    "c358f96080b41d45",  # the mirror
 )
 """The checksum of each unit that any version has written: the beginning of the SHA-256 of the unit without
 the lines of its command.
@@ -38,6 +39,11 @@ def further_brokers(program: str) -> str:
 def gateway(program: str, bootstrap: str, listen: str) -> str:
     """Return the unit of the HTTP gateway."""
     return _GATEWAY.format(program=program, bootstrap=bootstrap, listen=listen, sandbox=_SANDBOX)
+
+
+def mirror(program: str, bootstrap: str) -> str:
+    """Return the unit of a mirror from this cluster to a standby. It runs only where someone enables it."""
+    return _MIRROR.format(program=program, bootstrap=bootstrap, sandbox=_SANDBOX)
 
 
 _BROKER: Final = """\
@@ -98,6 +104,39 @@ TimeoutStartSec=infinity
 Restart=always
 RestartSec=2
 LimitNOFILE=65536
+{sandbox}
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+_MIRROR: Final = """\
+# From `millpond init`. Make changes with `systemctl edit`, so that upgrades can replace this file.
+# Enable it on one machine only: a second mirror ends the first.
+[Unit]
+Description=millpond mirror from this cluster to its standby
+Wants=network-online.target
+After=network-online.target time-sync.target
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+DynamicUser=yes
+# It sets STANDBY to the standby's addresses, and perhaps OPTIONS.
+EnvironmentFile=/etc/millpond/mirror/env
+LoadCredential=source.token:/etc/millpond/mirror/source.token
+LoadCredential=standby.token:/etc/millpond/mirror/standby.token
+LoadCredential=standby.crt:/etc/millpond/mirror/standby.crt
+ExecStart={program} mirror run \\
+    --from {bootstrap} --from-ca /etc/millpond/ca.crt \\
+    --from-token-file ${{CREDENTIALS_DIRECTORY}}/source.token \\
+    --bootstrap ${{STANDBY}} --ca ${{CREDENTIALS_DIRECTORY}}/standby.crt \\
+    --token-file ${{CREDENTIALS_DIRECTORY}}/standby.token $OPTIONS
+Restart=always
+RestartSec=5
+# 2: invalid options. 4: a promotion or another mirror has taken over, or the clusters do not fit.
+RestartPreventExitStatus=2 4
+SuccessExitStatus=143
 {sandbox}
 
 [Install]

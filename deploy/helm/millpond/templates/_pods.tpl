@@ -58,7 +58,7 @@ two with one name win without a word, so that is refused.
 {{- end }}
 {{- $names = append $names .name }}
 {{- end -}}
-env: {{- toYaml $all | nindent 2 }}
+env: {{- toYaml ($all | default list) | nindent 2 }}
 {{- with .its.extraEnvFrom }}
 envFrom: {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -86,6 +86,7 @@ securityContext: {{- include "millpond.containerSecurity" . | nindent 2 }}
 {{- /*
 The pod of a Job that runs a command as an administrator. It also takes `component`, `name` and `args` of the container,
 `token`, and the lists `volumes` and `mounts` for its own files. It runs on the brokers' nodes, unless it names others.
+The mirror's pod is the same, with `env` in place of a client's variables, and with its `restartPolicy`.
 */ -}}
 {{- define "millpond.jobPod" -}}
 {{- $root := .root }}
@@ -104,10 +105,10 @@ The pod of a Job that runs a command as an administrator. It also takes `compone
 {{- $mounts = append $mounts (dict "name" $name "mountPath" (print "/run/millpond/" $name) "readOnly" true) }}
 {{- end }}
 {{- end }}
-{{- $env := include "millpond.clientEnv" . | fromYamlArray -}}
+{{- $env := ternary .env (include "millpond.clientEnv" . | fromYamlArray) (hasKey . "env") -}}
 metadata: {{- include "millpond.podMetadata" . | nindent 2 }}
 spec:
-  restartPolicy: Never
+  restartPolicy: {{ .restartPolicy | default "Never" }}
   {{- include "millpond.podSpec" (dict "root" $root "its" $its) | nindent 2 }}
   containers:
     - name: {{ .name }}

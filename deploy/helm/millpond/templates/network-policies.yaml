@@ -53,6 +53,9 @@ admit everyone, so a rule without peers is left out.
 {{- if and $its.restrictEgress (not $its.extraEgress) (or .Values.broker.rack $usesBucket) }}
 {{- fail "broker.rack must reach Kubernetes' API, and backup.url its store: allow that in networkPolicy.extraEgress" }}
 {{- end }}
+{{- if and $its.restrictEgress (not $its.extraEgress) (.Values.mirror).enabled }}
+{{- fail "the mirror must reach its standby: allow that in networkPolicy.extraEgress" }}
+{{- end }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -176,7 +176,7 @@ def test_systemd_takes_the_units() -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd")
-@pytest.mark.parametrize("unit", ["millpond-broker.service", "millpond-gateway.service"])
+@pytest.mark.parametrize("unit", [f"millpond-{name}.service" for name in ("broker", "gateway", "mirror")])
 def test_systemd_rates_the_units_as_little_exposed(unit: str) -> None:
     assert init("b1 --program /bin/true") == 0
     command = ["systemd-analyze", "security", "--offline=true", "--threshold=39", f"cluster/b1/{unit}"]
