@@ -78,6 +78,7 @@ nav:
       - operate/runbook.md
       - operate/scaling-and-upgrades.md
       - operate/backup.md
+      - operate/standby.md
       - operate/personal-data.md
   - Reference:
       - API:
@@ -93,6 +94,7 @@ nav:
           - reference/api/serde.md
           - reference/api/tracing.md
           - reference/api/backup.md
+          - reference/api/mirror.md
           - reference/api/embedded.md
           - reference/api/testing.md
       - The SDK in detail:

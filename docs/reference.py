@@ -251,6 +251,19 @@ PAGES: Final = (
         ("backup.writing", "backup._scope", "backup.restoring"),
     ),
     Page(
+        "mirror",
+        "A standby cluster",
+        "The command line has them as `millpond mirror`: see [the manual](../../operate/standby.md).",
+        (
+            Part("mirror._running.run", "millpond.mirror"),
+            Part("mirror._status.status", "millpond.mirror"),
+            Part("mirror._promoting.promote", "millpond.mirror"),
+            Part("mirror._roles.reset", "millpond.mirror"),
+            Part("mirror._roles.reopen", "millpond.mirror"),
+        ),
+        ("mirror._status", "mirror._promoting", "mirror._draining"),
+    ),
+    Page(
         "embedded",
         "The queue in your process",
         "More under [embedded queue](../../use/embedded.md).",

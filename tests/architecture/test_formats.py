@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 from millpond._core.backup import snapshot as snapshot_of_backup
+from millpond._core.mirror import head
 from millpond._local.up import cluster_file
 from millpond.wire.header import MAGIC_COLUMNS
 from millpond_broker.core import coordination
@@ -27,6 +28,7 @@ WRITTEN = {
     "handshake between brokers": handshake.VERSION,
     "directory of `millpond up`": cluster_file.FORMAT,
     "backup": snapshot_of_backup.FORMAT,
+    "head of a standby": head.FORMAT,
 }
 
 
