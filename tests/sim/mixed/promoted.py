@@ -114,6 +114,7 @@ class Examiner(Program):
             return None
         entries = {(entry.log.number, entry.offset): entry for entry in self._copied(topic, records)}
         got = set(entries.values())
+        last_offsets = {entry.log: entry.offset for entry in entries.values()}
         promised = acknowledged(topic, moment_at)
         owed = {entry.write.act for entry in (*promised, *got)}
         removed = dict.fromkeys(_removed_since(topic, records, entries, starts))
@@ -123,7 +124,7 @@ class Examiner(Program):
         got.update(gone)
         judge_read("standby-lacks", WHO, promised, got)
         for log in topic.logs:
-            last = max((entry.offset for entry in got if entry.log is log), default=-1)
+            last = last_offsets.get(log, -1)
             alone = [entry for entry in log.entries.values() if entry.part is None and entry.offset < last]
             alone = [entry for entry in alone if entry not in removed and not _may_be_its_own(entry.write)]
             judge_read("standby-hole", WHO, alone if not log.was_cut else (), got)
