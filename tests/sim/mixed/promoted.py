@@ -52,12 +52,12 @@ class Examiner(Program):
         self.neighbour = cluster
         self._promotion = promotion
         self._has_judged_books = "ledger" not in stage.features
-        stage.awaited.append(self._outstanding)
+        stage.awaited_in_standby.append(self._outstanding)
         for customer in [each for each in stage.programs if isinstance(each, orders.Customer)][:1]:
             book = customer.book.as_of(promotion.moment_at)
             orders.Clerk(stage, "west clerk", book).neighbour = cluster
             orders.Approver(stage, "west approver", book).neighbour = cluster
-            stage.awaited.append(book.outstanding)
+            stage.awaited_in_standby.append(book.outstanding)
 
     def _outstanding(self) -> list[Anomaly]:
         return [] if self.stopping else [Anomaly("stuck", "the standby cannot be read")]

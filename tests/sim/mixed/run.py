@@ -63,6 +63,8 @@ class Plan:
     patience_seconds: float = PATIENCE_SECONDS
     loss: str | None = None
     """One of `losses.KINDS`. It is drawn only together with the features."""
+    source_vanishes: bool = False
+    """Whether the first cluster and its programs end as soon as the standby is promoted."""
 
 
 def plan_with_tasks(seed: int, seconds: float = RUN_SECONDS) -> Plan:
@@ -74,7 +76,7 @@ def plan_with_standby(seed: int, seconds: float = RUN_SECONDS) -> Plan:
     """Return a run with a second cluster, under the faults and losses that the seed draws."""
     loss = losses.drawn(seed)
     seconds += 0 if loss is None else losses.EXTRA_SECONDS
-    return Plan(seed, seconds, features=features.drawn_with_standby(seed), loss=loss)
+    return Plan(seed, seconds, features=features.drawn_with_standby(seed), loss=loss, source_vanishes=True)
 
 
 @dataclass(frozen=True)
@@ -127,8 +129,28 @@ class Run:
             self._losses.begin()
         if self._plan.story is not None:
             self._plan.story(stage)
-        world.run(self._plan.seconds)
-        self._finish()
+        if self._plan.source_vanishes:
+            self._finish_in_standby()
+        else:
+            world.run(self._plan.seconds)
+            self._finish()
+
+    def _finish_in_standby(self) -> None:
+        stage, world = self.stage, self._world
+        world.run(self._plan.seconds, lambda: stage.is_standby_settled)
+        self._nemesis.heal()
+        for troupe in stage.troupes:
+            troupe.stop()
+        stage.phase = Phase.FINISHING
+        self._until(HEAL_SECONDS, lambda: stage.is_standby_settled, "the standby is not promoted")
+        self._judge()
+        for program in stage.programs:
+            if program.neighbour is None and not program.owner.is_dead:
+                program.crash()
+        for host in world.hosts.values():
+            host.is_kept_off = True
+            host.kill()
+        self._wait_while(lambda: [each for awaited in stage.awaited_in_standby for each in awaited()])
 
     def _finish(self) -> None:
         stage, world = self.stage, self._world
@@ -159,12 +181,19 @@ class Run:
         return [each.name for each in stage.programs if each.last_phase < stage.phase and not each.has_ended]
 
     def _wait_for_the_rest(self) -> None:
+        def outstanding() -> list[Anomaly]:
+            self._judge()
+            stage = self.stage
+            left = [each for awaited in (*stage.awaited, *stage.awaited_in_standby) for each in awaited()]
+            return [*left, *judge.outstanding(stage.model)]
+
+        self._wait_while(outstanding)
+
+    def _wait_while(self, outstanding: Callable[[], list[Anomaly]]) -> None:
         """For as long as it gets less."""
         loop, fewest, since = self._world.loop, None, 0.0
         while True:
-            self._judge()
-            left = [each for awaited in self.stage.awaited for each in awaited()]
-            left += judge.outstanding(self.stage.model)
+            left = outstanding()
             if not left:
                 return
             if fewest is None or len(left) < fewest:
@@ -266,7 +295,7 @@ def run(plan: Plan) -> MixedReport:
             met=features.meetings(model),
             reached=reached(),
         )
-    for program in simulated.stage.programs if anomaly is None else ():
+    for program in simulated.stage.programs if anomaly is None and not plan.source_vanishes else ():
         if isinstance(program, ledger.Registrar) and program.complete:
             report = replace(report, counts={**report.counts, "restores to a new cluster": 1})
             try:

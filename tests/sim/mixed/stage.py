@@ -74,6 +74,10 @@ class Stage:
         """The kinds that may strike."""
         self.awaited: list[Callable[[], Iterable[Anomaly]]] = []
         """Each tells what has still to happen for one feature, as `judge.outstanding` does."""
+        self.awaited_in_standby: list[Callable[[], Iterable[Anomaly]]] = []
+        """Likewise, in a standby after its promotion."""
+        self.is_standby_settled = False
+        """Whether the standby was promoted, or given up."""
         self.patches = ExitStack()
         """What features replace in the product, until the run ends."""
         self.programs: list[Program] = []

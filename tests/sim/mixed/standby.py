@@ -1,8 +1,8 @@
 """A second cluster with faults of its own, a mirror that dies and loses its link, and a promotion at a random
 time (rules M1 to M5). `promoted` judges what the standby then has.
 
-The source goes on after the promotion, so that the rest of the run is judged as always. After a drain, it is
-opened again by force.
+Unless the plan lets the source vanish, it goes on after the promotion, so that the rest of the run is judged
+as always. After a drain, it is opened again by force.
 """
 
 from __future__ import annotations
@@ -145,11 +145,13 @@ class Promoter(Keeper):
                     await self._end_drain(client)
                     self._site.is_promoted = self.stopping = True
                     await self.insist(lambda: mirror.reset(standby))
+                    self.stage.is_standby_settled = True
                     return
         self._site.is_promoted = True
-        await self._end_drain(client)
         self.world.count("drains" if self.drains else "promotions")
         Examiner(self.stage, self._site.cluster, promotion)
+        self.stage.is_standby_settled = True
+        await self._end_drain(client)
         self.stopping = True
 
     async def _promote(self, client: Client, standby: Client) -> Promotion | None:
