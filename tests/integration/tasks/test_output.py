@@ -8,7 +8,9 @@ import threading
 import pytest
 
 from millpond._core.tasks.passes import Pass
+from millpond.errors import StorageFull
 from millpond.tasks import current
+from millpond.tasks._steps import emitting
 from millpond.tasks._steps.emitting import UNSTORED_BYTES_MAX
 from tests.support.output import RESTART, shown, stream_of
 from tests.support.waiting import WAIT_SECONDS
@@ -81,3 +83,28 @@ def test_a_thread_that_emits_too_fast_waits_for_the_writes(real):
     job = answer.enqueue()
     assert len(list(job.output(timeout=WAIT_SECONDS))) == 300
     assert job.result() <= UNSTORED_BYTES_MAX // 10_000 + 1
+
+
+@pytest.mark.parametrize("real", ["directory"], indirect=True)
+def test_a_job_whose_output_finds_no_space_gives_its_slot_to_others_and_loses_no_retry(real, monkeypatch):
+    has_space = threading.Event()
+    send_lines = Pass._send_lines
+
+    async def refuse(self, jobs):
+        if not has_space.is_set():
+            raise StorageFull(path="follow-ups")
+        await send_lines(self, jobs)
+
+    monkeypatch.setattr(Pass, "_send_lines", refuse)
+    monkeypatch.setattr(emitting, "SPACE_WAIT_MS", 500)
+    monkeypatch.setattr(emitting, "PUT_BACK_SECONDS", (0.2, 0.3))
+    monkeypatch.setattr("millpond.tasks._steps.stepper.AGAIN_SECONDS", 0.05)
+    streaming = real.app.task(name="answer", retries=0)(lambda: current().emit("word")).enqueue()
+    freeing = real.app.task(name="tidy")(lambda: None)
+    worker = real.start(concurrency=1)
+    real.until(lambda: any("output cannot be stored" in problem for problem in worker.troubles()))
+    freeing.enqueue().result(WAIT_SECONDS)
+    has_space.set()
+    assert stream_of(streaming.output()) == ["word"]
+    assert streaming.info().state == "done"
+    real.until(lambda: not worker.troubles())

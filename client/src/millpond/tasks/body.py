@@ -289,6 +289,7 @@ def _after_steps(job: Current, outcome: AttemptOutcome) -> AttemptOutcome:
             entries=steps.rest(),
             is_retrying=stop.is_retrying,
             next_run=stop.next_run,
+            lack_of_space=stop.lack_of_space,
         )
     started_ms = None if stop.kind == "unfit" else outcome.started_ms
     return outcome_of_error(stop.kind, stop.error)._replace(started_ms=started_ms, has_steps=True)

@@ -45,6 +45,7 @@ from millpond.tasks import body
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._failure import FailedAttempt
+from millpond.tasks._steps import emitting
 from millpond.tasks._working.abandoned import REMARK, detached_lease, was_abandoned
 from millpond.tasks._working.budgets import Budget, Gate
 from millpond.tasks._working.bulk import BulkLane, Seat
@@ -166,6 +167,8 @@ class Dispatch:
         """The backend's latest error, as text. Empty once a batch of outcomes has been stored after it."""
         self._lacks_space = False
         """Whether a write has found the disk full. It stays set until all outcomes are stored."""
+        self._output_problem = "", 0.0
+        """Why a job has last gone back for lack of space, and until when health checks say so."""
         self._stopping = Stopping()
         self._step_threads = ThreadPoolExecutor(THREADS_MAX, "millpond-step")
         """Runs the plain functions that coroutines give to `astep`."""
@@ -225,12 +228,15 @@ class Dispatch:
         return self._pool is not None and self._pool.has_waiting
 
     def health_problems(self) -> list[str]:
-        """Return what blocks the worker: a backend that stores no statuses, and stuck bodies. Any thread may
-        call it.
+        """Return what blocks the worker: a backend that stores no statuses or output, and stuck bodies. Any
+        thread may call it.
         """
         problems = []
         if self._last_error:
             problems.append(f"the statuses of jobs cannot be stored: {self._last_error}")
+        reason, told_until = self._output_problem
+        if self._loop.time() < told_until:
+            problems.append(f"jobs go back to their queue, since their output cannot be stored: {reason}")
         return [*problems, *self.overruns.stuck.copy().values()]
 
     # --- messages ---------------------------------------------------------------------------------------
@@ -343,10 +349,13 @@ class Dispatch:
 
     # --- bodies -----------------------------------------------------------------------------------------
 
-    def _run_in_span(
+    async def _run_in_span(
         self, message: Message[Any, Any], task: Task[Any, Any], job: Current, admission: Admission
-    ) -> Awaitable[AttemptOutcome]:
-        return in_span(message, job, self._run(message, task, job, admission))
+    ) -> AttemptOutcome:
+        outcome = await in_span(message, job, self._run(message, task, job, admission))
+        if outcome.lack_of_space:
+            self._note_lack_of_space(outcome)
+        return outcome
 
     async def _run(
         self, message: Message[Any, Any], task: Task[Any, Any], job: Current, admission: Admission
@@ -558,6 +567,12 @@ class Dispatch:
                 while self._unstored:
                     self._has_stored.clear()
                     await self._has_stored.wait()
+
+    def _note_lack_of_space(self, outcome: AttemptOutcome) -> None:
+        """Tell health checks of a job that goes back, until its next try can have failed too."""
+        _, told_until = self._output_problem
+        next_failure_at = self._loop.time() + outcome.seconds + 2 * emitting.SPACE_WAIT_MS / 1000
+        self._output_problem = outcome.lack_of_space, max(told_until, next_failure_at)
 
     def _note_error(self, error: Exception) -> None:
         """Remember an error of the backend for health checks. Only the first of a series is logged."""

@@ -97,6 +97,8 @@ class AttemptOutcome(NamedTuple):
     """With `snooze`: how the job goes on after `continue_as`."""
     stored_ms: int | None = None
     """When the body ended, if its own thread has stored the result (rule N6)."""
+    lack_of_space: str = ""
+    """With `snooze`: the backend's error, if the job goes back because its output has found no space."""
     of_items: tuple[Any, ...] = ()
     """For a call of a bulk task: each job's own `AttemptOutcome`, or None if it shares that of the call."""
 

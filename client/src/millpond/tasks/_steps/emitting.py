@@ -10,6 +10,7 @@ which functions run, and `body` has it store the rest at the body's end.
 from __future__ import annotations
 
 import logging
+import random
 import sys
 import threading
 from collections.abc import Iterator
@@ -36,6 +37,10 @@ if TYPE_CHECKING:
 SHARE_MS: Final = 50
 UNSTORED_BYTES_MAX: Final = 256 << 10
 """A body that has emitted this much more than is stored waits for the write."""
+SPACE_WAIT_MS: Final = 30_000
+"""How long output waits for space. Then its job goes back, so that jobs that free space can run (rule 73)."""
+PUT_BACK_SECONDS: Final = (30.0, 120.0)
+"""The job then waits for a random time between these, so that such jobs do not all come again at once."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -67,7 +72,8 @@ class Emitter:
         """Whether a writer is at work in the background, and will see the next event."""
         self._has_failed = False
         """Whether a write has failed for good, and has stopped the pass."""
-        self._has_warned_of_space = False
+        self._refused: tuple[int, int] | None = None
+        """The position in the output at which a write has last found no space, and since when."""
         self._emitted_bytes = 0
         self._stored_bytes = 0
         """How many of the emitted bytes are known to be stored."""
@@ -192,19 +198,32 @@ class Emitter:
     async def store(self, jobs: Jobs) -> None:
         """The rule that stores all that was emitted so far."""
         emitted_bytes = self._emitted_bytes
+        began_ms = jobs.port.now_ms()
         try:
             await self._stepper.rules.flush_output(jobs)
         except MillpondError as error:
-            self._warn_if_full(error)
+            cause = error.__cause__ if isinstance(error.__cause__, StorageFull) else error
+            if isinstance(cause, StorageFull):
+                self._note_full_disk(cause, began_ms, jobs.port.now_ms())
             raise
         self._stored_bytes = emitted_bytes
 
-    def _warn_if_full(self, error: MillpondError) -> None:
-        """Say once that the pass waits for space. That counts no attempt, so no status will show it."""
-        cause = error.__cause__ if isinstance(error.__cause__, StorageFull) else error
-        if isinstance(cause, StorageFull) and not self._has_warned_of_space:
-            self._has_warned_of_space = True
-            _log.warning("job %s cannot store its output; trying again: %s", self._stepper.call.id, cause)
+    def _note_full_disk(self, error: StorageFull, began_ms: int, now_ms: int) -> None:
+        """Say that the pass waits for space, and end it if nothing was stored for too long. Neither counts an
+        attempt, so no status will show it.
+        """
+        job_id = self._stepper.call.id
+        if self._refused is None:
+            _log.warning("job %s cannot store its output; trying again: %s", job_id, error)
+        position, since_ms = self._refused or (None, began_ms)
+        if position != self._writer.position:
+            since_ms = began_ms
+        self._refused = self._writer.position, since_ms
+        if now_ms - since_ms >= SPACE_WAIT_MS:
+            seconds = random.SystemRandom().uniform(*PUT_BACK_SECONDS)  # a job may seed the shared generator
+            _log.warning("job %s goes back for %.0f s, since its output finds no space", job_id, seconds)
+            self._stepper.note_full_disk(error, seconds)
+            self._has_failed = True
 
     def _start_writer(self) -> None:
         session = self._stepper.session

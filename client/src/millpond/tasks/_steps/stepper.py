@@ -83,6 +83,8 @@ class Stop(NamedTuple):
     is_retrying: bool = False
     """Whether a function waits for its next try, and no step has got a new result in this pass."""
     next_run: NextRun | None = None
+    lack_of_space: str = ""
+    """The backend's error, if the pass's output has waited for space in vain."""
 
 
 class BodyEnvironment(NamedTuple):
@@ -239,6 +241,10 @@ class Stepper:
     def note_error(self, error: Exception) -> None:
         """End the pass because a rule has raised in the background. The body learns it at its next call."""
         self._note_stop(_stop_for(error))
+
+    def note_full_disk(self, error: MillpondError, seconds: float) -> None:
+        """As `note_error`, for output that has found no space. The job goes back for `seconds`."""
+        self._note_stop(Stop("snooze", seconds=seconds, lack_of_space=str(error)))
 
     def _note_stop(self, stop: Stop) -> None:
         with self._lock:
@@ -481,7 +487,9 @@ def _is_cancellation_of_job(error: BaseException) -> bool:
 
 
 def _stop_for(error: Exception) -> Stop:
-    """Return how a pass ends whose rule has raised. Only these stops have `seconds`."""
+    """Return how a pass ends whose rule has raised. Only these stops, and that of a full disk, have
+    `seconds`.
+    """
     if isinstance(error, Overtaken):
         return Stop("snooze", seconds=0.001)
     if isinstance(error, MillpondError) and not error.retriable:
