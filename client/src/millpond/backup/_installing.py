@@ -86,6 +86,7 @@ async def schedule_again(
     pages: Iterable[tuple[int, bytes]],
     *,
     is_dry: bool = False,
+    keeps_missed_runs: bool = False,
 ) -> tuple[int, list[str]]:
     """Schedule a snapshot's messages for the topics in `old_ids`, each once, however often this is called.
     Returns how many it has scheduled, and what was refused.
@@ -96,7 +97,7 @@ async def schedule_again(
         for name, old_id in old_ids.items()
     }
     names = {bytes.fromhex(old_id): known.full_name(name) for name, old_id in old_ids.items()}
-    found = calls.waiting(pages, ids, names)
+    found = calls.waiting(pages, ids, names, keeps_missed_runs=keeps_missed_runs)
     # The name by which repeated runs schedule each message only once. It includes the new topic ids,
     # because the topics may be deleted and restored again.
     once = b"".join((snapshot_id.encode(), *sorted(ids.values())))

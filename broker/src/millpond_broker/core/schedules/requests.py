@@ -19,6 +19,7 @@ from millpond_broker.core.access.changes import SUBJECT_CHARACTERS_MAX
 from millpond_broker.core.metadata.commands import INTERVALS_LEVEL
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.schedules.messages import NORMAL, RUN_TTL, Message
+from millpond_broker.core.schedules.runs import CLOCKS_DIFFER_MS
 from millpond_broker.core.storage.batch_changes import BatchSettings, lacks_key
 
 MILLISECONDS_FROM: Final = 10**11
@@ -50,7 +51,9 @@ class NewMessage(NamedTuple):
     owner: str = ""
     """The principal that schedules the message; empty without security."""
     delayed_at_ms: int = 0
-    """For a message that is restored from a backup: when its delay began. The delay ends at `at_ms`."""
+    """For a message that is restored from a backup: when its delay began. The delay ends at `at_ms`, or
+    with the first run of `cron` after this time.
+    """
 
 
 def validated_message(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:
@@ -110,10 +113,23 @@ def _check_id(chosen: str) -> None:
         raise InvalidRequest(reason=f"id {chosen!r} looks like one that brokers generate; choose another")
 
 
+def _waits_since_ms(new: NewMessage, now_ms: int) -> int:
+    """Return the time after which a cron schedule has its first run. One that comes from another cluster may
+    have missed that run, or have had this cluster's next run already, by a clock that was a little ahead.
+    """
+    if not new.delayed_at_ms:
+        return now_ms
+    if new.delayed_at_ms < MILLISECONDS_FROM:
+        raise InvalidRequest(
+            reason=f"a schedule cannot have waited since {new.delayed_at_ms} ms, before 1973"
+        )
+    return min(new.delayed_at_ms, now_ms + CLOCKS_DIFFER_MS)
+
+
 def _due_ms(new: NewMessage, now_ms: int) -> int:
     """Return when the message is due. A time that has passed is due at once."""
     if new.cron:
-        return next_run(new.cron, new.timezone, now_ms)
+        return next_run(new.cron, new.timezone, _waits_since_ms(new, now_ms))
     if new.delay_ms is not None:
         if not 0 <= new.delay_ms <= AHEAD_MS_MAX:
             raise InvalidRequest(reason=f"a delay of {new.delay_ms} ms is negative or more than ten years")

@@ -125,11 +125,15 @@ async def set_progress(connection: Connection, stored: QueueProgress) -> None:
 
 
 def waiting(
-    pages: Iterable[tuple[int, bytes]], topic_ids: Mapping[bytes, bytes], names: Mapping[bytes, str]
+    pages: Iterable[tuple[int, bytes]],
+    topic_ids: Mapping[bytes, bytes],
+    names: Mapping[bytes, str],
+    *,
+    keeps_missed_runs: bool = False,
 ) -> dict[int, list[schedules_pb2.MessageToSchedule]]:
     """Parse backed-up pages of scheduled messages, each with its partition of `__scheduled`, and group the
     messages by target partition. `topic_ids` and `names` map old topic ids to the new ids and names; messages
-    of other topics are left out.
+    of other topics are left out. Without `keeps_missed_runs`, cron schedules begin anew.
     """
     found: dict[tuple[int, int], schedules_pb2.MessageToSchedule] = {}
     for partition, data in pages:
@@ -145,6 +149,9 @@ def waiting(
         # An older backup has no owners. Without this, the principal that restores would become the owner.
         if not message.HasField("owner"):
             message.owner = ""
+        is_cron = message.WhichOneof("when") in ("cron", "expiring_cron")
+        if is_cron and not keeps_missed_runs:
+            message.delayed_at_ms = 0
         headers = [header for header in message.headers if header.name != LAST_RUN]
         del message.headers[:]
         message.headers.extend(headers)
