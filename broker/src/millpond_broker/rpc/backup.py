@@ -152,6 +152,7 @@ class BackupService:
         elif request.HasField("begin_at"):
             bounds = await restoring.begin(*key, request.begin_at)
         else:
+            self._standby.check_space(request)
             bounds = await restoring.append(*key, request.log_end, request.batches)
         if request.trim_before > 0:
             bounds = await restoring.trim(*key, request.trim_before)
@@ -205,5 +206,5 @@ def _message_to_schedule(message: Message) -> schedules_pb2.MessageToSchedule:
         ],
         priority=message.priority,
         owner=message.owner,
-        delayed_at_ms=message.delayed_at_ms,
+        delayed_at_ms=message.due_ms - 1 if message.cron else message.delayed_at_ms,
     )

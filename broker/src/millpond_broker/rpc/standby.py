@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.standby import HEADS_PARTITION
+from millpond.wire.standby import HEADS_PARTITION, RECORDS_PARTITION
 from millpond_broker.broker import Broker
 from millpond_broker.core.metadata.commands import SetRole
 from millpond_broker.core.metadata.image import MetadataImage
@@ -58,6 +58,17 @@ class StandbyService:
         summary = decode_summary(head)
         summary.now_ms = self._broker.now_ms()
         return summary
+
+    def check_space(self, request: pb.RestoreRecordsRequest) -> None:
+        """Raise StorageFull if a mirror's new records would take the disk's reserve (rule 73). The reserve is
+        for heads, for applying what is staged, and for a promotion.
+        """
+        role = self._broker.metadata().role
+        is_head_or_state = request.topic_id == role.staging_id and request.partition != RECORDS_PARTITION
+        if role.name != "standby" or is_head_or_state or not request.batches:
+            return
+        partition = self._broker.queues().restoring.find_partition(request.topic_id, request.partition)
+        partition.check_space(len(request.batches), "new work")
 
     async def append_staged(self, request: pb.RestoreRecordsRequest) -> Bounds:
         """Serve a `RestoreRecords` that names staged batches."""

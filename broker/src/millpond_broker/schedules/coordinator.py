@@ -321,8 +321,11 @@ class ScheduleCoordinator:
         """Raise StorageFull if the disk has no room for these messages (rule 73).
 
         Cron schedules count as follow-ups, and not as new work: a worker declares its periodic tasks at its
-        start, and has to start on a full disk too.
+        start, and has to start on a full disk too. A promotion may use the reserve, which the mirror has left
+        to it.
         """
+        if self._metadata.image.role.is_standby:
+            return
         continues_work = any(each.cron or is_follow_up(each.value) for each in messages)
         size_bytes = sum(len(each.value or b"") for each in messages)
         self.host.partition.check_space(size_bytes, "follow-ups" if continues_work else "new work")
