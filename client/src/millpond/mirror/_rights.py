@@ -20,12 +20,19 @@ PASSES_MAX: Final = 3
 """A principal that changes its tenant takes two passes, and a third finds nothing left to do."""
 
 
-async def follow_rights(source: Connection, target: Connection, staging: Staging) -> None:
-    """Make the changes that the standby `target` needs now. Refusals become notes in the head."""
+async def follow_rights(
+    source: Connection, target: Connection, staging: Staging, *, is_first: bool = False
+) -> None:
+    """Make the changes that the standby `target` needs now. Refusals become notes in the head.
+
+    `is_first`: the caller may be an administrator that the standby has got since its first mirror began.
+    """
     head = staging.head
     stored = await read_metadata(source, source.deadline(None))
     check_source(head, stored.cluster)
     wanted = grants_in(stored.requests, now_ms())
+    if is_first:
+        await _keep_caller(target, staging, wanted)
     notes: list[str] = []
     for _ in range(PASSES_MAX):
         present = grants_in((await read_metadata(target, target.deadline(None))).requests, now_ms())
@@ -49,6 +56,19 @@ async def follow_rights(source: Connection, target: Connection, staging: Staging
         notes += await _change(target, present, changes)
     for note in notes:
         head.add_note(now_ms(), note)
+
+
+async def _keep_caller(target: Connection, staging: Staging, wanted: Mapping[str, Grant]) -> None:
+    """Count the caller among the standby's own administrators, unless it has its access from the source. It
+    would otherwise remove its own access, which may be the last.
+    """
+    administrators = staging.head.administrators
+    name = await standby.own_name(target)
+    if administrators is None or name is None or name in administrators:
+        return
+    if not any(grant.subject == name for grant in wanted.values()):
+        staging.head.administrators = sorted([*administrators, name])
+        await staging.save()
 
 
 async def _administrators(target: Connection, present: Mapping[str, Grant]) -> list[str]:

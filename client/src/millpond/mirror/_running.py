@@ -102,7 +102,9 @@ class _Mirror:
                 follower.staging.summary = follower.staging.summary._replace(problem=self._problem)
                 await follower.staging.save()
             # A first moment must not be promoted without the rights that go with it.
-            await follow_rights(self._source.connection, self._standby.connection, follower.staging)
+            await follow_rights(
+                self._source.connection, self._standby.connection, follower.staging, is_first=True
+            )
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._follow_rights(follower))
                 await self._follow_moments(follower)

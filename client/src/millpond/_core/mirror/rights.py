@@ -85,9 +85,17 @@ def changes_for(
     protected = protected_keys(standby, administrators) - set(copied)
     source_tenants = _tenants(source)
     standby_tenants = _tenants(standby)
+    namesakes = {*namesakes, *(name for name in administrators if name in source_tenants)}
+    # These roles administer the standby, and not the source.
+    own_roles = {standby[key].subject for key in protected - source.keys() if standby[key].kind == "rules"}
+    intruders = {
+        key: grant
+        for key, grant in source.items()
+        if grant.kind == "members" and grant.request["party"] in own_roles and key not in protected
+    }
 
     def is_wanted(grant: Grant) -> bool:
-        if grant.subject in namesakes:
+        if grant.subject in namesakes or grant.key in intruders:
             return False
         # A principal can sign in only once its tenant confines it.
         is_in_its_tenant = source_tenants.get(grant.subject) == standby_tenants.get(grant.subject)
@@ -103,6 +111,10 @@ def changes_for(
     notes = [
         f"{name} administers the standby but not the source, so its access to the source is not copied"
         for name in sorted(namesakes)
+    ]
+    notes += [
+        f"{role} administers the standby but not the source, so its members are not copied"
+        for role in sorted({grant.request["party"] for grant in intruders.values()})
     ]
     removed.sort(key=lambda grant: -RIGHTS.index(grant.kind))
     added.sort(key=lambda grant: RIGHTS.index(grant.kind))
