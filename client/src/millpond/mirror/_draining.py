@@ -12,7 +12,9 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.as_dict import AsDict
 from millpond._transport.backup import standby as calls
+from millpond._transport.backup.calls import read_metadata
 from millpond._transport.backup.standby import ClusterRole
+from millpond._transport.connection import Connection
 from millpond.backup._copying import Copied, Silent
 from millpond.backup._side_by_side import side_by_side
 from millpond.client import Client
@@ -27,10 +29,13 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond.wire.jobs import is_queue_of_app
+from millpond.wire.standby import Role
 
 POLL_SECONDS: Final = 0.2
 COPY_SECONDS: Final = 2.0
 """The time between two moments while jobs are still running."""
+ASK_SECONDS: Final = 3.0
+"""How long a drain that has failed waits for the standby's role, before it opens the source again."""
 LEFT_MAX: Final = 1000
 """The most jobs of one queue that are named as left."""
 
@@ -63,7 +68,8 @@ async def drain(
     source: Client, standby: Client, role: ClusterRole, timeout_s: float, address: str
 ) -> Drained:
     """Bring all of a source into its standby, whose `role` is given, and retire the source. After an error,
-    the source is opened again if it can be reached. `address` is where the source's clients have to go.
+    the source is opened again if it can be reached, and nobody else has taken over. `address` is where the
+    source's clients have to go.
     """
     connection = source.connection
     source_role = await calls.read_role(connection)
@@ -76,12 +82,11 @@ async def drain(
     if source_role.role == "retired":  # an earlier drain has got so far
         return Drained(role, (), (), None)
 
-    successor: dict[str, Any] = {"other_id": role.cluster_id, "other_address": address}
     is_closed = source_role.role == "closed"
+    held = _HeldRole(connection, source_role._replace(other_id=role.cluster_id, other_address=address))
     try:
-        source_role = await calls.set_role(
-            connection, source_role, role="closed" if is_closed else "draining", **successor
-        )
+        await _check_nothing_is_restored(connection)
+        await held.set("closed" if is_closed else "draining")
         role = await fence_mirror(standby.connection, role, "standby")
         follower = Follower(source, standby, rate=None, progress=Silent())
         await follower.open(role.other_id)
@@ -89,17 +94,63 @@ async def drain(
         left, notes = await _until_idle(source, follower, 0.0 if is_closed else timeout_s)
 
         closed_at = connection.loop.time()
-        source_role = await calls.set_role(connection, source_role, role="closed")
+        await held.set("closed")
+        await _check_nothing_is_restored(connection)
         await _copy_all(source, follower)
-        await follow_rights(connection, standby.connection, follower.staging)
+        await follow_rights(connection, standby.connection, follower.staging, is_first=True)
     except BaseException:  # also an interrupt: the source must not stay closed
         with suppress(MillpondError):
-            current = await calls.read_role(connection)
-            if current.role in ("draining", "closed"):
-                await calls.set_role(connection, current, role="primary", other_id=b"", other_address="")
+            await held.give_up(is_replaced=await _was_promoted(standby.connection))
         raise
-    await calls.set_role(connection, source_role, role="retired")
+    await held.set("retired")
     return Drained(role, left, notes, None if is_closed else closed_at)
+
+
+class _HeldRole:
+    """The source's role, as one drain has set it. Once another has taken over, each method raises
+    MirrorFenced.
+    """
+
+    def __init__(self, connection: Connection, role: ClusterRole) -> None:
+        self._connection = connection
+        self._role = role
+        self._unanswered: tuple[Role, int] | None = None
+        """The role and the id of a request that may have taken effect, or may yet."""
+
+    async def set(self, name: Role) -> None:
+        self._unanswered = name, calls.new_request_id()
+        await self._finish_request()
+
+    async def _finish_request(self) -> None:
+        if self._unanswered is not None:
+            name, request_id = self._unanswered
+            self._role = await calls.set_role(self._connection, self._role, request_id=request_id, role=name)
+            self._unanswered = None
+
+    async def give_up(self, *, is_replaced: bool) -> None:
+        """Open the source again, or close it if its standby has taken its place."""
+        await self._finish_request()
+        if is_replaced:
+            await self.set("closed")
+        elif self._role.role != "primary":
+            self._role = self._role._replace(other_id=b"", other_address="")
+            await self.set("primary")
+
+
+async def _was_promoted(standby: Connection) -> bool:
+    """Whether somebody is known to have promoted the standby meanwhile, without a drain."""
+    with suppress(MillpondError, TimeoutError):
+        async with asyncio.timeout(ASK_SECONDS):
+            return (await calls.read_role(standby)).role in ("promoting", "primary")
+    return False
+
+
+async def _check_nothing_is_restored(source: Connection) -> None:
+    """Raise InvalidRequest if a topic is being restored. No moment has it, so it would stay behind."""
+    stored = await read_metadata(source, source.deadline(None))
+    for name, topic in sorted(stored.topics.items()):
+        if "restoring" in topic.request.get("config", {}):
+            raise InvalidRequest(reason=f"{name} is being restored in the source; finish that, or delete it")
 
 
 async def _until_idle(
