@@ -85,7 +85,7 @@ async def test_a_drain_that_fails_opens_the_source_again(pair, monkeypatch):
 
 
 async def test_a_promotion_that_was_interrupted_is_finished_by_the_next(pair, monkeypatch):
-    async def time_out(*_):
+    async def time_out(*_, **__):
         raise OperationTimeout(what="the last step", timeout=1.0)
 
     await fill(pair.source)

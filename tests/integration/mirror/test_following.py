@@ -44,6 +44,7 @@ async def test_what_came_after_the_first_copy_is_followed_too(pair):
         await fill(pair.source)
         await pair.caught_up()
     await mirror.promote(pair.standby)
+    await pair.standby.admin.compact_topic("prices")  # a moment may have had it before the source did that
     assert await contents(pair.standby) == await contents(pair.source)
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Container, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Container, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
 from crc32c import crc32c
@@ -26,10 +26,10 @@ from millpond.backup._scope import Scope
 from millpond.backup._side_by_side import side_by_side
 from millpond.client import Client
 from millpond.mirror._applying import Applier
-from millpond.mirror._roles import begin_empty, check_source, first_error
+from millpond.mirror._roles import begin_empty, check_source, check_source_role, first_error
 from millpond.mirror._staging import Staging, now_ms
 from millpond.mirror._topics import Wanted
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.record import TopicPartition
 
 _log: Final = logging.getLogger("millpond")
@@ -76,6 +76,7 @@ class Follower:
         connection = self._standby.connection
         await catch_up(connection, connection.deadline(None))
         await self.staging.load()
+        await self.staging.release()  # each predecessor that has failed has left a head
         if self.staging.head.source != source_id.hex():
             await begin_empty(connection, self.staging, source_id.hex())
         if self.staging.head.complete is not None:
@@ -108,6 +109,7 @@ class Follower:
         head = self.staging.head
         self._staged = set()
         self._diverged = set()
+        await check_source_role(self._source.connection)
         snapshots = [] if head.complete is None else [head.complete.snapshot]
         earlier_copies = copies.earlier_copies(head) | await self._direct_copies()
         earlier = Earlier(snapshots, earlier_copies, _Everything(), commits=self._commits)
@@ -192,11 +194,29 @@ class Follower:
     async def _apply(self) -> None:
         head = self.staging.head
         assert head.complete is not None, "the caller has seen to that"
-        head.complete, lost = await self._applier.apply(head.complete)
+        async with self._making_room():
+            head.complete, lost = await self._applier.apply(head.complete)
         snapshot = head.complete.snapshot
         for name in sorted({key.topic for key in lost} - head.complete.deleted_ms.keys()):
             if copies.is_placed(head, name, snapshot.topics[name].id):
                 self._begin_anew(name, copies.ids_of(snapshot), "the standby has lost records of it")
+
+    @asynccontextmanager
+    async def _making_room(self) -> AsyncIterator[None]:
+        """If the standby refuses further partitions, give up some deleted topics before the next try. They
+        would never expire, since no further moment could be completed.
+        """
+        try:
+            yield
+        except InvalidConfig as error:
+            head = self.staging.head
+            if error.key == "partitions" and head.complete is not None and head.complete.deleted_ms:
+                names = copies.deleted_first(head.complete)
+                head.complete = copies.without_deleted(head.complete, names)
+                self._note(f"deleted topics are kept no longer, for lack of partitions: {', '.join(names)}")
+                await self.staging.save()
+                await self._applier.topics.keep_only(head.placed.keys() - names)
+            raise
 
     # --- the destination --------------------------------------------------------------------------------
 
@@ -211,6 +231,7 @@ class Follower:
     async def begin_round(self, topics: Mapping[str, StoredTopic]) -> None:
         head = self.staging.head
         check_source(head, self._source.connection.view.cluster_id)
+        await check_source_role(self._source.connection)  # it may have changed while the moment was read
         self._ids = {name: topic.id.hex() for name, topic in topics.items()}
         self._direct = set(copies.direct_topics(head, self._ids))
         wanted = {
@@ -218,7 +239,8 @@ class Follower:
             for name, topic in topics.items()
         }
         with self._calling_standby():
-            await self._applier.topics.make(wanted, only=self._direct)
+            async with self._making_room():
+                await self._applier.topics.make(wanted, only=self._direct)
 
     async def add_records(self, records: Records) -> Piece:
         data = b"".join(records.parts)

@@ -125,19 +125,22 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     if moment is None:
         raise _has_no_moment()
     if not keeps_deleted:
-        moment = copies.without_deleted(moment)
+        moment = copies.without_deleted(moment, moment.deleted_ms)
+        staging.head.complete = moment
+        await staging.save()  # whoever finishes this promotion must not miss those topics
     snapshot = moment.snapshot
     applier = Applier(standby, staging)
     _, lost = await applier.apply(moment, is_final=True)
     await applier.topics.keep_only(snapshot.topics)
     missing = [f"the standby has lost records of {key.topic}-{key.partition}" for key in lost]
+    missing += applier.topics.refusals.values()
     missing += await follow_schemas(standby, staging.head, snapshot.requests)
 
     groups = await _install_positions(connection, applier, moment)
     queues, notes = await _install_queues(connection, moment)
     pages = [(piece.start, await staging.read_blob(piece.file)) for piece in snapshot.scheduled]
     ids = {name: topic.id for name, topic in snapshot.topics.items() if name not in moment.deleted_ms}
-    scheduled, refusals = await schedule_again(connection, snapshot.id, ids, pages)
+    scheduled, refusals = await schedule_again(connection, snapshot.id, ids, pages, keeps_missed_runs=True)
     if moment.may_repeat_scheduled:
         notes.append(MAY_REPEAT_SCHEDULED)
     return Promoted(

@@ -47,6 +47,15 @@ def check_source(head: Head, cluster_id: bytes) -> None:
         raise InvalidRequest(reason=_OTHER_SOURCE)
 
 
+async def check_source_role(source: Connection) -> None:
+    """Raise InvalidRequest unless a source has moments that are worth having. A standby has no queues,
+    positions or scheduled messages, and a retired cluster would let its standby seem current.
+    """
+    role = await standby.read_role(source)
+    if role.role not in ("primary", "draining", "closed"):
+        raise InvalidRequest(reason=f"the source is {role.role} now; the standby keeps what it has")
+
+
 @contextmanager
 def acting(*clients: Client) -> Iterator[None]:
     """Surround the setting of roles. Afterwards these clients are ordinary ones again."""

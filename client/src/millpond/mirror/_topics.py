@@ -7,8 +7,9 @@ this.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from millpond._core.backup.companions import owners_first, owners_of
@@ -19,7 +20,7 @@ from millpond._transport.backup.restoring import Bounds
 from millpond._transport.connection import Connection
 from millpond.backup._installing import create_topic, replication_for
 from millpond.mirror._staging import Staging, now_ms
-from millpond.wire.errors import UnknownTopic
+from millpond.wire.errors import InvalidConfig, UnknownTopic
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
 
@@ -48,6 +49,8 @@ class Topics:
         self._bounds: dict[str, dict[int, Bounds]] = {}
         self._stored: Stored | None = None
         self._stored_version = 0
+        self.refusals: dict[tuple[str, str], str] = {}
+        """By topic and key, the settings of the source that the standby does without."""
 
     async def bounds(self, key: TopicPartition) -> Bounds:
         """Return where a log begins and ends. The first call fences earlier mirrors at its leader."""
@@ -78,10 +81,8 @@ class Topics:
                 continue
             placed_copy, _ = head.placed.get(name, ("", ""))
             if placed_copy != topic.copy_id or not self.exists(name):
-                await self._delete(name)
                 owner_request = None if owner is None else wanted[owner].request
-                for note in await create_topic(self._connection, topic.request, owner_request):
-                    head.add_note(now_ms(), note)
+                await self._create(name, topic.request, owner_request)
                 head.placed[name] = topic.copy_id, self._connection.view.topics[name].topic_id.hex()
                 has_created = True
                 if owner is None:
@@ -92,6 +93,36 @@ class Topics:
                 self._made[name] = topic
         if has_created:
             await self._staging.save()
+
+    async def _create(self, name: str, request: Mapping[str, Any], owner: Mapping[str, Any] | None) -> None:
+        async def create(config: Mapping[str, str], _unset: list[str]) -> None:
+            await self._delete(name)  # a companion is there already if its settings were refused
+            for note in await create_topic(self._connection, {**request, "config": config}, owner):
+                self._staging.head.add_note(now_ms(), note)
+
+        await self._without_refused(name, create, request.get("config", {}), [])
+
+    async def _without_refused(
+        self,
+        name: str,
+        change: Callable[[Mapping[str, str], list[str]], Awaitable[None]],
+        config: Mapping[str, str],
+        unset: list[str],
+    ) -> None:
+        """Change a topic, and leave out each setting that the standby refuses. One setting must not stop all
+        topics, or a promotion.
+        """
+        while True:
+            try:
+                return await change(config, unset)
+            except InvalidConfig as error:
+                if error.key not in config and error.key not in unset:
+                    raise
+                config = {key: text for key, text in config.items() if key != error.key}
+                unset = [key for key in unset if key != error.key]
+                refusal = f"{name} lacks a setting of its source, which the standby refuses: {error}"
+                self.refusals[name, error.key] = refusal
+                self._staging.head.add_note(now_ms(), refusal)
 
     async def _alter(self, name: str, request: Mapping[str, Any]) -> bool:
         """Give a topic the partitions and the settings of a request. Returns whether it has changed."""
@@ -116,7 +147,8 @@ class Topics:
             return has_grown
         if old.get("key_index") == "true" and old.get("key_hash") != config.get("key_hash"):
             await alter({"key_index": "false"}, [])  # as the source has had to
-        await alter(config, sorted(old.keys() - config.keys()), min_insync=min_insync)
+        unset = sorted(old.keys() - config.keys())
+        await self._without_refused(name, partial(alter, min_insync=min_insync), config, unset)
         return True
 
     async def _request_of(self, name: str) -> Mapping[str, Any]:

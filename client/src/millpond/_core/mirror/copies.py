@@ -8,14 +8,16 @@ standby's log has. Any other names a staged record.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
 from millpond._core.backup.companions import owners_first, owners_of
+from millpond._core.backup.planning import within
 from millpond._core.backup.rights import RIGHTS
 from millpond._core.backup.snapshot import PartitionCopy, Piece, Snapshot, TopicCopy
 from millpond._core.mirror.head import Head, Mark, Moment
+from millpond.wire.record import TopicPartition
 
 APPLIED: Final = ""
 STAGED: Final = "staged:"
@@ -206,14 +208,19 @@ def _with_deleted(moment: Moment, earlier: Moment) -> Moment:
         return moment
 
     new = moment.snapshot
+    kept = {name: _only_applied(old.topics[name]) for name in deleted_ms}
+    ends = {
+        TopicPartition(name, number): copy.end
+        for name, topic in kept.items()
+        for number, copy in enumerate(topic.partitions)
+    }
     groups = dict(new.groups)
-    for group, positions in old.groups.items():
-        if kept := tuple(position for position in positions if position.topic in deleted_ms):
-            groups[group] = groups.get(group, ()) + kept
+    for group, positions in within(old.groups, ends, lambda _: None):
+        groups[group] = groups.get(group, ()) + positions
     settings = [queue for queue in old.requests.get("queues", ()) if queue["topic"] in deleted_ms]
     snapshot = replace(
         new,
-        topics={**new.topics, **{name: old.topics[name] for name in deleted_ms}},
+        topics={**new.topics, **kept},
         groups=groups,
         queues=new.queues + tuple(queue for queue in old.queues if queue.topic in deleted_ms),
         requests={**new.requests, "queues": [*new.requests.get("queues", ()), *settings]},
@@ -222,11 +229,32 @@ def _with_deleted(moment: Moment, earlier: Moment) -> Moment:
     return Moment(snapshot, moment.at_ms, {**moment.stable_ends, **stable_ends}, copy_ids, deleted_ms)
 
 
-def without_deleted(moment: Moment) -> Moment:
-    """Return a moment without the topics that it only keeps."""
+def _only_applied(topic: TopicCopy) -> TopicCopy:
+    """Return a deleted topic without its staged records. They would keep all later ones in `__standby`, and
+    later moments do not say which of their transactions to leave out.
+    """
+    partitions = []
+    for copy in topic.partitions:
+        pieces = tuple(piece for piece in copy.pieces if piece.file == APPLIED)
+        partitions.append(replace(copy, end=max(applied_end(copy), copy.log_start), pieces=pieces))
+    return replace(topic, partitions=tuple(partitions))
+
+
+def deleted_first(moment: Moment) -> list[str]:
+    """Return the topics that a moment has kept for longest. No companion outlasts its owner that way."""
+    first_ms = min(moment.deleted_ms.values(), default=0)
+    return sorted(name for name, at_ms in moment.deleted_ms.items() if at_ms == first_ms)
+
+
+def without_deleted(moment: Moment, names: Container[str]) -> Moment:
+    """Return a moment without some of the topics that it only keeps."""
     snapshot = moment.snapshot
-    topics = {name: topic for name, topic in snapshot.topics.items() if name not in moment.deleted_ms}
-    return moment._replace(snapshot=replace(snapshot, topics=topics), deleted_ms={})
+    topics = {name: topic for name, topic in snapshot.topics.items() if name not in names}
+    return moment._replace(
+        snapshot=replace(snapshot, topics=topics),
+        copy_ids={name: moment.copy_ids[name] for name in topics},
+        deleted_ms={name: at_ms for name, at_ms in moment.deleted_ms.items() if name not in names},
+    )
 
 
 def forget_unused(head: Head) -> None:
