@@ -6,7 +6,7 @@ standby-differs     and nothing else, nor at another offset, nor what is not com
 torn-backup, backup-revives
                     as for a snapshot
 standby-skips       a group's position is not past a record that no member has done
-standby-schedule    a message that was scheduled before the moment comes once
+standby-schedule    a message that was scheduled before the moment comes once, and so does each run of a schedule
 wrong-sum, restored-twice, restored-never
                     the books of the bank hold (`ledger`)
 job-unfinished, job-lost, step-changed
@@ -21,9 +21,10 @@ from collections.abc import Container, Iterator
 from typing import Any, Final, NamedTuple
 
 from millpond.client import Client
+from millpond.wire.companions import DUE
 from millpond.wire.errors import UnknownGroup
 from tests.sim.cluster.world import Anomaly, Neighbour
-from tests.sim.mixed import ledger, orders
+from tests.sim.mixed import cron, ledger, orders
 from tests.sim.mixed.judge import acknowledged, judge_deleted, judge_read, judge_whole
 from tests.sim.mixed.model import EXPIRING, Backup, Entry, Team, Told, Topic, Write, name_of
 from tests.sim.mixed.stage import Phase, Program, Stage
@@ -165,6 +166,7 @@ class Examiner(Program):
     def _judge_scheduled(self, topic: Topic, records: list[Any], *, has_fired: bool) -> None:
         if topic.restored_from is not None or any(log.was_cut for log in topic.logs):
             return
+        self._judge_runs(records)
         found = Counter(name_of(record.key, record.value) for record in records)
         keeps_all = not topic.is_compacted and not any(log.start for log in topic.logs)
         keeps_all &= topic.image.config.retention_bytes is None
@@ -175,6 +177,13 @@ class Examiner(Program):
             is_repeated = found[write.name] > 1 + self._promotion.may_repeat_scheduled
             if is_lost or is_repeated or (found[write.name] and write.act.counts is False):
                 raise Anomaly("standby-schedule", f"{WHO} has {write} {found[write.name]} times")
+
+    def _judge_runs(self, records: list[Any]) -> None:
+        if self._promotion.may_repeat_scheduled or "wrong clock" in self.stage.faults:
+            return
+        runs = Counter(record.headers[DUE] for record in records if record.key == cron.ID.encode())
+        if repeated := [due for due, count in runs.items() if count > 1]:
+            raise Anomaly("standby-schedule", f"{WHO} has several runs that were due at {repeated}")
 
     def _is_promised(self, write: Write) -> bool:
         is_done = write.act.told is Told.DONE and write.act.told_at < self._promotion.moment_at
