@@ -31,6 +31,51 @@ BEHIND_MAX: Final = 300
 """Orders without a statement, before more are sent."""
 
 
+async def create_topics(client: Client) -> None:
+    for topic in ("transfers", "payments", "statements", "balances"):
+        config = {"cleanup_policy": "compact"} if topic == "balances" else {}
+        await client.admin.create_topic(topic, partitions=3, config=config)
+
+
+def draw_order(draw: Random, order_id: int | str) -> dict[str, Any]:
+    """Return an order, which is to be sent to the topic `via`."""
+    payer, payee = draw.choices(ACCOUNTS, k=2)
+    order: dict[str, Any] = {"id": order_id, "from": payer, "to": payee, "cents": draw.randint(1, 5000)}
+    order["is_late"] = draw.random() < 0.3
+    order["in_seconds"] = draw.uniform(0.1, 3) if order["is_late"] else None
+    return order | {"via": draw.choice(("transfers", "payments"))}
+
+
+async def orders_left(client: Client) -> dict[str, int]:
+    """How many orders are where."""
+    admin = client.admin
+    scheduled = await admin.list_scheduled("payments")
+    queue = await admin.describe_queue("payments", "tellers")
+    lag = sum(each.lag_records or 0 for each in (await admin.describe_group("bank")).offsets)
+    in_queue = {state: getattr(queue, state) for state in ("ready", "leased", "waiting", "dead")}
+    return {"scheduled": len(scheduled), "lag": lag} | in_queue
+
+
+async def read_statements(client: Client) -> list[dict[str, Any]]:
+    async with client.consumer("statements", stop="end") as consumer:
+        return [json.loads(found.value or b"") async for found in consumer]
+
+
+async def wrong_sums(client: Client, statements: list[dict[str, Any]]) -> list[str]:
+    """Replay the statements, and say where the bank's decisions or balances differ."""
+    wrong = []
+    balances = dict.fromkeys(ACCOUNTS, OPENING_CENTS)
+    for statement in statements:
+        if statement["paid"] != (balances[statement["from"]] >= statement["cents"]):
+            wrong.append(f"order {statement['id']} was decided on another balance")
+        if statement["paid"]:
+            balances[statement["from"]] -= statement["cents"]
+            balances[statement["to"]] += statement["cents"]
+    async with client.table("balances", value_deserializer=int) as table:
+        stored = {account: table.get(account.encode(), OPENING_CENTS) for account in ACCOUNTS}
+    return wrong + ([] if stored == balances else [f"the balances are {stored}, and not {balances}"])
+
+
 class Run:
     """One cluster with its bank, and what was ordered."""
 
@@ -46,9 +91,7 @@ class Run:
 
     async def run(self, seconds: float) -> list[str]:
         """Order and kill for so long, and until each kind of process has died. Return what is wrong."""
-        for topic in ("transfers", "payments", "statements", "balances"):
-            config = {"cleanup_policy": "compact"} if topic == "balances" else {}
-            await self._client.admin.create_topic(topic, partitions=3, config=config)
+        await create_topics(self._client)
         async with asyncio.TaskGroup() as tasks:
             background = [tasks.create_task(self._keep_bank()), tasks.create_task(self._read())]
             ordering = tasks.create_task(self._order())
@@ -84,22 +127,12 @@ class Run:
                 self._statements.append(json.loads(found.value or b""))
 
     async def _order(self) -> None:
-        draw = self._random
         async with self._client.producer() as producer:
             while self._is_ordering:
                 await asyncio.sleep(0.05)
                 for _ in range(0 if self._ordered - len(self._statements) > BEHIND_MAX else 3):
-                    payer, payee = draw.choices(ACCOUNTS, k=2)
-                    order: dict[str, Any] = {
-                        "id": self._ordered,
-                        "from": payer,
-                        "to": payee,
-                        "cents": draw.randint(1, 5000),
-                    }
-                    order["is_late"] = draw.random() < 0.3
-                    order["in_seconds"] = draw.uniform(0.1, 3) if order["is_late"] else None
-                    topic = draw.choice(("transfers", "payments"))
-                    await producer.enqueue(topic, json.dumps(order | {"via": topic}).encode())
+                    order = draw_order(self._random, self._ordered)
+                    await producer.enqueue(order["via"], json.dumps(order).encode())
                     self._ordered += 1
 
     async def _strike(self) -> None:
@@ -128,42 +161,23 @@ class Run:
             if len(self._statements) > before:
                 before, moved_at = len(self._statements), awake()
             assert awake() - moved_at < STANDSTILL_SECONDS, (
-                f"the bank stands still at {before} of {self._ordered}: {await self._left()}"
+                f"the bank stands still at {before} of {self._ordered}: {await orders_left(self._client)}"
             )
             await asyncio.sleep(0.05)
 
     async def _until_idle(self) -> None:
         """An order that would be carried out a second time must have had its chance."""
         since = awake()
-        while any((left := await self._left()).values()):
+        while any((left := await orders_left(self._client)).values()):
             assert awake() - since < STANDSTILL_SECONDS, f"the bank does not come to its end: {left}"
             await asyncio.sleep(0.2)
 
-    async def _left(self) -> dict[str, int]:
-        """How many orders are where."""
-        admin = self._client.admin
-        scheduled = await admin.list_scheduled("payments")
-        queue = await admin.describe_queue("payments", "tellers")
-        lag = sum(each.lag_records or 0 for each in (await admin.describe_group("bank")).offsets)
-        in_queue = {state: getattr(queue, state) for state in ("ready", "leased", "waiting", "dead")}
-        return {"scheduled": len(scheduled), "lag": lag} | in_queue
-
     async def _judge(self) -> list[str]:
-        async with self._client.consumer("statements", stop="end") as consumer:
-            statements = [json.loads(found.value or b"") async for found in consumer]
+        statements = await read_statements(self._client)
         times = Counter(statement["id"] for statement in statements)
         wrong = [f"order {n} has {times[n]} statements" for n in range(self._ordered) if times[n] != 1]
-        balances = dict.fromkeys(ACCOUNTS, OPENING_CENTS)
-        for statement in statements:
-            if statement["paid"] != (balances[statement["from"]] >= statement["cents"]):
-                wrong.append(f"order {statement['id']} was decided on another balance")
-            if statement["paid"]:
-                balances[statement["from"]] -= statement["cents"]
-                balances[statement["to"]] += statement["cents"]
-        async with self._client.table("balances", value_deserializer=int) as table:
-            stored = {account: table.get(account.encode(), OPENING_CENTS) for account in ACCOUNTS}
         self.counts["orders"] = self._ordered
-        return wrong + ([] if stored == balances else [f"the balances are {stored}, and not {balances}"])
+        return wrong + await wrong_sums(self._client, statements)
 
 
 async def prove(seconds: float, seed: int) -> tuple[list[str], Counter[str]]:
