@@ -23,6 +23,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import asynccontextmanager, closing
+from functools import partial
 from statistics import mean, median, quantiles
 from typing import Final, NamedTuple
 
@@ -87,7 +88,8 @@ def some_values() -> list[bytes]:
     return [data[at : at + VALUE_BYTES] for at in range(0, len(data), VALUE_BYTES)]
 
 
-async def paced(bootstrap: str, seconds: float) -> Paced:
+async def paced(bootstrap: str, seconds: float, share: float = 1.0) -> Paced:
+    """`share`: of the full load."""
     app = App("bench", bootstrap=bootstrap)
 
     @app.task(name="report")
@@ -108,11 +110,11 @@ async def paced(bootstrap: str, seconds: float) -> Paced:
             sends, *_ = await asyncio.gather(
                 at_pace(
                     lambda: producer.send_many("records", some_values()),
-                    RECORDS_PER_SECOND / SEND_RECORDS,
+                    share * RECORDS_PER_SECOND / SEND_RECORDS,
                     seconds,
                 ),
-                at_pace(report.aenqueue, TASKS_PER_SECOND, seconds),
-                at_pace(transact, TRANSACTIONS_PER_SECOND, seconds),
+                at_pace(report.aenqueue, share * TASKS_PER_SECOND, seconds),
+                at_pace(transact, share * TRANSACTIONS_PER_SECOND, seconds),
             )
             done = worker.metrics.tasks["report"].done
     return Paced(len(sends) * SEND_RECORDS / seconds, done / (seconds + WARM_SECONDS), sends)
@@ -209,7 +211,7 @@ async def age(options: argparse.Namespace) -> None:
         FarCluster(BROKERS, round_trip_s=ROUND_TRIP_SECONDS) as far,
         far.client() as standby,
     ):
-        for results in (0, options.results):
+        for results in sorted({0, options.results}):
             with closing(App("bench", bootstrap=source.cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
                 await Shop(source.cluster, app).fill(store_results, results)
             began = time.monotonic()
@@ -219,7 +221,9 @@ async def age(options: argparse.Namespace) -> None:
                     assert time.monotonic() < began + WAIT_SECONDS, "the mirror does not catch up"
                     await asyncio.sleep(SAMPLE_SECONDS)
                 cpu_s = cpu_seconds([process.pid])
-                loading = asyncio.ensure_future(source.load(paced, options.seconds))
+                loading = asyncio.ensure_future(
+                    source.load(partial(paced, share=options.load), options.seconds)
+                )
                 statuses = await statuses_during(loading, standby)
                 cores = (cpu_seconds([process.pid]) - cpu_s) / options.seconds
             load = await loading
@@ -240,9 +244,9 @@ class Turn(NamedTuple):
     """Of the source, at the paced load."""
 
 
-async def take_turn(source: Source, seconds: float) -> Turn:
+async def take_turn(source: Source, seconds: float, share: float) -> Turn:
     cpu_s = source.cpu_seconds()
-    load = await source.load(paced, seconds)
+    load = await source.load(partial(paced, share=share), seconds)
     cores = (source.cpu_seconds() - cpu_s) / (seconds + WARM_SECONDS)
     return Turn(await source.load(flat_out, seconds), 1000 * quantiles(load.send_seconds, n=100)[98], cores)
 
@@ -268,7 +272,7 @@ async def cost(options: argparse.Namespace) -> None:
                     "mirror": lambda: mirroring(source, standby),
                 }
                 async with beside[side]():
-                    turn = asyncio.ensure_future(take_turn(source, options.turn_seconds))
+                    turn = asyncio.ensure_future(take_turn(source, options.turn_seconds, options.load))
                     statuses = await statuses_during(turn, standby)  # on each side, since that costs too
                 turns[side].append(await turn)
                 if side == "mirror":
@@ -294,6 +298,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.standby", description=__doc__)
     parser.add_argument("--only", choices=sections, nargs="+", default=list(sections))
     parser.add_argument("--results", type=int, default=1_000_000, help="a multiple of 2,000")
+    parser.add_argument("--load", type=float, default=1.0, help="the share of the full paced load")
     parser.add_argument("--seconds", type=float, default=30, help="for which the age is sampled")
     parser.add_argument("--turns", type=int, default=3, help="of each side")
     parser.add_argument("--turn-seconds", type=float, default=6, help="of each of a turn's two loads")
