@@ -6,7 +6,7 @@ standby-differs     and nothing else, nor at another offset, nor what is not com
 torn-backup, backup-revives
                     as for a snapshot
 standby-skips       a group's position is not past a record that no member has done
-standby-schedule    a message that was scheduled before the moment comes once, and so does each run of a schedule
+standby-schedule    a message that was scheduled before the moment comes once, as does a cron run
 wrong-sum, restored-twice, restored-never
                     the books of the bank hold (`ledger`)
 job-unfinished, job-lost, step-changed
