@@ -97,7 +97,7 @@ def operating() -> Iterator[Operator]:
         operator = Operator(Path(directory))
         try:
             yield operator
-        except Exception:
+        except Exception:  # whatever has failed, the output of the programs may explain it
             for program in operator.programs:
                 print(*program.process.args[1:], program.output[-1500:], file=sys.stderr)
             raise
