@@ -347,7 +347,7 @@ class GroupCoordinator:
 
     def _follow_role(self) -> None:
         """Have all groups rebalanced when a drain begins or is called off, and end the members' streams once
-        it is final (rule M1).
+        it is final. A standby drops its earlier members, which would block its promotion (rule M1).
         """
         role = self._role()
         if role.is_primary != self._was_primary:
@@ -356,6 +356,10 @@ class GroupCoordinator:
         if not role.may_open_again:
             for stream in list(self._streams.values()):
                 stream.fail(role.refusal())
+        if role.is_standby:
+            for name in [name for name, group in self.groups.items() if group.members]:
+                with suppress(MillpondError):  # the next tick tries again
+                    self.serve(None, Leave(name, list(self.groups[name].members)))
 
     async def _rebalance(self) -> None:
         """Rebalance the groups that need it, one in each turn of the event loop, until cancelled."""

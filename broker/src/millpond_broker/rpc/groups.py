@@ -7,13 +7,14 @@ calls by `groups/coordinator.py`. `rpc/server.py` registers the service.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 import grpc
 
 from millpond._streams.message_writer import Messages
 from millpond.v1 import groups_pb2 as pb
-from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.errors import InvalidRequest, MillpondError, UnknownGroup
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.groups import requests as r
@@ -130,7 +131,14 @@ class GroupService:
         return pb.ResetOffsetsResponse()
 
     async def _delete(self, request: pb.DeleteGroupRequest) -> pb.DeleteGroupResponse:
-        await self._broker.groups().ask(request.group, r.DeleteGroup(request.group))
+        groups = self._broker.groups()
+        if not self._broker.metadata().role.is_standby:
+            await groups.ask(request.group, r.DeleteGroup(request.group))
+            return pb.DeleteGroupResponse()
+        # A promotion frees a name, whichever kind of group has had it (rule M4).
+        await groups.name(r.ReleaseName(request.group))
+        with suppress(UnknownGroup):
+            await groups.ask(request.group, r.DeleteGroup(request.group))
         return pb.DeleteGroupResponse()
 
 

@@ -6,15 +6,18 @@ Each step can be repeated, so a promotion that is interrupted is finished by the
 from __future__ import annotations
 
 import math
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 
 from millpond._core.as_dict import AsDict
+from millpond._core.backup.snapshot import GroupPosition
 from millpond._core.durations import Duration
 from millpond._core.mirror import copies
 from millpond._core.mirror.head import Moment
 from millpond._core.timestamps import seconds
+from millpond._transport.admin import groups
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring
 from millpond._transport.backup import standby as calls
@@ -136,7 +139,9 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     missing += applier.topics.refusals.values()
     missing += await follow_schemas(standby, staging.head, snapshot.requests)
 
-    groups = await _install_positions(connection, applier, moment)
+    positions = copies.positions_of(moment)
+    await _delete_other_groups(connection, moment, positions)
+    await _install_positions(connection, applier, positions)
     queues, notes = await _install_queues(connection, moment)
     pages = [(piece.start, await staging.read_blob(piece.file)) for piece in snapshot.scheduled]
     ids = {name: topic.id for name, topic in snapshot.topics.items() if name not in moment.deleted_ms}
@@ -147,7 +152,7 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
         moment=time_of(moment.at_ms),
         is_drained=False,
         topics=len(snapshot.topics),
-        groups=groups,
+        groups=len(positions),
         queues=queues,
         scheduled=scheduled,
         deleted=tuple(sorted(moment.deleted_ms)),
@@ -156,22 +161,36 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     )
 
 
-async def _install_positions(connection: Connection, applier: Applier, moment: Moment) -> int:
-    """Store the positions of the groups, and return how many groups there are."""
-    snapshot = moment.snapshot
-    by_group = {
-        group: found
-        for group, positions in snapshot.groups.items()
-        if (found := [position for position in positions if position.topic in snapshot.topics])
-    }
+async def _delete_other_groups(connection: Connection, moment: Moment, consumers: Container[str]) -> None:
+    """Delete the groups from the time before the cluster became a standby. One of them may have a name that
+    the moment needs for the other kind of group (rule G2).
+    """
+    workers = {queue["group"] for queue in moment.snapshot.requests.get("queues", ())}
 
+    async def delete(group: str) -> None:
+        request = groups.group_request("Delete", group)
+        await groups.ask_coordinator(connection, "DeleteGroup", group, request, connection.deadline(None))
+
+    others = []
+    for listed in await groups.list_groups(connection, connection.deadline(None), whole=True):
+        if listed.kind == "consumers":
+            is_wanted = listed.group in consumers
+        else:
+            is_wanted = listed.group in workers and listed.group not in consumers
+        if not is_wanted:
+            others.append(listed.group)
+    await side_by_side(delete, others)
+
+
+async def _install_positions(
+    connection: Connection, applier: Applier, by_group: Mapping[str, Sequence[GroupPosition]]
+) -> None:
     async def install(group: str) -> None:
         keys = [TopicPartition(position.topic, position.partition) for position in by_group[group]]
         epochs = {key: (await applier.topics.bounds(key)).leader_epoch for key in keys}
         await restoring.set_positions(connection, group, by_group[group], epochs)
 
     await side_by_side(install, by_group)
-    return len(by_group)
 
 
 async def _install_queues(connection: Connection, moment: Moment) -> tuple[int, list[str]]:

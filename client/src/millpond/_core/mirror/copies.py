@@ -15,7 +15,7 @@ from typing import Final
 from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.planning import within
 from millpond._core.backup.rights import RIGHTS
-from millpond._core.backup.snapshot import PartitionCopy, Piece, Snapshot, TopicCopy
+from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
 from millpond._core.mirror.head import Head, Mark, Moment
 from millpond.wire.record import TopicPartition
 
@@ -255,6 +255,23 @@ def without_deleted(moment: Moment, names: Container[str]) -> Moment:
         copy_ids={name: moment.copy_ids[name] for name in topics},
         deleted_ms={name: at_ms for name, at_ms in moment.deleted_ms.items() if name not in names},
     )
+
+
+def positions_of(moment: Moment) -> dict[str, list[GroupPosition]]:
+    """Return the positions that a promotion stores, by group. A group that has only deleted topics yields its
+    name to a queue that the source has made since (rule G2).
+    """
+    snapshot = moment.snapshot
+    live_topics = snapshot.topics.keys() - moment.deleted_ms.keys()
+    queues = {
+        queue["group"] for queue in snapshot.requests.get("queues", ()) if queue["topic"] in live_topics
+    }
+    found = {}
+    for group, positions in snapshot.groups.items():
+        needed_topics = live_topics if group in queues else snapshot.topics
+        if any(position.topic in needed_topics for position in positions):
+            found[group] = [position for position in positions if position.topic in snapshot.topics]
+    return found
 
 
 def forget_unused(head: Head) -> None:

@@ -23,6 +23,8 @@ BLOB: Final = "blob:"
 """The prefix of a blob's name, which is also the `file` of a piece of scheduled messages."""
 INLINE_CHARACTERS_MAX: Final = 300
 """A queue's state of up to this size lies in the head."""
+INLINE_SNAPSHOT_BYTES_MAX: Final = 1 << 20
+"""So does a snapshot of up to this size. A head has to fit into one answer of a broker."""
 NOTES_MAX: Final = 20
 
 
@@ -131,11 +133,12 @@ def _stored(snapshot: Snapshot, put: Callable[[bytes], str]) -> str:
         is_large = len(queue.progress) > INLINE_CHARACTERS_MAX
         queues.append(queue._replace(progress=put(queue.progress.encode())) if is_large else queue)
     requests = {kind: put(encode_json(its)) for kind, its in snapshot.requests.items()}
-    return snapshots.encode(replace(snapshot, queues=tuple(queues), requests=requests)).decode()
+    data = snapshots.encode(replace(snapshot, queues=tuple(queues), requests=requests))
+    return put(data) if len(data) > INLINE_SNAPSHOT_BYTES_MAX else data.decode()
 
 
 def _loaded(text: str, blobs: Mapping[str, bytes]) -> Snapshot:
-    snapshot = snapshots.decode(text.encode())
+    snapshot = snapshots.decode(blobs[text] if text.startswith(BLOB) else text.encode())
     queues = []
     for queue in snapshot.queues:
         is_blob = queue.progress.startswith(BLOB)  # base64 has no colon

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.json_format import ParseDict
 from google.protobuf.message import Message
@@ -27,6 +27,8 @@ from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSeque
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import partition_of
 
+M = TypeVar("M", bound=Message)
+
 PART_LINES: Final = 32
 """How many lines of a queue's state go into one request. Older brokers need a whole state in one request, but
 theirs have at most four lines.
@@ -35,6 +37,9 @@ BEGINNINGS_MAX: Final = 10
 """The most attempts to restore a queue's state. After a fail-over, it is sent again from its first part."""
 APPEND_SECONDS: Final = 30.0
 """How long all replicas may take to store some megabytes."""
+POSITIONS_MAX: Final = 10_000
+POSITIONS_BYTES_MAX: Final = 1 << 20
+"""How many of a group's positions go into one request, and their size. Brokers refuse larger requests."""
 
 
 class Bounds(NamedTuple):
@@ -82,21 +87,19 @@ async def set_positions(
 ) -> None:
     """Create a consumer group with these committed offsets and leader epochs. Raises GroupNotEmpty."""
     known = connection.view.topics
-    request = groups_pb2.ResetOffsetsRequest(
-        group=group,
-        offsets=[
-            groups_pb2.GroupOffset(
-                topic_id=known[each.topic].topic_id,
-                partition=each.partition,
-                next_offset=each.next_offset,
-                leader_epoch=epochs.get(TopicPartition(each.topic, each.partition)),
-                note=each.note,
-            )
-            for each in positions
-        ],
-        may_create=True,
-    )
-    await ask_coordinator(connection, "ResetOffsets", group, request, connection.deadline(None))
+    offsets = [
+        groups_pb2.GroupOffset(
+            topic_id=known[each.topic].topic_id,
+            partition=each.partition,
+            next_offset=each.next_offset,
+            leader_epoch=epochs.get(TopicPartition(each.topic, each.partition)),
+            note=each.note,
+        )
+        for each in positions
+    ]
+    for some in _split_into_requests(offsets, POSITIONS_MAX, POSITIONS_BYTES_MAX):
+        request = groups_pb2.ResetOffsetsRequest(group=group, offsets=some, may_create=True)
+        await ask_coordinator(connection, "ResetOffsets", group, request, connection.deadline(None))
 
 
 async def set_progress(connection: Connection, stored: QueueProgress) -> None:
@@ -166,7 +169,7 @@ async def schedule(
     Return a reason for each one that was refused.
     """
     refusals = list[str]()
-    for number, some in enumerate(_split_into_requests(messages)):
+    for number, some in enumerate(_split_into_requests(messages, MESSAGES_MAX, BYTES_MAX)):
         # Each request has a producer id of its own, so that the coordinator recognises its repetition,
         # whatever became of the other requests.
         key = partition.to_bytes(4) + number.to_bytes(4)
@@ -188,13 +191,11 @@ async def schedule(
     return refusals
 
 
-def _split_into_requests(
-    messages: Sequence[schedules_pb2.MessageToSchedule],
-) -> Iterator[list[schedules_pb2.MessageToSchedule]]:
-    some: list[schedules_pb2.MessageToSchedule] = []
+def _split_into_requests(messages: Sequence[M], count_max: int, bytes_max: int) -> Iterator[list[M]]:
+    some: list[M] = []
     size = 0
     for message in messages:
-        if some and (len(some) == MESSAGES_MAX or size + message.ByteSize() > BYTES_MAX):
+        if some and (len(some) == count_max or size + message.ByteSize() > bytes_max):
             yield some
             some = []
             size = 0

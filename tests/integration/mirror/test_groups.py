@@ -1,0 +1,115 @@
+"""No group, whatever its size or its name's past, keeps a promotion from ending."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+
+from millpond import mirror
+from millpond._core.backup.snapshot import GroupPosition
+from millpond._transport.backup import restoring
+from millpond._transport.backup.standby import read_role, set_role
+from millpond.errors import ClusterReadOnly
+from millpond.mirror._staging import Staging
+from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX
+from tests.integration.mirror.pair import send
+from tests.support.waiting import until
+
+NOTE = "\N{GRINNING FACE}" * 4096
+"""The largest note."""
+
+
+async def set_position(client, group, topic):
+    await restoring.set_positions(client.connection, group, [GroupPosition(topic, 0, 1)], {})
+
+
+async def groups_and_queues(client):
+    groups = [each.group for each in await client.admin.list_groups()]
+    return groups, [(each.topic, each.group) for each in await client.admin.list_queues()]
+
+
+async def test_names_that_have_changed_their_kind_since_a_move_can_move_back(pair):
+    east = pair.source
+    west = pair.standby
+    await east.admin.create_topic("t", partitions=1)
+    await send(east, "t", b"read")
+    await set_position(east, "was-group", "t")
+    await east.admin.alter_queue("t", "was-queue")
+    await pair.mirror_once()
+    await mirror.promote(west, drain_source=east)
+
+    await west.admin.delete_group("was-group")
+    await west.admin.delete_queue("t", "was-queue")
+    await west.admin.alter_queue("t", "was-group")
+    await set_position(west, "was-queue", "t")
+    await pair.reversed.mirror_once()
+    promoted = await mirror.promote(east, drain_source=west)
+    assert promoted.notes == ()
+    assert await groups_and_queues(east) == (["was-queue"], [("t", "was-group")])
+
+
+async def test_a_group_of_a_deleted_topic_does_not_take_the_name_of_a_queue(pair):
+    admin = pair.source.admin
+    await admin.create_topic("old", partitions=1)
+    await admin.create_topic("new", partitions=1)
+    await send(pair.source, "old", b"read")
+    await set_position(pair.source, "billing", "old")
+    await pair.mirror_once()
+    await admin.delete_topic("old")
+    await admin.delete_group("billing")
+    await admin.alter_queue("new", "billing")
+    await pair.mirror_once()
+    assert (await mirror.promote(pair.standby)).deleted == ("old",)
+    assert await groups_and_queues(pair.standby) == ([], [("new", "billing")])
+
+
+async def test_the_members_of_a_retired_cluster_do_not_hold_up_the_move_back(pair):
+    east = pair.source
+    west = pair.standby
+    await east.admin.create_topic("t", partitions=1)
+    await send(east, "t", b"read", b"unread")
+    await set_position(east, "g", "t")
+    member = await east.consumer("t", group="g", session_timeout=300)
+    await pair.mirror_once()
+    await mirror.promote(west, drain_source=east, drain_timeout=0)
+    with suppress(ClusterReadOnly):
+        await member.close()
+    await pair.reversed.mirror_once()
+
+    async def has_no_members():
+        return not any(listed.members for listed in await east.admin.list_groups())
+
+    await until(has_no_members)
+    assert (await mirror.promote(east, drain_source=west)).groups == 1
+
+
+async def test_positions_that_exceed_one_request_are_stored_in_several(pair, monkeypatch):
+    requests = []
+
+    async def take(_connection, _method, _group, request, _deadline):
+        requests.append(request)
+
+    await pair.source.admin.create_topic("t", partitions=1)
+    monkeypatch.setattr(restoring, "ask_coordinator", take)
+    positions = [GroupPosition("t", number, 0, NOTE) for number in range(300)]
+    await restoring.set_positions(pair.source.connection, "g", positions, {})
+    assert max(request.ByteSize() for request in requests) <= REQUEST_BYTES_MAX
+    assert [each.partition for request in requests for each in request.offsets] == [*range(300)]
+
+
+async def test_a_moment_that_exceeds_one_answer_of_a_broker_can_be_read_again(pair):
+    await pair.mirror_once()
+    connection = pair.standby.connection
+    await set_role(connection, await read_role(connection))
+    staging = Staging(connection)
+    await staging.load()
+    positions = tuple(GroupPosition("t", number, 0, NOTE) for number in range(700))
+    assert len(json.dumps(positions)) > MESSAGE_BYTES_MAX
+    moment = staging.head.complete
+    staging.head.complete = moment._replace(snapshot=replace(moment.snapshot, groups={"g": positions}))
+    await staging.save()
+
+    successor = Staging(connection)
+    await successor.load()
+    assert successor.head.complete.snapshot.groups["g"] == positions
