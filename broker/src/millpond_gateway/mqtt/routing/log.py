@@ -3,7 +3,8 @@
 A new leader may lack the last records of a partition, and then gives their offsets to new records (rule 3).
 So before the first batch of a new leader epoch is dispatched, all offsets in the pool's memory are *cut* back
 to where that batch begins. Offsets in the table of sessions are stored together with the pool's `epochs`, so
-that they can be cut when the session is resumed.
+that they can be cut when the session is resumed. Epochs count only in the log with the same `id`: a copy in a
+standby, or from a backup, has the same offsets and other epochs.
 
 `session_pool` owns the `Log`. `catching_up` replays from it, and `sessions.table` checks stored offsets
 against it.
@@ -38,6 +39,8 @@ PASSED_SECONDS: Final = 2.0
 RECORD_BYTES: Final = 200
 """The approximate memory that a record takes in addition to its value."""
 NO_EPOCH: Final = -1
+ID_BYTES: Final = 6
+"""How much of the topic's id each stored session has."""
 EPOCH_ENDS_MAX: Final = 1000
 """How many ends of earlier leader epochs are remembered. A forgotten one is looked up in the
 cluster again.
@@ -66,6 +69,10 @@ class Log:
         self._client = client
         self._dispatch = dispatch
         self._on_cut = on_cut
+        self.id = ""
+        """The beginning of the topic's id; empty if this pool does not read the log."""
+        self._first_ends: dict[int, int] = {}
+        """By partition, where the log ended when this pool opened it."""
         self.ends: list[int] = []
         """For each partition the offset after the last record that was dispatched."""
         self.stored: list[int] = []
@@ -98,6 +105,8 @@ class Log:
             self._ensure_partition(partition)
             self.ends[partition] = self.stored[partition] = self._consumer.position(topic, partition)
             self.epochs[partition] = self._consumer_epoch(partition)
+        self._first_ends = dict(enumerate(self.ends))
+        self.id = (await find_topic(self._client, MESSAGES)).topic_id[:ID_BYTES].hex()
 
     def _consumer_epoch(self, partition: int) -> int:
         epoch = position_epoch(self._consumer, TopicPartition(MESSAGES, partition))
@@ -148,13 +157,16 @@ class Log:
             self._epoch_ends.clear()
         self._epoch_ends[partition, epoch] = end
 
-    async def ends_of_epochs(self, epochs: Sequence[int]) -> dict[int, int]:
+    async def ends_of_epochs(self, epochs: Sequence[int], log_id: str) -> dict[int, int]:
         """Return, by partition, the offset up to which offsets that were stored with these leader epochs are
-        still valid. Raises MillpondError.
+        still valid. `log_id` is the `id` that was stored with them, if any. Raises MillpondError.
 
         Only epochs before the pool's own are looked up. For any other epoch, the pool has not read the
         beginning of the next epoch yet, and will cut the offsets when it does.
         """
+        is_copy = bool(log_id) and log_id != self.id
+        if is_copy:  # it was complete before this pool opened it
+            return self._first_ends
         found = {}
         for partition, (epoch, own) in enumerate(zip(epochs, self.epochs, strict=False)):
             if NO_EPOCH < epoch < own:

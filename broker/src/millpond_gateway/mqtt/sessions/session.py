@@ -394,10 +394,10 @@ class MqttSession:
         )
 
     def to_stored(
-        self, pool_id: str, ends: Sequence[int], epochs: Sequence[int], will: Message | None
+        self, pool_id: str, ends: Sequence[int], epochs: Sequence[int], will: Message | None, log_id: str = ""
     ) -> StoredSession:
         """Return the state that another gateway needs to resume the session. `ends` and `epochs`: how far the
-        pool has read each partition of the log, and in which leader epoch.
+        pool has read each partition of the log, and in which leader epoch. `log_id` names that log.
         """
         epochs = tuple(epochs) if self.is_persistent else ()
         sent = [
@@ -416,6 +416,7 @@ class MqttSession:
             at=self.resume_offsets(ends) if self.is_persistent else (),
             at_epochs=epochs,
             epochs=epochs,
+            log_id=log_id if self.is_persistent else "",
             is_apart=self.is_apart,
             done=tuple(sorted(self.progress.done)),
             sent=(*sent, *self._resent.values(), *waiting) if self.is_persistent else (),

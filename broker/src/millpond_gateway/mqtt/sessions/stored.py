@@ -88,6 +88,8 @@ class StoredSession:
     """For each partition, the leader epoch of the offsets in `subscriptions`, `done` and `sent`. An epoch
     that is absent or -1 is unknown.
     """
+    log_id: str = ""
+    """The id of the log whose leader epochs those are, stored as `log`. Older gateways leave it out."""
     is_apart: bool = False
     """Whether only `at` says what the client has received. Otherwise the client also has everything below the
     settled offsets in its pool's heartbeat. This matters only while `pool_id` is set.
@@ -164,6 +166,7 @@ class StoredSession:
             "at": self.at,
             "at_epochs": None if self.at_epochs == self.epochs else self.at_epochs,
             "epochs": self.epochs,
+            "log": self.log_id,
             "apart": self.is_apart,
             "done": self.done,
             "sent": self.sent,
@@ -192,6 +195,7 @@ class StoredSession:
             at=tuple(found.get("at", ())),
             at_epochs=tuple(found.get("at_epochs", found.get("epochs", ()))),
             epochs=tuple(found.get("epochs", ())),
+            log_id=found.get("log", ""),
             is_apart=found.get("apart", False),
             done=tuple((partition, offset) for partition, offset in found.get("done", ())),
             sent=tuple(UnacknowledgedMessage(*each) for each in found.get("sent", ())),

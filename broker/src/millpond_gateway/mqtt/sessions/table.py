@@ -183,7 +183,8 @@ class Sessions:
                 await self.put(holder.session.id, self._to_stored_session(holder))
 
     def _to_stored_session(self, holder: ClientConnection) -> StoredSession:
-        return holder.session.to_stored(self._peers.own, self._log.ends, self._log.epochs, holder.will)
+        log = self._log
+        return holder.session.to_stored(self._peers.own, log.ends, log.epochs, holder.will, log.id)
 
     @asynccontextmanager
     async def _named_lock(self, name: str) -> AsyncIterator[None]:
@@ -303,8 +304,8 @@ class Sessions:
         """
         while True:
             epochs = list(self._log.epochs)
-            at_ends = await self._log.ends_of_epochs(stored.at_epochs)
-            cut = stored.without_lost(at_ends, await self._log.ends_of_epochs(stored.epochs))
+            at_ends = await self._log.ends_of_epochs(stored.at_epochs, stored.log_id)
+            cut = stored.without_lost(at_ends, await self._log.ends_of_epochs(stored.epochs, stored.log_id))
             for partition, offset in cut.highest_offsets().items():
                 await self._log.wait_for_mark(partition, offset)
             if epochs == self._log.epochs:  # otherwise a leader has changed meanwhile, so check again
@@ -378,7 +379,7 @@ class Sessions:
         if self.connected.get(session.id) is not holder:
             return
         del self.connected[session.id]
-        left = session.to_stored("", self._log.ends, self._log.epochs, will)
+        left = session.to_stored("", self._log.ends, self._log.epochs, will, self._log.id)
         left.away_since_ms = now_ms()
         while not self.is_over:
             try:
