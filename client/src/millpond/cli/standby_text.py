@@ -98,6 +98,7 @@ def promoted_lines(name: str, source: str, promoted: Promoted) -> list[str]:
         lines.append(
             f"next, keep the clients away from {source}, which may still work, and point them at {name}"
         )
-        lines.append(f"  to make the old cluster its standby: millpond mirror reset -b {source}")
+        lines.append("  back the old cluster up, since it may have records that exist nowhere else")
+        lines.append(f"  to make it the standby: millpond mirror reset -b {source}")
         lines.append(f"  and then: {mirror_back}")
     return [printable(line) for line in lines]
