@@ -15,6 +15,6 @@ pytestmark = pytest.mark.simulated
 
 @pytest.mark.parametrize(("work", "drains"), [("ledger", False), ("tasks", True)])
 def test_work_goes_on_in_the_promoted_standby(work, drains):
-    report = run(promotion(work, "schedules", drains=drains)(0))
+    report = run(promotion(work, "schedules", drains=drains, standby_was_in_use=not drains)(0))
     assert (report.anomaly, report.detail) == (None, "")
     assert report.counts["standbys judged"] == 1

@@ -8,6 +8,7 @@ as always. After a drain, it is opened again by force.
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from random import Random
 from typing import Final
 
@@ -87,6 +88,29 @@ class Site:
                     network.loop.call_later(seconds, network.repair, *pair)
                 else:
                     network.link(*pair).delay = FAR_SECONDS / 3
+
+
+class Predecessor(Program):
+    """It uses the second cluster before that is reset, under the names that the source's programs use too.
+
+    Each group is a queue here, and each queue a group. A member and a worker stay while the cluster is reset.
+    """
+
+    async def once(self, client: Client) -> None:
+        await client.admin.create_topic("a", partitions=1, exist_ok=True)
+        async with AsyncExitStack() as stack:
+            producer = await stack.enter_async_context(client.producer())
+            await producer.send("a", b"old", key=b"old")
+            await producer.schedule("a", b"old", key=b"old", delay=3.0)
+            for name in ("clerks", "jobs"):
+                member = await stack.enter_async_context(client.consumer("a", group=name))
+                await member.poll(1, 0.2)
+            for name in ("tellers", "copy"):
+                worker = await stack.enter_async_context(client.worker("a", group=name))
+                await worker.poll(1, 0.2)
+            await mirror.reset(client)
+            self.stopping = True
+            self.world.count("standbys that were in use")
 
 
 class Mirror(Program):
@@ -183,11 +207,16 @@ class Promoter(Keeper):
 
 def shape(stage: Stage) -> None:
     """Start the second cluster, and wait for it."""
-    brokers = stage.habit(Random(f"brokers {stage.world.seed}"), "standby brokers", 1, 3, 3)
+    random = Random(f"second cluster {stage.world.seed}")
+    brokers = stage.habit(random, "standby brokers", 1, 3, 3)
     cluster = Neighbour(stage.world, brokers)
     for host in cluster.hosts.values():
         host.start()
     stage.world.run(START_SECONDS, cluster.is_ready)
+    if stage.habit(random, "standby was in use", False, False, True):
+        predecessor = Predecessor(stage, "predecessor")
+        predecessor.neighbour = cluster
+        stage.world.run(START_SECONDS, lambda: predecessor.stopping)
 
 
 def begin(stage: Stage) -> None:

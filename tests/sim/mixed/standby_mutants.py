@@ -14,7 +14,7 @@ from tests.sim.mixed.stories import Story, story
 def promotion(*features: str, drains: bool = False, **habits: Any) -> Story:
     """A short run without faults, with a standby of one broker."""
     habits |= {"drains": drains, "promotes_after": 2.0, "mirrors_every": 0.3, "standby_brokers": 1}
-    return story("standby", *features, seconds=2.5, **habits)
+    return story("standby", *features, seconds=2.5, **{"standby_was_in_use": False} | habits)
 
 
 async def _nothing(*_given: object) -> None:
