@@ -206,6 +206,8 @@ class Restoring:
             if not log.prepare_replica(batches):
                 return False
             log.append_replica(batches)
+        except StorageFull as error:
+            raise partition.handle_write_error(log, error) from None
         except (StorageFailed, CorruptBatch) as error:
             self._handle_log_failure(partition, error)
             raise

@@ -550,6 +550,15 @@ class Partition:
             self._append(log, leader, marker(transaction, is_committed=is_committed))
         return leader.wait(log.log_end, Acks.ALL, answer)
 
+    def handle_write_error(self, log: Log, error: StorageFull | StorageFailed) -> MillpondError:
+        """Step aside after an append that the log has refused (rule 40). Return the error for the caller."""
+        if log.failure is None:  # the append was taken back, and the log is still in service
+            self._host.cannot_write(self)
+        else:
+            self.fail(error)
+            self._host.request_sync(self)  # this also schedules the repair of failed logs
+        return self._with_broker_id(error)
+
     def _append(
         self, log: Log, leader: Leader[AckReceiver], *batches: Batch, changes: Changes | None = None
     ) -> int:
@@ -563,12 +572,7 @@ class Partition:
         try:
             appended = log.append(batches, leader.term.leader_epoch)
         except (StorageFull, StorageFailed) as error:
-            if log.failure is None:  # the append was taken back, and the log is still in service
-                self._host.cannot_write(self)
-            else:
-                self.fail(error)
-                self._host.request_sync(self)  # this also schedules the repair of failed logs
-            raise self._with_broker_id(error) from None
+            raise self.handle_write_error(log, error) from None
         except CorruptBatch as error:
             raise self._handle_read_error(error) from None
         self._latest.add(*appended, log.last_append)
