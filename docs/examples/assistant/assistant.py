@@ -1,7 +1,6 @@
 """The tasks: `millpond tasks run assistant:app`."""
 
 import model
-
 from millpond.tasks import App, current
 
 app = App("assistant")

@@ -4,12 +4,12 @@ import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from assistant import answer, app
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import FileResponse, JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
+from assistant import answer, app
 from millpond.errors import MillpondError
 
 
