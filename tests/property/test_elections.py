@@ -160,7 +160,9 @@ def test_a_leader_that_nobody_reaches_hands_over_until_it_is_reached(followers, 
         while world.voters.leader in (None, leader):
             world.voters.depose()
             await asyncio.sleep(3)
+        await asyncio.sleep(1)  # a connection that a restarted follower is opening would slip past the block
         assert state_of(world, "orders").leader == leader
+        assert followers != "unverified" or sorted(state_of(world, "orders").unverified) == others
         world.network.block(leader, others)
         for other in others:
             world.network.stall(leader, other, "")

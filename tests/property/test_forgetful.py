@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 
 import pytest
 
@@ -49,12 +50,28 @@ def end_of_file(world, broker_id, topic, number=0):
     return segment.path, segment.size_bytes
 
 
-async def forget_since(world, ends_by_broker):
+def checkpoints_of(world, broker_id, topic, number):
+    disk, directory = world.hosts[broker_id].disk, replica(world, broker_id, topic, number).log.directory
+    found = {}
+    for name, size_bytes in disk.list(directory).items():
+        if name.startswith("checkpoint"):
+            with closing(disk.open(directory / name)) as file:
+                found[directory / name] = file.read_at(0, size_bytes)
+    return found
+
+
+async def forget_since(world, ends_by_broker, checkpoints_by_broker=None):
+    """Also put these checkpoints back. With a later one, a broker would find its log damaged."""
     for broker_id, ends in ends_by_broker.items():
         host = world.hosts[broker_id]
         host.kill(power=True)
         for end in ends:
             host.disk.cut(*end)
+        for path, data in (checkpoints_by_broker or {}).get(broker_id, {}).items():
+            host.disk.cut(path, 0)
+            with closing(host.disk.open(path)) as file:
+                file.write_at(0, [data])
+                file.sync()
         host.start()
     await within(60, world.is_whole)
 
@@ -103,8 +120,9 @@ def test_a_running_queue_goes_on_when_its_coordinator_has_forgotten_steps():
             await send_and_wait(b"first")
             await client.admin.reassign(QUEUES.name, {COORDINATOR: [2, 3, 4]}, wait=True)
             ends = {at: [end_of_file(world, at, QUEUES.name, COORDINATOR)] for at in (2, 3, 4)}
+            checkpoints = {at: checkpoints_of(world, at, QUEUES.name, COORDINATOR) for at in ends}
             await send_and_wait(b"second")
-            await forget_since(world, ends)
+            await forget_since(world, ends, checkpoints)
             await send_and_wait(b"third")
             await asyncio.sleep(15)
             queue = await client.admin.describe_queue("jobs", "g")
