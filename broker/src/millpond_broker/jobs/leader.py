@@ -22,7 +22,7 @@ from millpond_broker.core.keys.admission import KeyRules
 from millpond_broker.jobs.lanes import Lanes, name_of_id
 from millpond_broker.jobs.requests import Decide, Request, decode_answers
 from millpond_broker.keys.leader import PartitionKeys
-from millpond_broker.storage.job_records import JobRecords, batch_of
+from millpond_broker.storage.job_records import JobRecords, batch_of, changes_of
 from millpond_broker.system import Clock
 
 
@@ -99,8 +99,10 @@ class PartitionJobs:
             if self._partition.options.read_only is not None:
                 # Earlier writes for these commands may be in the log. Their senders ask again.
                 raise BrokerNotReady(reason="the cluster has stopped taking writes", outcome=Outcome.UNKNOWN)
-            batch = batch_of(writes, self.now_ms())
-            self._records.appended(writes, self._partition.append_keys(batch))
+            now_ms = self.now_ms()
+            offset = self._partition.append_keys(batch_of(writes, now_ms), changes_of(writes, now_ms))
+            self._records.appended(writes, offset)
+            self.keys.note_latest(offset + len(writes), writes[-1].value)
         return self.keys.committed(arrived_at)
 
     async def preload(self, version: int, size_bytes: int) -> None:

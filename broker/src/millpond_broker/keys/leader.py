@@ -424,13 +424,17 @@ class PartitionKeys:
                 unknown.outcome = Outcome.UNKNOWN
                 raise unknown from None
             results.append(KeyResult(first_id + run.start, KeyOutcome.WRITTEN, offset + 1, more=len(run) - 1))
-            if len(last_value := accepted[-1].value or b"") <= _LATEST_BYTES_MAX:
-                self.latest = offset + len(run), last_value
+            self.note_latest(offset + len(run), accepted[-1].value)
         end = log.log_end if runs else self._end_of(results)
         results = [it for it in results if not self._passes_to_owner(client, it, writes[it.id - first_id])]
         self._hold(client, results, end, arrived_at)
         if self.index.changed:
             self._retry_changed()  # now, so that the commit answers the waiting readers too
+
+    def note_latest(self, version: int, value: bytes | None) -> None:
+        """Keep the value of the last record that was just appended as `latest`, unless it is large."""
+        if len(value or b"") <= _LATEST_BYTES_MAX:
+            self.latest = version, value or b""
 
     def _passes_to_owner(self, client: Client, result: KeyResult, write: KeyWrite) -> bool:
         """Let the owner of jobs decide a conditional write that was refused because its key is protected

@@ -20,7 +20,8 @@ from millpond.wire.header import Attributes
 from millpond.wire.jobs import JOB, MARK, Need
 from millpond.wire.record import Headers
 from millpond.wire.slices import Slices
-from millpond_broker.core.keys.index import KeyIndex, digest_of
+from millpond_broker.core.keys.entries import NEVER
+from millpond_broker.core.keys.index import Changes, KeyIndex, digest_of
 from millpond_broker.storage.keys import IsCached, Read, RecordReader
 
 RECENT_BYTES_MAX: Final = 2 << 20
@@ -193,3 +194,13 @@ def batch_of(writes: Sequence[Write], now_ms: int) -> Batch:
         headers.append(Headers.from_items(items))
     keys = [write.key.encode() for write in writes]
     return encode_batch([write.value for write in writes], now_ms, keys=keys, headers=headers)
+
+
+def changes_of(writes: Sequence[Write], now_ms: int) -> Changes:
+    """Return the changes that the index would read from `batch_of(writes, now_ms)`."""
+    changes = []
+    for key, value, ttl_ms, mark in writes:
+        expires_ms = NEVER if ttl_ms is None else now_ms + ttl_ms
+        header = None if mark is None else bytes(mark)
+        changes.append((key.encode(), None if value is None else expires_ms, header))
+    return changes

@@ -35,6 +35,7 @@ _DELETED: Final = -1
 _EXPIRES: Final = EXPIRES.encode()
 _MARK: Final = MARK.encode()
 _EXPIRY_DIGITS_MAX: Final = 18
+_EXPIRY_MS_LIMIT: Final[int] = 10**_EXPIRY_DIGITS_MAX
 
 _Change = tuple[bytes, int, int, bytes | None]
 """What one record changes: the digest of its key, its version, its expiry, and its `MARK` header. Only
@@ -42,8 +43,8 @@ records that the owner of jobs has written have that header.
 """
 
 
-Changes = Sequence[tuple[bytes, int | None]]
-"""For each record of a batch: its key, and when that expires. None if the record deletes it."""
+Changes = Sequence[tuple[bytes, int | None, bytes | None]]
+"""For each record of a batch: its key, when that expires (None if the record deletes it), and its `MARK`."""
 
 
 def digest_of(key: bytes) -> bytes:
@@ -113,11 +114,11 @@ class KeyIndex:
     def apply_known(self, changes: Changes, offset: int, timestamp_ms: int) -> None:
         """Apply the batch at `offset` from its known `changes`, without decoding it.
 
-        The batch must follow `end`, have no `MARK` header, and be in no transaction.
+        The batch must follow `end`, and be in no transaction.
         """
         assert self._steps is None, "batches are applied in order"
-        for version, (key, expires_ms) in enumerate(changes, offset + 1):
-            self._change(digest_of(key), version, _DELETED if expires_ms is None else expires_ms, None)
+        for version, (key, expires_ms, mark) in enumerate(changes, offset + 1):
+            self._change(digest_of(key), version, _stored_expiry(expires_ms), mark)
         self.end = offset + len(changes)
         self.jobs.latest_ms = max(self.jobs.latest_ms, timestamp_ms)
 
@@ -181,6 +182,13 @@ class KeyIndex:
                 del records[digest]  # this record replaces it, whether or not its transaction commits
         if digest in self.watched:
             self.changed[digest] = None
+
+
+def _stored_expiry(expires_ms: int | None) -> int:
+    """Return a known change's expiry as `_changes_of` reads it from the batch."""
+    if expires_ms is None:
+        return _DELETED
+    return expires_ms if expires_ms < _EXPIRY_MS_LIMIT else NEVER
 
 
 def _changes_of(batch: Batch) -> Iterator[_Change]:

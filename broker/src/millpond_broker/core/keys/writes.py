@@ -132,10 +132,10 @@ def batch_of(writes: Sequence[KeyWrite], now_ms: int, producer: Producer = ANONY
 
 def changes_of(writes: Sequence[KeyWrite], now_ms: int) -> Changes:
     """Return the changes that the index would read from `batch_of(writes, now_ms)`."""
-    changes: list[tuple[bytes, int | None]] = []
+    changes: list[tuple[bytes, int | None, None]] = []
     for write in writes:
         expires_ms = now_ms + write.ttl_ms if write.ttl_ms else NEVER
-        changes.append((write.key, None if write.value is None else expires_ms))
+        changes.append((write.key, None if write.value is None else expires_ms, None))
     return changes
 
 

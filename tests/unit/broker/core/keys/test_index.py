@@ -6,12 +6,15 @@ from random import Random
 
 import pytest
 
+from millpond._core.tasks.owner.change import Write
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.companions import EXPIRES
+from millpond.wire.jobs import Mark
 from millpond.wire.record import Headers
 from millpond_broker.core.keys.entries import NEVER, KeyEntries
 from millpond_broker.core.keys.index import STEP_RECORDS, KeyIndex, digest_of
-from millpond_broker.core.transactions.log import Transaction, marker
+from millpond_broker.core.transactions.log import LogTransactions, Transaction, marker
+from millpond_broker.storage.job_records import batch_of, changes_of
 from tests.unit.broker.core.keys.logs import Log
 
 
@@ -95,3 +98,28 @@ def test_a_key_expires_by_its_last_valid_header_unless_a_transaction_has_written
     log.append(encode_batch([b"v"] * len(texts), 0, keys=list(texts), headers=headers))
     log.append(encode_batch([b"v"], 0, keys=[b"locked"], producer=Producer(1, 0, 0), is_transactional=True))
     assert log.apply_to(KeyIndex(0)).expired_among([*texts, b"absent"], 10) == [b"due"]
+
+
+def test_the_leader_knows_the_same_of_an_owners_writes_as_a_follower_reads_from_their_batch():
+    writes = [
+        Write("plain", b"v"),
+        Write("expiring", b"v", ttl_ms=5),
+        Write("kept beyond 64 bits", b"v", ttl_ms=1 << 70),
+        Write("protected", b"v", mark=Mark(is_protected=True, due_ms=7)),
+        Write("checked", b"", ttl_ms=0, mark=Mark(is_protected=False, is_checked=True, is_tentative=True)),
+        Write("deleted", None, mark=Mark(is_protected=True)),
+    ]
+    leader, follower = KeyIndex(0), KeyIndex(0)
+    leader.apply_known(changes_of(writes, 1000), 0, 1000)
+    follower.feed([batch_of(writes, 1000)], LogTransactions())
+    follower.work(10)
+
+    def contents(index):
+        entries = [index.entries.get(digest_of(write.key.encode())) for write in writes]
+        jobs = index.jobs
+        protected = [jobs.is_protected(version) for version, _ in entries]
+        marks = protected, jobs.due(7, 10), jobs.checked_after(0, 10), jobs.tentative
+        return entries, marks, index.end, index.deleted_end
+
+    assert contents(leader) == contents(follower)
+    assert leader.jobs.due(7, 10) == [4]
