@@ -114,6 +114,25 @@ async def test_deleted_topics_make_room_for_those_that_the_source_has(tmp_path):
         assert ["first" in note.text for note in status.notes] == [True]
 
 
+@pytest.mark.parametrize("is_made_anew", [False, True])
+async def test_a_topic_that_outgrows_the_standby_leaves_the_last_moment_to_promote(tmp_path, is_made_anew):
+    async with pair_with(tmp_path, partitions_max=9) as pair:
+        await pair.source.admin.create_topic("t", partitions=1)
+        await send(pair.source, "t", b"kept")
+        async with pair.mirroring():
+            await pair.caught_up()
+        if is_made_anew:
+            await pair.source.admin.delete_topic("t")
+            await pair.source.admin.create_topic("t", partitions=10)
+        else:
+            await pair.source.admin.alter_topic("t", partitions=10)
+        async with pair.mirroring():
+            await until_problem(pair, "limits.partitions_max")
+        assert (await mirror.promote(pair.standby)).missing == ()
+        assert await topics(pair.standby) == ["t"]
+        assert await values(pair.standby, "t") == [b"kept"]
+
+
 async def test_a_source_that_becomes_a_standby_is_not_followed(pair):
     """It has no queues, positions or scheduled messages then."""
     await pair.source.admin.create_topic("t", partitions=1)

@@ -97,6 +97,9 @@ class Follower:
             await staging.save()
             await staging.release()
             return None
+        requests = {name: topic.request for name, topic in copied.snapshot.topics.items()}
+        async with self._making_room():  # a complete moment that does not fit would block a promotion
+            await self._applier.topics.check_room(requests)
         moment = await self._complete(copied)
         await self._apply()
         await self._applier.topics.keep_only(moment.copy_ids)

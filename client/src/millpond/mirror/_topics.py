@@ -28,6 +28,10 @@ OWN_SETTINGS: Final = ("flush", "catch_up_rate")
 """The settings that a standby's topic does not follow: the first is fixed, and each cluster moves its own
 replicas.
 """
+TRIAL_TOPIC: Final = "millpond-mirror-trial"
+"""Exists for an instant, to find out whether the standby takes more partitions."""
+TRIAL_PARTITIONS_MAX: Final = 10_000
+"""The most that a topic can have."""
 
 
 class Wanted(NamedTuple):
@@ -93,6 +97,30 @@ class Topics:
                 self._made[name] = topic
         if has_created:
             await self._staging.save()
+
+    async def check_room(self, requests: Mapping[str, Mapping[str, Any]]) -> None:
+        """Raise InvalidConfig unless the standby takes the partitions that these topics have in addition.
+
+        Only the controller knows its limits, so this creates as many, and deletes them again.
+        """
+        connection = self._connection
+        added = 0
+        replicas = 1
+        for name, request in requests.items():
+            present = connection.view.topics.get(name)
+            more = request["partitions"] - (0 if present is None else len(present.partitions))
+            if more > 0:
+                added += more
+                replicas = max(replicas, request["replicas"])
+        trial = TRIAL_TOPIC
+        while trial in requests:
+            trial += "-1"
+        await self._delete(trial)  # an earlier mirror may have died with it
+        if added:
+            partitions = min(added, TRIAL_PARTITIONS_MAX)
+            request = {"name": trial, "partitions": partitions, "replicas": replicas, "min_insync": 1}
+            await create_topic(connection, request, None)
+            await self._delete(trial)
 
     async def _create(self, name: str, request: Mapping[str, Any], owner: Mapping[str, Any] | None) -> None:
         async def create(config: Mapping[str, str], _unset: list[str]) -> None:
