@@ -5,6 +5,8 @@ With faults, and more seeds: `make sim STANDBY=1`.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.sim.mixed.run import run
@@ -18,3 +20,10 @@ def test_work_goes_on_in_the_promoted_standby(work, drains):
     report = run(promotion(work, "schedules", drains=drains, standby_was_in_use=not drains)(0))
     assert (report.anomaly, report.detail) == (None, "")
     assert report.counts["standbys judged"] == 1
+
+
+def test_work_goes_on_in_a_cluster_that_was_drained_and_promoted_again():
+    plan = promotion("tasks", "schedules", "groups", drains=True, moves_back=True)(0)
+    report = run(replace(plan, source_vanishes=True))
+    assert (report.anomaly, report.detail) == (None, "")
+    assert report.counts["moves back"] == report.counts["standbys judged"] == 1

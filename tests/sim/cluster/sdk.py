@@ -35,7 +35,7 @@ from millpond.wire.errors import ClusterUnavailable
 from tests.sim.cluster.calls import Channel, client_address_of
 from tests.sim.cluster.clients import Client
 from tests.sim.cluster.ports import EPOCH_MS
-from tests.sim.cluster.world import Neighbour, World
+from tests.sim.cluster.world import World
 from tests.sim.loop import OWNER, Owner
 
 CALL_SECONDS = 10.0
@@ -45,7 +45,7 @@ CALL_SECONDS = 10.0
 class SdkProcess(Client):
     """A process that has the SDK. `connected` runs in it, with a client, until it ends by itself."""
 
-    neighbour: Neighbour | None = None
+    neighbour: World | None = None
     """The cluster that it connects to in place of its world's. Set it before the process begins to run."""
 
     def run(self, connected: Callable[[SdkClient], Any]) -> None:

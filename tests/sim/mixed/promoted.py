@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from millpond.client import Client
 from millpond.wire.companions import DUE
 from millpond.wire.errors import UnknownGroup
-from tests.sim.cluster.world import Anomaly, Neighbour
+from tests.sim.cluster.world import Anomaly, World
 from tests.sim.mixed import cron, ledger, orders
 from tests.sim.mixed.judge import acknowledged, judge_deleted, judge_read, judge_whole
 from tests.sim.mixed.model import EXPIRING, Backup, Entry, Team, Told, Topic, Write, name_of
@@ -43,21 +43,38 @@ class Promotion(NamedTuple):
     may_repeat_scheduled: bool
 
 
+def orders_as_of(stage: Stage, time: float) -> orders.Book | None:
+    """Return the orders that a standby has to finish, or None in a run without tasks."""
+    customers = (each for each in stage.programs if isinstance(each, orders.Customer))
+    return next((customer.book.as_of(time) for customer in customers), None)
+
+
+def go_on_with_orders(stage: Stage, cluster: World, book: orders.Book | None) -> list[Program]:
+    """Start the programs that finish orders in a promoted cluster."""
+    if book is None:
+        return []
+    programs: list[Program] = [
+        orders.Clerk(stage, f"clerk in {cluster.domain}", book),
+        orders.Approver(stage, f"approver in {cluster.domain}", book),
+    ]
+    for program in programs:
+        program.neighbour = cluster
+    return programs
+
+
 class Examiner(Program):
     """It reads the promoted standby, and lets clerks work there."""
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage, cluster: Neighbour, promotion: Promotion) -> None:
+    def __init__(self, stage: Stage, cluster: World, promotion: Promotion, book: orders.Book | None) -> None:
         super().__init__(stage, "examiner")
         self.neighbour = cluster
         self._promotion = promotion
         self._has_judged_books = "ledger" not in stage.features
         stage.awaited_in_standby.append(self._outstanding)
-        for customer in [each for each in stage.programs if isinstance(each, orders.Customer)][:1]:
-            book = customer.book.as_of(promotion.moment_at)
-            orders.Clerk(stage, "west clerk", book).neighbour = cluster
-            orders.Approver(stage, "west approver", book).neighbour = cluster
+        go_on_with_orders(stage, cluster, book)
+        if book is not None:
             stage.awaited_in_standby.append(book.outstanding)
 
     def _outstanding(self) -> list[Anomaly]:

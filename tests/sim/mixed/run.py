@@ -98,6 +98,7 @@ class Run:
         if plan.loss is not None:
             mix = replace(mix, kinds=tuple(it for it in mix.kinds if it not in losses.LEFT_OUT_FAULTS))
         self.stage = Stage(world, _features_of(plan), dict(plan.habits))
+        self.stage.source_vanishes = plan.source_vanishes
         self._losses = None if plan.loss is None else losses.Losses(self.stage, plan.loss)
         self._nemesis = Nemesis(world, mix)
         self.stage.faults = mix.kinds if plan.loss is None else (*mix.kinds, "a loss")
@@ -145,7 +146,7 @@ class Run:
         self._until(HEAL_SECONDS, lambda: stage.is_standby_settled, "the standby is not promoted")
         self._judge()
         for program in stage.programs:
-            if program.neighbour is None and not program.owner.is_dead:
+            if program.neighbour in (None, world) and not program.owner.is_dead:
                 program.crash()
         for host in world.hosts.values():
             host.is_kept_off = True

@@ -76,6 +76,8 @@ class Stage:
         """Each tells what has still to happen for one feature, as `judge.outstanding` does."""
         self.awaited_in_standby: list[Callable[[], Iterable[Anomaly]]] = []
         """Likewise, in a standby after its promotion."""
+        self.source_vanishes = False
+        """As in the run's `Plan`."""
         self.is_standby_settled = False
         """Whether the standby was promoted, or given up."""
         self.patches = ExitStack()

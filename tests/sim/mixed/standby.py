@@ -3,11 +3,15 @@ time (rules M1 to M5). `promoted` judges what the standby then has.
 
 Unless the plan lets the source vanish, it goes on after the promotion, so that the rest of the run is judged
 as always. After a drain, it is opened again by force.
+
+A drained source that has vanished may instead start again, become the standby of its successor, and be
+promoted by a second drain. It is then judged in the place of the first standby.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from random import Random
 from typing import Final
@@ -20,9 +24,10 @@ from tests.sim.cluster.disks import ROT
 from tests.sim.cluster.nemesis import FAR_SECONDS, Mix, Nemesis
 from tests.sim.cluster.ports import EPOCH_MS
 from tests.sim.cluster.run import ALL_FAULTS, START_SECONDS
-from tests.sim.cluster.world import Anomaly, Neighbour
+from tests.sim.cluster.world import Anomaly, Neighbour, World
 from tests.sim.mixed.keepers import Keeper
-from tests.sim.mixed.promoted import Examiner, Promotion
+from tests.sim.mixed.orders import Book
+from tests.sim.mixed.promoted import Examiner, Promotion, go_on_with_orders, orders_as_of
 from tests.sim.mixed.stage import Phase, Program, Stage
 
 FAULTS: Final = tuple(kind for kind in ALL_FAULTS if kind not in (ROT, "clock", "wrong clock", "client dies"))
@@ -30,15 +35,20 @@ FAULTS: Final = tuple(kind for kind in ALL_FAULTS if kind not in (ROT, "clock", 
 LOOK_SECONDS: Final = 0.25
 MISHAPS: Final = ("dies", "gets a twin", "stands still", "loses its link", "has a slow link")
 PROMOTED_WITHIN_SECONDS: Final = 9.0
+RETURN_SECONDS: Final = 3.0
+"""Of faults, while the first cluster is the standby."""
 
 
 class Site:
     """The standby's machines, and whoever keeps a mirror running for them."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: Stage, source: World, cluster: World, may_strike: Callable[[], bool]) -> None:
+        """Faults end for good once `may_strike` returns False."""
         self.stage = stage
-        self.random = Random(f"standby {stage.world.seed}")
-        (self.cluster,) = stage.world.neighbours
+        self.random = Random(f"standby {source.seed}")
+        self.source = source
+        self.cluster = cluster
+        self._may_strike = may_strike
         self.is_promoted = False
         self._mirrors: list[Mirror] = []
         is_replicated = len(self.cluster.hosts) > 1
@@ -51,7 +61,7 @@ class Site:
         self._look()
 
     def _look(self) -> None:
-        if self._has_faults and self.stage.phase is not Phase.BUSY:
+        if self._has_faults and not self._may_strike():
             self._has_faults = False
             self._nemesis.heal()
         self.stage.world.loop.call_later(LOOK_SECONDS, self._look)
@@ -64,7 +74,7 @@ class Site:
             self._strike(running[-1], self.random.choice(MISHAPS))
 
     def _start_mirror(self) -> None:
-        self._mirrors.append(Mirror(self, f"mirror{len(self._mirrors)}"))
+        self._mirrors.append(Mirror(self, f"mirror{len(self._mirrors)} to {self.cluster.domain}"))
 
     def _strike(self, victim: Mirror, mishap: str) -> None:
         self.stage.world.count(f"mirror {mishap}")
@@ -121,6 +131,7 @@ class Mirror(Program):
     def __init__(self, site: Site, name: str) -> None:
         self._site = site
         super().__init__(site.stage, name)
+        self.neighbour = site.source
 
     async def once(self, client: Client) -> None:
         every = self.habit("mirrors every", 0.3, 1.0, 2.0)
@@ -148,7 +159,8 @@ class Promoter(Keeper):
         self.drains &= (
             "receipts" not in site.stage.features
         )  # those are promised a message while one is ready
-        super().__init__(site.stage, "promoter", self._nothing, 0.0)
+        super().__init__(site.stage, f"promoter of {site.cluster.domain}", self._nothing, 0.0)
+        self.neighbour = site.source
 
     async def _nothing(self, *_given: object) -> None: ...
 
@@ -173,10 +185,18 @@ class Promoter(Keeper):
                     return
         self._site.is_promoted = True
         self.world.count("drains" if self.drains else "promotions")
-        Examiner(self.stage, self._site.cluster, promotion)
         self.stage.is_standby_settled = True
-        await self._end_drain(client)
+        await self._after_promotion(client, promotion)
         self.stopping = True
+
+    async def _after_promotion(self, client: Client, promotion: Promotion) -> None:
+        stage = self.stage
+        book = orders_as_of(stage, promotion.moment_at)
+        if self.drains and _moves_back(stage):
+            Returner(stage, self._site.cluster, promotion, book)
+        else:
+            Examiner(stage, self._site.cluster, promotion, book)
+            await self._end_drain(client)
 
     async def _promote(self, client: Client, standby: Client) -> Promotion | None:
         """Returns None if the standby has no moment yet."""
@@ -205,6 +225,62 @@ class Promoter(Keeper):
             await self.insist(lambda: mirror.reopen(client, force=True))
 
 
+def _moves_back(stage: Stage) -> bool:
+    """Whether the first cluster is to be promoted again. One that has lost data may never be whole."""
+    has_lost = stage.world.rotted or "a loss" in stage.faults or "journal loss" in stage.features
+    is_wanted = stage.habit(Random(f"return {stage.world.seed}"), "moves back", False, True, True)
+    return stage.source_vanishes and is_wanted and not has_lost
+
+
+class Returner(Program):
+    """It lets the promoted cluster work for a while, and then drains it into the first one."""
+
+    last_phase = Phase.FINISHING
+
+    def __init__(self, stage: Stage, successor: World, first: Promotion, book: Book | None) -> None:
+        super().__init__(stage, "returner")
+        self.neighbour = successor
+        self._first = first
+        self._book = book
+        self._workers = go_on_with_orders(stage, successor, book)
+        self._site: Site | None = None
+        stage.awaited_in_standby.append(self._outstanding)
+
+    def _outstanding(self) -> list[Anomaly]:
+        return [] if self.stopping else [Anomaly("not-promoted", "the first cluster cannot take over again")]
+
+    async def once(self, client: Client) -> None:
+        if self._site is None:
+            await self._begin()
+        assert self._site is not None, "it has begun"
+        await asyncio.sleep(self.random.uniform(0, RETURN_SECONDS))
+        async with await self.connect_to(self.world) as first:
+            status = await mirror.status(first)
+            if status.role != "primary":  # otherwise the last attempt has done it, and did not hear of it
+                promoted = await mirror.promote(first, drain_source=client, drain_timeout=0.5)
+                if promoted.missing:
+                    raise Anomaly("standby-lacks", f"{promoted.missing}")
+        self._site.is_promoted = True
+        self.world.count("moves back")
+        for worker in self._workers:
+            worker.crash()
+        Examiner(self.stage, self.world, self._first._replace(ended_at=self.model.now()), self._book)
+        self.stopping = True
+
+    async def _begin(self) -> None:
+        """Start the first cluster again once it has vanished, and a mirror to it."""
+        assert self.neighbour is not None, "it is set at the start"
+        hosts = self.world.hosts.values()
+        while not all(host.is_kept_off for host in hosts):
+            await asyncio.sleep(LOOK_SECONDS)
+        self.stage.watch.stop()
+        for host in hosts:
+            host.is_kept_off = False
+            host.start()
+        until = self.model.now() + RETURN_SECONDS
+        self._site = Site(self.stage, self.neighbour, self.world, lambda: self.model.now() < until)
+
+
 def shape(stage: Stage) -> None:
     """Start the second cluster, and wait for it."""
     random = Random(f"second cluster {stage.world.seed}")
@@ -221,7 +297,8 @@ def shape(stage: Stage) -> None:
 
 def begin(stage: Stage) -> None:
     """Start its faults and programs."""
-    promoter = Promoter(Site(stage))
+    (cluster,) = stage.world.neighbours
+    promoter = Promoter(Site(stage, stage.world, cluster, lambda: stage.phase is Phase.BUSY))
     stage.awaited.append(promoter.outstanding)
     if promoter.drains:
         stage.faults = (*stage.faults, "a drain")

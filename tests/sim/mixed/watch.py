@@ -45,6 +45,7 @@ class Watch:
         self._model = model
         self._invariants = invariants
         self._version = 0
+        self._has_stopped = False
         self._asked_to_trim: dict[tuple[str, int], int] = {}
         self._appended: dict[tuple[int, str], list[Batch]] = {}
         """By broker and directory: what is not in the model yet."""
@@ -78,10 +79,16 @@ class Watch:
         with patch.multiple(StoredLog, _write_batches=putting, trim=trimming, note_cleaned=cleaned):
             yield
 
+    def stop(self) -> None:
+        """Keep the model as it is, because the cluster is about to become a standby."""
+        self._has_stopped = True
+        self._world.on_round.remove(self._look_at_metadata)
+        self._world.on_round.remove(self._invariants.look)
+
     @property
     def _is_watched(self) -> bool:
         """Whether the broker whose code runs is none of a second cluster."""
-        return OWNER.get() in self._world.network.hosts_of
+        return not self._has_stopped and OWNER.get() in self._world.network.hosts_of
 
     @property
     def _broker_id(self) -> int:
