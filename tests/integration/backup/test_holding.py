@@ -145,7 +145,8 @@ async def test_due_messages_are_held_for_longer_after_a_read_has_outlasted_their
     outage = Scope(shop.connection, (), None).outage
     async with shop.producer() as producer, shop.consumer("invoices") as consumer:
         await producer.schedule("invoices", b"creates the coordinators", delay=3600)
-        assert await holding_scheduled.while_nothing_is_due(shop.connection, outage, read) == ([], True)
+        found = await holding_scheduled.while_nothing_is_due(shop.connection, outage, ["invoices"], read)
+        assert found == ([], holding.Hold.KEPT)
 
 
 async def test_a_snapshot_is_incomplete_if_the_last_hold_runs_out(shop, store, monkeypatch):

@@ -211,6 +211,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "BackupService/ReadScheduled": lambda _: backup_pb2.ReadScheduledRequest(),
     "BackupService/HoldCommits": lambda _: backup_pb2.HoldCommitsRequest(),
     "BackupService/HoldScheduled": lambda _: backup_pb2.HoldScheduledRequest(),
+    "BackupService/FindBatch": lambda made: backup_pb2.SentBatch(topic_id=made.topic_id),
     "BackupService/DescribeRole": lambda _: backup_pb2.DescribeRoleRequest(),
     "BackupService/SetRole": lambda _: backup_pb2.SetRoleRequest(role="none"),
     "BackupService/ReadStaged": lambda _: backup_pb2.ReadStagedRequest(),

@@ -7,6 +7,8 @@ torn-backup, backup-revives
                     as for a snapshot
 standby-skips       a group's position is not past a record that no member has done
 standby-schedule    a message that was scheduled before the moment comes once, as does a cron run
+standby-letter      a message with a dead letter is not in its queue too, and a refused one is in one of them
+letter-twice        nor does it get a second letter (`queues`)
 wrong-sum, restored-twice, restored-never
                     the books of the bank hold (`ledger`)
 job-unfinished, job-lost, step-changed
@@ -18,21 +20,27 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Container, Iterator
+from math import inf
 from typing import Any, Final, NamedTuple
 
+from millpond._core.queue_topics import dead_letter, place_of
 from millpond.client import Client
-from millpond.wire.companions import DUE
+from millpond.wire.companions import DEAD_LETTERS, DUE
 from millpond.wire.errors import UnknownGroup
 from tests.sim.cluster.world import Anomaly, World
 from tests.sim.mixed import cron, ledger, orders
 from tests.sim.mixed.judge import acknowledged, judge_deleted, judge_read, judge_whole
 from tests.sim.mixed.model import EXPIRING, Backup, Entry, Team, Told, Topic, Write, name_of
+from tests.sim.mixed.queues import inspect_letters
 from tests.sim.mixed.stage import Phase, Program, Stage
 
 WHO: Final = "the standby"
 FIRING_SECONDS: Final = 8.0
 """For which scheduled messages are waited for. A source's clock may have put them off for days."""
 ON_ITS_WAY_SECONDS: Final = 0.5
+LETTERS_SECONDS: Final = 10.0
+"""For which the standby may write the letters of messages that were dead at the moment."""
+LISTED_MAX: Final = 10_000
 
 
 class Promotion(NamedTuple):
@@ -40,7 +48,6 @@ class Promotion(NamedTuple):
 
     moment_at: float
     ended_at: float
-    may_repeat_scheduled: bool
 
 
 def orders_as_of(stage: Stage, time: float) -> orders.Book | None:
@@ -100,6 +107,7 @@ class Examiner(Program):
             if backup is not None and records is not None:
                 backups[backup.topic] = backup
                 await self._judge_positions(client, backup)
+                await self._judge_letters(client, backup)
                 self._judge_scheduled(backup.topic, records, has_fired=name not in waiting)
         judge_whole(WHO, backups)
         self.world.count("standbys judged")
@@ -115,7 +123,7 @@ class Examiner(Program):
 
     def _judge_topic(self, name: str, records: list[Any] | None, starts: list[int]) -> Backup | None:
         """Return what the standby has of the source's topic, unless that was replaced around the moment."""
-        moment_at, ended_at, _ = self._promotion
+        moment_at, ended_at = self._promotion
         topic = next(
             (
                 each
@@ -180,6 +188,39 @@ class Examiner(Program):
                 if offset < (committed.get(number) or 0) and _is_skipped(team, entry, backup):
                     raise Anomaly("standby-skips", f"{team.name} is at {committed}, and has not done {entry}")
 
+    async def _judge_letters(self, client: Client, backup: Backup) -> None:
+        topic = backup.topic
+        has_lost = any(log.was_cut for log in topic.logs) or self.model.letters_lost_at > -inf
+        if "letters" not in self.stage.features or has_lost or topic.restored_from is not None:
+            return
+        for team in self.model.teams:
+            if not team.refused or topic.name not in team.topics:
+                continue
+            dead = await _dead_places(client, topic.name, team.name)
+            try:
+                pending = await _pending_places(client, topic.name, team.name)
+            except UnknownGroup:  # it began after the moment
+                pending = set(backup.entries)
+            if twice := dead & pending:
+                raise Anomaly(
+                    "standby-letter", f"{team.name} still has {min(twice)} of {topic}, which is dead"
+                )
+            owed = {
+                place
+                for place, entry in backup.entries.items()
+                if entry in team.refused and not team.done.get(entry) and entry.offset >= entry.log.start
+            }
+            until = self.model.now() + LETTERS_SECONDS
+            while lost := owed - pending - await _dead_places(client, topic.name, team.name):
+                if topic.is_compacted or topic.image.config.retention_bytes is not None:
+                    break
+                if self.model.now() > until:
+                    raise Anomaly("standby-letter", f"{team.name} has lost {min(lost)} of {topic}")
+                await asyncio.sleep(ON_ITS_WAY_SECONDS)
+            self.world.count(f"queues in standbys with dead letters: {bool(dead)}")
+        await asyncio.sleep(ON_ITS_WAY_SECONDS)
+        await inspect_letters(self.model, client, topic)
+
     def _judge_scheduled(self, topic: Topic, records: list[Any], *, has_fired: bool) -> None:
         if topic.restored_from is not None or any(log.was_cut for log in topic.logs):
             return
@@ -191,12 +232,12 @@ class Examiner(Program):
             if not write.is_scheduled or write.recurs_until or write.topic_id != topic.id:
                 continue
             is_lost = has_fired and keeps_all and self._is_promised(write) and not found[write.name]
-            is_repeated = found[write.name] > 1 + self._promotion.may_repeat_scheduled
+            is_repeated = found[write.name] > 1
             if is_lost or is_repeated or (found[write.name] and write.act.counts is False):
                 raise Anomaly("standby-schedule", f"{WHO} has {write} {found[write.name]} times")
 
     def _judge_runs(self, records: list[Any]) -> None:
-        if self._promotion.may_repeat_scheduled or "wrong clock" in self.stage.faults:
+        if "wrong clock" in self.stage.faults:
             return
         runs = Counter(record.headers[DUE] for record in records if record.key == cron.ID.encode())
         if repeated := [due for due, count in runs.items() if count > 1]:
@@ -231,6 +272,23 @@ def _is_skipped(team: Team, entry: Entry, backup: Backup) -> bool:
     log = entry.log
     may_be_gone = entry.offset < log.start or log.was_cut or backup.topic.is_compacted
     return not (may_be_gone or any(team.done.get(each) for each in entry.lineage()))
+
+
+async def _dead_places(client: Client, topic: str, group: str) -> set[tuple[int, int]]:
+    """Return the partitions and offsets of the messages that have a dead letter."""
+    if topic + DEAD_LETTERS not in {each.name for each in await client.admin.list_topics()}:
+        return set()
+    letters = [dead_letter(record) for record in await _read(client, topic + DEAD_LETTERS)]
+    places = [place_of(letter.id) for letter in letters if letter is not None and letter.group == group]
+    return {(key.partition, offset) for key, offset in filter(None, places)}
+
+
+async def _pending_places(client: Client, topic: str, group: str) -> set[tuple[int, int]]:
+    """The same for unsettled messages. Those that wait come first, since they become ready."""
+    found = await client.admin.peek(topic, group, state="waiting", limit=LISTED_MAX)
+    found += await client.admin.peek(topic, group, state="leased", limit=LISTED_MAX)
+    found += await client.admin.peek(topic, group, state="ready", limit=LISTED_MAX)
+    return {(each.record.partition, each.record.offset) for each in found if each.record.topic == topic}
 
 
 async def _read(client: Client, topic: str) -> list[Any]:

@@ -143,7 +143,7 @@ async def inspect_letters(model: Model, client: Client, topic: Topic) -> None:
     """Read the dead letters of a topic at rest. Raises Anomaly."""
     name, seen = topic.name + DEAD_LETTERS, Counter[object]()
     if name not in client.connection.view.topics or topic.restored_from is not None:
-        return  # a restored queue may be from before a death whose letter the backup has
+        return  # after an incomplete snapshot, a queue may be from before a death whose letter it has
     async with client.consumer(name, stop="end") as consumer:
         async for record in consumer:
             letter, write = dead_letter(record), model.writes.get(name_of(record.key or b"", record.value))

@@ -39,7 +39,11 @@ _LIKELY: Final = (
     (_plan("slots"), {"method QueueService/Cancel", "method QueueService/Find"}),
     (
         _plan("tour", faults=("delay",)),
-        {"method AdminService/DrainBroker", "method AdminService/GiveUpDamaged"},
+        {
+            "method AdminService/DrainBroker",
+            "method AdminService/GiveUpDamaged",
+            "method BackupService/FindBatch",
+        },
     ),
     (
         _plan("standby", "schedules", habits={"standby brokers": 1}),

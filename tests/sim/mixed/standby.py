@@ -18,7 +18,6 @@ from typing import Final
 
 from millpond import mirror
 from millpond.client import Client
-from millpond.mirror._promoting import MAY_REPEAT_SCHEDULED
 from millpond.wire.errors import InvalidRequest, MillpondError, MirrorFenced
 from tests.sim.cluster.disks import ROT
 from tests.sim.cluster.nemesis import FAR_SECONDS, Mix, Nemesis
@@ -202,7 +201,7 @@ class Promoter(Keeper):
         """Returns None if the standby has no moment yet."""
         status = await mirror.status(standby)
         if status.role == "primary" and status.other:  # the last attempt has done it, and did not hear of it
-            return self._promotion(self._moment, may_repeat=not self.drains)
+            return self._promotion(self._moment)
         if status.moment is None:
             await asyncio.sleep(LOOK_SECONDS)
             return None
@@ -211,14 +210,12 @@ class Promoter(Keeper):
         promoted = await mirror.promote(standby, **options if self.drains else {})
         if promoted.missing:
             raise Anomaly("standby-lacks", f"{promoted.missing}")
-        may_repeat = MAY_REPEAT_SCHEDULED in promoted.notes
-        self.world.count(f"promotions that may repeat scheduled messages: {may_repeat}")
-        return self._promotion(promoted.moment.timestamp(), may_repeat=may_repeat)
+        return self._promotion(promoted.moment.timestamp())
 
-    def _promotion(self, moment: float, *, may_repeat: bool) -> Promotion:
+    def _promotion(self, moment: float) -> Promotion:
         now = self.model.now()
         at = now if self.drains else moment - EPOCH_MS / 1000
-        return Promotion(at, now, may_repeat)
+        return Promotion(at, now)
 
     async def _end_drain(self, client: Client) -> None:
         if self.drains:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from millpond._transport.backup import restoring
+from millpond._transport.backup.holding import Hold
 from millpond.backup import _moment
+from millpond.backup._letters import LetterWatch
 from millpond.mirror import _draining
 from tests.sim.mixed.planting import Mutant
 from tests.sim.mixed.stories import Story, story
@@ -21,8 +23,14 @@ async def _nothing(*_given: object) -> None:
     return
 
 
-async def _without_a_hold(_connection: object, _outage: object, read: Any) -> tuple[object, bool]:
-    return await read(), True
+async def _without_a_hold(
+    _connection: object, _outage: object, _topics: object, read: Any
+) -> tuple[object, Hold]:
+    return await read(), Hold.KEPT
+
+
+async def _no_offsets(_watch: LetterWatch) -> dict[object, object]:
+    return {}
 
 
 STANDBY: Final = (
@@ -37,6 +45,13 @@ STANDBY: Final = (
         ("standby-schedule",),
         ((_moment, "while_nothing_is_due", _without_a_hold),),
         promotion("schedules", writers=0, scheduler_rests=0.05),
+    ),
+    Mutant(
+        "a moment ignores the dead letters that are on their way (rule 60)",
+        ("standby-letter", "letter-twice"),
+        ((LetterWatch, "dead_offsets", _no_offsets),),
+        promotion("letters", writer_rests=0.01),
+        found_by=1,
     ),
     Mutant(
         "a drain takes no moment of the closed source (rule M5)",

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from millpond import gateways
 from millpond._transport.admin.groups import list_groups
+from millpond._transport.backup.calls import has_arrived
 from millpond.client import Client
 from millpond.v1 import produce_pb2
 from millpond.wire.errors import MillpondError, TransactionAborted
@@ -204,3 +205,5 @@ class Tourist(Program):
             answer = await connection.call_any(service, "InitProducer", request, connection.deadline(None))
             ids.add(answer.producer_id)
         _check("the number of different ids", len(ids), 2)
+        is_found = await has_arrived(connection, TopicPartition(TOPIC, 0), min(ids), 0, None)
+        _check("whether an id that has sent nothing has a batch", is_found, False)

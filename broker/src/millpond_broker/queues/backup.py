@@ -10,7 +10,7 @@ else. A standby's topics take them from its mirror, and stay open for reading (r
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -29,6 +29,7 @@ from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.metadata.image import STAGING_ID_PREFIX
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
 from millpond_broker.core.queues.messages import Answer, Request, decode_head, decode_piece
+from millpond_broker.core.queues.pending_dead_letters import LettersOnTheirWay, letters_on_their_way
 from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.restoring import RestoreSteps
 from millpond_broker.core.replication.leader import Acks
@@ -65,6 +66,7 @@ class Part(NamedTuple):
     high_watermark: int = 0
     """The state is about the records before this offset, as the leader of `leader_epoch` had them."""
     leader_epoch: int | None = None
+    letters: LettersOnTheirWay | None = None
 
 
 class Saving:
@@ -88,7 +90,17 @@ class Saving:
         state, _ = decode_head(lines.split(b"\n"))
         progress = state.progress
         committed = max(leader.high_watermark, leader.epoch_start)
-        return Part(lines, rest, max(progress.leased_to, progress.head), committed, leader.term.leader_epoch)
+        end = max(progress.leased_to, progress.head)
+        return Part(lines, rest, end, committed, leader.term.leader_epoch, letters_on_their_way(progress))
+
+    def has_committed(self, topic_id: bytes, number: int, producer_id: int, sequence: int) -> bool:
+        """Whether a partition that this broker leads has committed the batch with this sequence number. Its
+        producer must send one batch at a time. Raises as `Partition.offsets`.
+        """
+        partition = self._partitions.find(topic_id, number)
+        bounds, _ = partition.offsets(None, is_committed=False)
+        log, _ = partition.leading()
+        return log.producers.has_reached(producer_id, sequence, bounds.high_watermark)
 
     async def more(self, key: Key, rest: bytes, known: KnownLines) -> Part:
         """Return the next part. If the transfer was dropped, raises InvalidRequest: a retry cannot help."""
@@ -254,14 +266,19 @@ class Restoring:
 
     # --- work queues ----------------------------------------------------------------------------------
 
-    async def restore_progress(self, key: Key, data: bytes, part: int, *, has_more: bool) -> int | None:
-        """Store one part of a queue's state: some of the lines that `Saving` returned.
+    async def restore_progress(
+        self, key: Key, data: bytes, part: int, *, has_more: bool, dead_offsets: Sequence[int]
+    ) -> int | None:
+        """Store one part of a queue's state: some of the lines that `Saving` returned. The messages at
+        `dead_offsets`, which come with the last part, are settled.
 
         Returns the number of the part that is needed next, which is 0 if the restore has to begin again; or
         None once the progress is restored. Raises InvalidRequest, UnsupportedFormat, and the errors of `ask`.
         """
         _, topic_id, number = key
         partition = self.find_partition(bytes.fromhex(topic_id), number)
+        if has_more and dead_offsets:
+            raise InvalidRequest(reason="only the last part of a queue's state can have dead_offsets")
         lines = data.split(b"\n")
         state = self._unfinished.pop(key, None)  # after any failure, the restore begins again
         if part == 0:
@@ -284,7 +301,7 @@ class Restoring:
             if not has_more:
                 with _checking():
                     last = state.steps.last()
-                await self._store(key, state, [last])
+                await self._store(key, state, [*state.steps.settling(dead_offsets), last])
                 return None
         state.next_part = part + 1
         self._unfinished[key] = state

@@ -47,6 +47,7 @@ class BackupService:
             "ReadScheduled": unary(pb.ReadScheduledRequest, self._read_scheduled),
             "HoldCommits": unary(pb.HoldCommitsRequest, self._hold_commits),
             "HoldScheduled": unary(pb.HoldScheduledRequest, self._hold_scheduled),
+            "FindBatch": unary(pb.SentBatch, self._find_batch),
             "RestoreRecords": unary(pb.RestoreRecordsRequest, self._restore_records, MESSAGE_BYTES_MAX),
             "RestoreProgress": unary(pb.RestoreProgressRequest, self._restore_progress, MESSAGE_BYTES_MAX),
         }
@@ -113,6 +114,7 @@ class BackupService:
             rest=part.rest,
             high_watermark=part.high_watermark,
             leader_epoch=part.leader_epoch,
+            letters=None if part.letters is None else pb.LettersOnTheirWay(**part.letters._asdict()),
         )
 
     async def _read_scheduled(self, request: pb.ReadScheduledRequest) -> pb.StoredScheduled:
@@ -139,7 +141,22 @@ class BackupService:
 
     async def _hold_scheduled(self, request: pb.HoldScheduledRequest) -> pb.HoldScheduledResponse:
         held = await self._broker.schedules().hold(request.partition, request.holder, request.hold_ms / 1000)
-        return pb.HoldScheduledResponse(**held._asdict())
+        batches = [
+            pb.SentBatch(
+                topic_id=bytes.fromhex(opened.produced_to),
+                partition=opened.partition,
+                producer_id=opened.producer_id,
+                sequence=opened.sequence,
+            )
+            for opened in held.open
+        ]
+        return pb.HoldScheduledResponse(leader_epoch=held.leader_epoch, batches=held.batches, open=batches)
+
+    async def _find_batch(self, request: pb.SentBatch) -> pb.FindBatchResponse:
+        is_committed = self._broker.queues().saving.has_committed(
+            request.topic_id, request.partition, request.producer_id, request.sequence
+        )
+        return pb.FindBatchResponse(is_committed=is_committed)
 
     async def _restore_records(self, request: pb.RestoreRecordsRequest) -> pb.RestoreRecordsResponse:
         restoring = self._broker.queues().restoring
@@ -164,7 +181,9 @@ class BackupService:
     async def _restore_progress(self, request: pb.RestoreProgressRequest) -> pb.RestoreProgressResponse:
         key = request.group, request.topic_id.hex(), request.partition
         restore = self._broker.queues().restoring.restore_progress
-        next_part = await restore(key, request.progress, request.part, has_more=request.has_more)
+        next_part = await restore(
+            key, request.progress, request.part, has_more=request.has_more, dead_offsets=request.dead_offsets
+        )
         return pb.RestoreProgressResponse(next_part=next_part)
 
 

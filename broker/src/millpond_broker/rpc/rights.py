@@ -186,6 +186,7 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "BackupService/ReadScheduled": _served(_ADMINISTRATOR),
         "BackupService/HoldCommits": _served(_ADMINISTRATOR),
         "BackupService/HoldScheduled": _served(_ADMINISTRATOR),
+        "BackupService/FindBatch": _served(_ADMINISTRATOR),
         "BackupService/DescribeRole": _served(_SEES_ALL),
         "BackupService/SetRole": _served(_ADMINISTRATOR),
         "BackupService/ReadStaged": _served(_ADMINISTRATOR),

@@ -41,7 +41,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.due_index import Entry, due_ms_of, instant, target_of
-from millpond_broker.core.schedules.events import CODEC, Cancelling
+from millpond_broker.core.schedules.events import CODEC, Cancelling, Opened
 from millpond_broker.core.schedules.machine import Produce, Release, Remove, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message, encode_message
 from millpond_broker.core.schedules.requests import (
@@ -114,7 +114,7 @@ class Held(NamedTuple):
 
     leader_epoch: int
     batches: int
-    is_settled: bool
+    open: Sequence[Opened]
 
 
 class RefusedMessage(Exception):
@@ -493,33 +493,31 @@ class ScheduleCoordinator:
         return found
 
     async def hold(self, holder: int, seconds: float) -> Held:
-        """Open no batch for `seconds`, and wait until the open ones are closed (rule 60). 0 ends a hold.
-        Raises as `Holds.hold` and `MachineHost.check_serving`.
+        """Open no batch for `seconds`, and wait briefly for the open ones to be closed (rule 60). 0 ends a
+        hold. Raises as `Holds.hold` and `MachineHost.check_serving`.
         """
         host = self.host
         host.check_serving()
         host.holds.hold(holder, seconds)
-        batches = host.batches_opened
-        is_settled = not seconds or await self._settle()
-        if not is_settled:
-            host.holds.hold(holder, 0.0)
+        if seconds:
+            await self._wait_for_open_batches()
+        still_open = [batch.opened for batch in self._machine.batches.values()]
+        held = Held(host.leader.term.leader_epoch, host.batch_changes, still_open)
         if not host.holds.is_held:
             self._dispatcher.check_now()
-        if not seconds:
+        if seconds:
+            await host.committed(self._machine.next_offset)  # a backup sees only the committed closings
+        else:
             await host.partition.confirm_leadership()  # a successor would have known of no hold
         host.check_serving()
-        return Held(host.leader.term.leader_epoch, batches, is_settled)
+        return held
 
-    async def _settle(self) -> bool:
-        """Return whether the closing of all open batches was committed in time."""
+    async def _wait_for_open_batches(self) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(SETTLE_SECONDS):
                 while self._machine.batches:
                     self._dispatcher.check_now()
                     await asyncio.sleep(SETTLE_POLL_SECONDS)
-                await self.host.committed(self.host.partition.leading()[0].log_end)
-                return True
-        return False
 
     async def wait_for_committed_transactions(self) -> None:
         """Wait until the effects of all transactions committed so far can be read. Raises as

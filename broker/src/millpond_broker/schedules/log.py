@@ -106,7 +106,8 @@ class ScheduledLog(MachineHost):
         """Messages that were produced, by topic id."""
         self.holds: Final = Holds()
         """While a backup holds the coordinator, batches are closed at once, and none is opened (rule 60)."""
-        self.batches_opened = 0
+        self.batch_changes = 0
+        """How often a batch was opened, given another producer id, or taken back. Backups compare it."""
         self.is_release_late = False
         """Whether the release of committed batches has had to wait for the disk, and is not finished. Those
         batches may cancel or replace messages, so no message is chosen to be produced meanwhile (rule S4).
@@ -323,9 +324,12 @@ class ScheduledLog(MachineHost):
             first = max(base, start)
             values = _values(each.batch)[first - base : max(0, wanted.stop - base)]
             needed = self.messages.rewrite_of_live_records(first, values, self.records)
-            for at, data in chain(needed.records, *needed.batches.values()):
+            in_batches = dict(chain.from_iterable(needed.batches.values()))
+            for at, data in chain(needed.records, in_batches.items()):
                 if at in wanted:
                     message = decode_message(data)
+                    if at in in_batches:  # in a restore, the next message with its id would replace it
+                        message = message.as_single_run()
                     found[at if message.number == NEW else message.number] = message
             offset = min(each.batch.header.next_offset, wanted.stop)
             if offset == wanted.stop:

@@ -336,7 +336,7 @@ class TargetWriter:
             self._log.serve([CoordinatorCall(None, gone)])
         reply = Reply()
         self._log.serve([CoordinatorCall(reply, Produce(list(self._sent), opened, again))])
-        self._log.batches_opened += len(opened)
+        self._log.batch_changes += len(opened)
         self._sent.clear()
         if again:
             self._wake(min(each.due_ms for each in again))
@@ -536,6 +536,7 @@ class TargetWriter:
         records = self._log.records(batch.offsets.values())
         messages = [decode_message(records[batch.offsets[number]]) for number in batch.opened.numbers]
         plain = [each.as_single_run()._replace(number=NEW) for each in messages]
+        self._log.batch_changes += 1
         await self._log.ask(Produce([batch.place], again=plain))
         if (opened := batch.opened).producer_id == self._producer_id:  # the topic expects the same sequence
             self._sequences[bytes.fromhex(opened.produced_to), opened.partition] = opened.sequence
@@ -543,6 +544,7 @@ class TargetWriter:
     async def _reopen_with_new_producer_id(self, batch: Batch) -> Batch:
         """Reopen the batch under a new producer id."""
         producer_id = await self._new_producer_id()
+        self._log.batch_changes += 1
         return await self._commit_reopened(batch.opened._replace(producer_id=producer_id, sequence=0))
 
     async def _commit_reopened(self, opened: Opened) -> Batch:

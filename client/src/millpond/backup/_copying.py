@@ -153,8 +153,10 @@ class Copied(NamedTuple):
     records: int
     new_records: int
     scheduled: int
-    may_repeat_scheduled: bool
-    """Whether a message was perhaps on its way to its topic, so that the snapshot has it twice."""
+    doubt: str
+    """Why the snapshot may have a message twice, which another run may avoid. Empty if there is no reason."""
+    are_brokers_too_old: bool
+    """Whether it may have a scheduled message twice for that reason, which no other run can avoid."""
 
 
 class _CopyPlan(NamedTuple):
@@ -282,7 +284,8 @@ class Copier:
             records,
             new_records,
             moment.scheduled.messages,
-            moments.may_repeat_scheduled,
+            moments.doubt,
+            moments.are_brokers_too_old,
         )
 
     def _now_ms(self) -> int:

@@ -23,6 +23,7 @@ from millpond._transport.backup.holding_scheduled import while_nothing_is_due
 from millpond._transport.backup.queue_states import QueueStates
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
+from millpond.backup._letters import LetterWatch, QueueKey
 from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._scheduled import Scheduled, ScheduledReader
 from millpond.backup._scope import Scope
@@ -33,7 +34,9 @@ from millpond.wire.record import TopicPartition
 QUEUES_TOPIC: Final = "__queues"
 """The internal topic in which brokers store the progress of work queues."""
 MOMENTS_MAX: Final = 3
-"""How many moments are tried if a queue's state cannot be read to its end, as after a fail-over."""
+"""How many moments are tried if a queue's state cannot be read to its end, as after a fail-over, or if
+a new queue has had dead letters meanwhile.
+"""
 
 
 class Moment(NamedTuple):
@@ -46,6 +49,12 @@ class Moment(NamedTuple):
     logs: Logs
     marks: Sequence[calls.Mark]
     """The moment is invalid if a log has lost records before one of these marks."""
+    letters: LetterWatch
+
+
+def _with_dead(queue: QueueProgress, offsets: Iterable[int]) -> QueueProgress:
+    """Add to a state's `dead_offsets`. It has some already if it was taken from an earlier snapshot."""
+    return queue._replace(dead_offsets=tuple(sorted({*queue.dead_offsets, *offsets})))
 
 
 class MomentFinder:
@@ -65,8 +74,10 @@ class MomentFinder:
         self._scope = scope
         self._scheduled = scheduled
         self._commits = commits
-        self.may_repeat_scheduled = False
-        """Whether the last moment may have a scheduled message both as a record and as one that waits."""
+        self.doubt = ""
+        """Why the last moment may have a message twice, which another moment may avoid; or empty."""
+        self.are_brokers_too_old = False
+        """Whether the last moment has scheduled messages, and some brokers could not hold them."""
         self.held_s = 0.0
         """For how long commits were held so far."""
         self._earlier = {
@@ -82,20 +93,37 @@ class MomentFinder:
         a dry run, or for a stopped broker.
         """
         left = MOMENTS_MAX
+        stateless: set[QueueKey] = set()
         try:
             while True:
+                left -= 1
                 moment, hold = await self._begin(is_dry=is_dry)
                 try:
-                    return moment._replace(queues=await self._states.complete(moment.queues)), hold
+                    queues = await self._states.complete(moment.queues)
                 except MillpondError:
-                    if not (left := left - 1):
+                    if not left:
                         raise
+                    continue
+                dead = await moment.letters.dead_offsets()
+                # A queue that began after the states were read has a state the next time. If it has none
+                # again, a program has written those letters.
+                new = dead.keys() - {queue[:3] for queue in queues} - stateless
+                stateless |= new
+                if new and left:
+                    continue
+                if new:
+                    self.doubt = "new queues kept making dead letters, whose messages may also be unsettled"
+                queues = tuple(_with_dead(queue, dead.get(queue[:3], ())) for queue in queues)
+                return moment._replace(queues=queues), hold
         finally:
             await self._states.clear()
 
     async def _begin(self, *, is_dry: bool) -> tuple[Moment, Hold | None]:
         """Read a moment while commits are held, with only the first part of each queue's state."""
         connection = self._connection
+        self.doubt = ""
+        letters = LetterWatch(connection, self._scope)
+        await letters.begin()
 
         async def read_queues() -> tuple[calls.Stored, tuple[QueueProgress, ...]]:
             # The metadata belong to the moment: they name the queues that earlier commits have changed.
@@ -104,28 +132,34 @@ class MomentFinder:
 
         async def read() -> Moment:
             positions, (stored, queues) = await both(self._read_positions(), read_queues())
+            await letters.end(self._states.letters)
             # Scheduled messages come after those, since a program may schedule one, then settle its input.
             scheduled = Scheduled() if is_dry else await self._scheduled.read()
             # Ends come last, so that no position lies past the records.
             logs = await self._scope.ask_readable(
                 lambda asked: written_ends(connection, asked, connection.deadline(None))
             )
-            marks = [*self._states.marks, *marks_of(logs)]
-            return Moment(stored, positions, queues, scheduled, logs, marks)
+            logs = {key: letters.ends.get(key, log) for key, log in logs.items()}
+            marks = [*self._states.marks, *marks_of(letters.starts), *marks_of(logs)]
+            return Moment(stored, positions, queues, scheduled, logs, marks, letters)
 
         if is_dry or self._scope.stopped:
             return await read(), None
         chosen = [topic.id for topic in self._scope.topics.values()] if self._scope.topic_names else []
         outage = self._scope.outage
-        found, is_exact = await while_nothing_is_due(
+        (moment, hold), scheduled_hold = await while_nothing_is_due(
             connection,
             outage,
+            self._scope.topics,
             lambda: between_commits(
                 connection, outage, chosen, read, count_held=self._count_held, seen=self._commits
             ),
         )
-        self.may_repeat_scheduled = not is_exact and bool(found[0].scheduled.messages)
-        return found
+        has_scheduled = bool(moment.scheduled.messages)
+        self.are_brokers_too_old = has_scheduled and scheduled_hold is Hold.UNSUPPORTED
+        if has_scheduled and scheduled_hold is Hold.BROKEN:
+            self.doubt = "scheduled messages could not be held, so one may be a record and also wait"
+        return moment, hold
 
     def _count_held(self, seconds: float) -> None:
         self.held_s += seconds
@@ -148,7 +182,9 @@ class MomentFinder:
         return found
 
     def report(self, hold: Hold | None) -> None:
-        """Warn the operator if commits could not be held while the snapshot's moment was read."""
+        """Warn the operator of what could not be held while the snapshot's moment was read."""
+        if self.doubt:
+            self._scope.notes.append(self.doubt)
         risk = "transactions that committed during the backup may lack their offsets and acknowledgements"
         if hold is Hold.BROKEN:
             self._scope.missing_texts.add(f"commits could not be held: {risk}")

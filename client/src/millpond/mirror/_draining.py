@@ -233,7 +233,6 @@ async def _copy_all(source: Client, follower: Follower) -> None:
         copied = await _copy_until_complete(source, follower)
         ends = {key: log.log_end for key, log in copied.logs.items()}
         is_settled = all(log.stable_end == log.high_watermark == log.log_end for log in copied.logs.values())
-        is_settled &= not copied.may_repeat_scheduled
         state = ends, copied.snapshot.groups, copied.scheduled
         if is_settled and state == previous:
             return

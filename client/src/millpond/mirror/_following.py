@@ -184,7 +184,8 @@ class Follower:
             for name, topic in copied.snapshot.topics.items()
         }
         moment = copies.moment_of(head, copied.snapshot, copied.began_ms, stable_ends)
-        moment = moment._replace(may_repeat_scheduled=copied.may_repeat_scheduled)
+        if copied.are_brokers_too_old:
+            head.add_note(now_ms(), "until the source is upgraded, a fail-over may repeat scheduled messages")
         for gap in copies.gaps_in(head.complete, moment):
             head.gaps += 1
             self._note(gap)
@@ -323,4 +324,6 @@ def _why_incomplete(copied: Copied) -> str:
         return f"in the source, {first.text}" + (f" (and {len(others)} more)" if others else "")
     if copied.hold is not Hold.KEPT:
         return "the source's brokers are too old to hold commits; upgrade them"
+    if copied.doubt:
+        return f"in the source, {copied.doubt}"
     return ""

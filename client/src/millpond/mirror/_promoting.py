@@ -36,7 +36,6 @@ from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
 from millpond.wire.record import TopicPartition
 
 DRAIN_SECONDS: Final = 60.0
-MAY_REPEAT_SCHEDULED: Final = "scheduled messages that were on their way at the moment may come twice"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,8 +145,6 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     pages = [(piece.start, await staging.read_blob(piece.file)) for piece in snapshot.scheduled]
     ids = {name: topic.id for name, topic in snapshot.topics.items() if name not in moment.deleted_ms}
     scheduled, refusals = await schedule_again(connection, snapshot.id, ids, pages, keeps_missed_runs=True)
-    if moment.may_repeat_scheduled:
-        notes.append(MAY_REPEAT_SCHEDULED)
     return Promoted(
         moment=time_of(moment.at_ms),
         is_drained=False,

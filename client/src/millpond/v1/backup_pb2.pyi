@@ -73,18 +73,30 @@ class ReadProgressRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., in_parts: bool = ..., rest: _Optional[bytes] = ..., known_lines: _Optional[bytes] = ...) -> None: ...
 
 class StoredProgress(_message.Message):
-    __slots__ = ("progress", "end", "rest", "high_watermark", "leader_epoch")
+    __slots__ = ("progress", "end", "rest", "high_watermark", "leader_epoch", "letters")
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     REST_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    LETTERS_FIELD_NUMBER: _ClassVar[int]
     progress: bytes
     end: int
     rest: bytes
     high_watermark: int
     leader_epoch: int
-    def __init__(self, progress: _Optional[bytes] = ..., end: _Optional[int] = ..., rest: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
+    letters: LettersOnTheirWay
+    def __init__(self, progress: _Optional[bytes] = ..., end: _Optional[int] = ..., rest: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., letters: _Optional[_Union[LettersOnTheirWay, _Mapping]] = ...) -> None: ...
+
+class LettersOnTheirWay(_message.Message):
+    __slots__ = ("offsets", "producer_id", "sequence")
+    OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_ID_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    offsets: _containers.RepeatedScalarFieldContainer[int]
+    producer_id: int
+    sequence: int
+    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., producer_id: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class ReadScheduledRequest(_message.Message):
     __slots__ = ("partition", "offset", "changed_since")
@@ -147,14 +159,32 @@ class HoldScheduledRequest(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., holder: _Optional[int] = ..., hold_ms: _Optional[int] = ...) -> None: ...
 
 class HoldScheduledResponse(_message.Message):
-    __slots__ = ("leader_epoch", "batches", "is_settled")
+    __slots__ = ("leader_epoch", "batches", "open")
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
-    IS_SETTLED_FIELD_NUMBER: _ClassVar[int]
+    OPEN_FIELD_NUMBER: _ClassVar[int]
     leader_epoch: int
     batches: int
-    is_settled: bool
-    def __init__(self, leader_epoch: _Optional[int] = ..., batches: _Optional[int] = ..., is_settled: bool = ...) -> None: ...
+    open: _containers.RepeatedCompositeFieldContainer[SentBatch]
+    def __init__(self, leader_epoch: _Optional[int] = ..., batches: _Optional[int] = ..., open: _Optional[_Iterable[_Union[SentBatch, _Mapping]]] = ...) -> None: ...
+
+class SentBatch(_message.Message):
+    __slots__ = ("topic_id", "partition", "producer_id", "sequence")
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_ID_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    topic_id: bytes
+    partition: int
+    producer_id: int
+    sequence: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., producer_id: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
+
+class FindBatchResponse(_message.Message):
+    __slots__ = ("is_committed",)
+    IS_COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    is_committed: bool
+    def __init__(self, is_committed: bool = ...) -> None: ...
 
 class RestoreRecordsRequest(_message.Message):
     __slots__ = ("topic_id", "partition", "log_end", "batches", "begin_at", "staged", "trim_before")
@@ -199,20 +229,22 @@ class RestoreRecordsResponse(_message.Message):
     def __init__(self, log_start: _Optional[int] = ..., log_end: _Optional[int] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class RestoreProgressRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "progress", "part", "has_more")
+    __slots__ = ("group", "topic_id", "partition", "progress", "part", "has_more", "dead_offsets")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     HAS_MORE_FIELD_NUMBER: _ClassVar[int]
+    DEAD_OFFSETS_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
     progress: bytes
     part: int
     has_more: bool
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., progress: _Optional[bytes] = ..., part: _Optional[int] = ..., has_more: bool = ...) -> None: ...
+    dead_offsets: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., progress: _Optional[bytes] = ..., part: _Optional[int] = ..., has_more: bool = ..., dead_offsets: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RestoreProgressResponse(_message.Message):
     __slots__ = ("next_part",)

@@ -369,6 +369,8 @@ class QueueMachine:
         progress = stored.progress.copy()
         if truncated_from is not None:
             progress.truncate_from(truncated_from)
+            # Otherwise later letters would count among those that are on their way (rule 60).
+            progress.letter_producer = letter_producer_after_load(stored.progress, progress, ticket=0)
         clock_ms = 0
         if self._level() >= SAVED_WAITS_LEVEL:
             clock_ms = stored.clock_ms

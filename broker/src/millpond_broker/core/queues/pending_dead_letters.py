@@ -38,6 +38,25 @@ class Letter(NamedTuple):
     """The message's attempts, and the reason of its last failure."""
 
 
+class LettersOnTheirWay(NamedTuple):
+    """The one batch of a stored state's letters that may have been produced."""
+
+    offsets: list[int]
+    """Those of the letters' messages."""
+    producer_id: int
+    sequence: int
+
+
+def letters_on_their_way(progress: Progress) -> LettersOnTheirWay | None:
+    """Return the next batch of letters, for a backup (rule 60). None if no letter can have been produced."""
+    producer = progress.letter_producer
+    waiting = sorted((entry.ticket, at) for at, entry in progress.redeliveries.items() if entry.is_dead)
+    if producer is None or not waiting:
+        return None
+    offsets = [offset for _, offset in waiting[: max(1, producer.together)]]
+    return LettersOnTheirWay(offsets, producer.producer_id, producer.sequence)
+
+
 def renewed(producer: LetterProducer, ticket: int) -> LetterProducer:
     """Return a producer with an id that nobody has used. No `ticket` may be passed twice."""
     digest = hashlib.sha256(f"{producer.producer_id}/{ticket}".encode()).digest()

@@ -5,11 +5,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeVar
 
 from millpond.wire.clocks import is_ahead
-from millpond.wire.ranges import OFFSET_MAX, Range
+from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.deferred.store import DeferredMessages, Piece
 from millpond_broker.core.queues.machine import RANGES_MAX, ROWS_MAX, Loaded
 from millpond_broker.core.queues.progress import Change, Redelivery
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 class RestoreSteps:
     """The changes that recreate a saved state: `first`, then `of_piece` for each piece of its deferred
-    records, then `last`.
+    records, then `settling`, then `last`.
 
     Records from `log_end` on are left out, because the restored log lacks them. So are tickets and the
     producer of dead letters, which belonged to the other cluster. Only the last step has `leased_to` and the
@@ -89,6 +89,11 @@ class RestoreSteps:
         if self._set_back is not None:
             deferred.set_clock_back(*self._set_back)
         return [Change(pages=[checked_piece]) for checked_piece in deferred.pieces()]
+
+    def settling(self, dead_offsets: Iterable[int]) -> list[Change]:
+        """Return the changes that settle the messages whose dead letters the backup has (rule 60)."""
+        dead = OffsetSet(Range(at, at + 1) for at in sorted(dead_offsets) if at < self._log_end)
+        return [Change(settled=settled) for settled in _chunks([*dead], RANGES_MAX)]
 
     def last(self) -> Change:
         """Return the change that completes the state. Raises ValueError."""

@@ -146,6 +146,15 @@ class Producers:
             return None
         return _state_of_key(batches)
 
+    def has_reached(self, producer_id: int, sequence: int, end: int) -> bool:
+        """Whether a producer has written this sequence number, or a later one, before the offset `end`."""
+        state = self.get(producer_id)
+        for seen in () if state is None else state.batches:
+            is_at_or_past = (seen.last_sequence - sequence) % _SEQUENCE_MODULUS < _SEQUENCE_MODULUS // 2
+            if is_at_or_past and seen.base_offset < end:
+                return True
+        return False
+
     def describe(self) -> list[ActiveProducer]:
         """Return the producers that the partition remembers, without idempotency keys."""
         first_offsets: dict[int, int] = {}

@@ -117,6 +117,8 @@ class QueueProgress(NamedTuple):
     partition: int
     group: str
     progress: str
+    dead_offsets: tuple[int, ...] = ()
+    """Messages whose dead letters the snapshot has, although `progress` may have them as unsettled."""
 
 
 class LogStamp(NamedTuple):
@@ -214,6 +216,13 @@ def encode(snapshot: Snapshot) -> bytes:
     for topic in values["topics"].values():
         topic["chains"] = [partition.pop("chain") for partition in topic["partitions"]]
     values["requests"] = {**values["requests"], "stamps": values.pop("stamps")}
+    # So is this. Without it, those versions restore the queues as they always have.
+    values["queues"] = [queue[:-1] for queue in snapshot.queues]
+    dead_offsets = {
+        str(at): queue.dead_offsets for at, queue in enumerate(snapshot.queues) if queue.dead_offsets
+    }
+    if dead_offsets:
+        values["requests"]["dead_offsets"] = dead_offsets
     if any("other_keys" in user for user in snapshot.requests.get("users", ())):
         # Earlier versions do not know this field, and so refuse the snapshot before they restore anything.
         values["has_other_keys"] = True
@@ -240,6 +249,11 @@ def decode(data: bytes) -> Snapshot:
     if unknown := values.keys() - Snapshot.__dataclass_fields__.keys():
         raise UnsupportedFormat(what=f"the backup has {min(unknown)}, which this version does not know")
     stamps = _parse_stamps(*values.get("requests", {}).pop("stamps", ((), None)))
+    dead_offsets = values.get("requests", {}).pop("dead_offsets", {})
+    queues = tuple(
+        QueueProgress(*queue)._replace(dead_offsets=tuple(dead_offsets.get(str(at), ())))
+        for at, queue in enumerate(values["queues"])
+    )
     return Snapshot(
         **{
             **values,
@@ -248,7 +262,7 @@ def decode(data: bytes) -> Snapshot:
                 group: tuple(GroupPosition(*position) for position in positions)
                 for group, positions in values["groups"].items()
             },
-            "queues": tuple(QueueProgress(*each) for each in values["queues"]),
+            "queues": queues,
             "scheduled": tuple(Piece(*piece) for piece in values["scheduled"]),
             "stamps": stamps,
             "choice": tuple(values.get("choice", ())),

@@ -40,7 +40,6 @@ class Moment(NamedTuple):
     """For each topic, the copy that the snapshot describes."""
     deleted_ms: Mapping[str, int]
     """For each topic that the snapshot only keeps, when the source was found to have deleted it."""
-    may_repeat_scheduled: bool = False
 
 
 class Mark(NamedTuple):

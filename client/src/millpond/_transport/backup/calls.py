@@ -194,6 +194,20 @@ async def read_progress(
     return found
 
 
+async def has_arrived(
+    connection: Connection, key: TopicPartition, producer_id: int, sequence: int, deadline: Deadline | None
+) -> bool:
+    """Whether a partition has committed a batch that a broker was producing to it. Raises UnknownTopic, and
+    UnsupportedFormat if its leader is of an earlier version.
+    """
+    topic_id = topic_of(connection, key.topic).topic_id
+    request = pb.SentBatch(
+        topic_id=topic_id, partition=key.partition, producer_id=producer_id, sequence=sequence
+    )
+    found: pb.FindBatchResponse = await ask_leader(connection, key, "FindBatch", request, deadline=deadline)
+    return found.is_committed
+
+
 async def read_scheduled(
     connection: Connection, partition: int, offset: int | None, changed_since: int
 ) -> pb.StoredScheduled:

@@ -32,8 +32,8 @@ BUSY_MAX: Final = 4
 
 
 class Hold(enum.Enum):
-    """Whether a read lay between two commits: KEPT if so, BROKEN if every attempt failed, and UNSUPPORTED if
-    some brokers are too old to hold them.
+    """Whether a read lay between two commits, or two batches of scheduled messages: KEPT if so, BROKEN if
+    every attempt failed, and UNSUPPORTED if some brokers are too old to hold them.
     """
 
     KEPT = enum.auto()

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
-from millpond._transport.backup.calls import ask_leader
+from millpond._transport.backup.calls import ask_leader, has_arrived
+from millpond._transport.backup.holding import Hold
 from millpond._transport.backup.outage import Outage
 from millpond._transport.connection import Connection
 from millpond._transport.retry import is_transient
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.errors import MillpondError, UnsupportedFormat
+from millpond.wire.errors import MillpondError, UnknownTopic, UnsupportedFormat
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
@@ -27,64 +29,119 @@ HOLD_SECONDS: Final = 3.0
 SLOW_HOLD_SECONDS: Final = 20.0
 """The same after an attempt that has outlasted its hold, as on overloaded brokers."""
 ASK_SECONDS: Final = 2.0
-ATTEMPTS: Final = 2
+ATTEMPTS: Final = 3
+
+_Answers = Sequence[pb.HoldScheduledResponse | None]
+"""The answer of each coordinator, or None for one that has given none in time."""
 
 
 async def while_nothing_is_due(
-    connection: Connection, outage: Outage, read: Callable[[], Awaitable[T]]
-) -> tuple[T, bool]:
-    """Call `read` while due messages wait, and once more if a hold was lost. Returns its last result, and
-    whether no message was on its way meanwhile.
+    connection: Connection, outage: Outage, topics: Container[str], read: Callable[[], Awaitable[T]]
+) -> tuple[T, Hold]:
+    """Call `read` while due messages wait, and again if one may have arrived in the `topics` meanwhile.
+    Returns its last result, and whether the hold was kept.
 
-    A message that cannot reach its topic is no reason to have no snapshot, so this does not wait for it.
+    A batch that cannot reach its topic does not break the hold, since its messages only wait.
     """
-    holder = random.getrandbits(64)
+    coordinators = _Coordinators(connection)
     attempts = 0
     hold_s = HOLD_SECONDS
     while True:
         attempts += 1
         if outage.affects(SCHEDULED_TOPIC):
-            return await read(), False
+            return await read(), Hold.BROKEN
         began = connection.loop.time()
-        before = await _hold(connection, holder, hold_s)
+        keeps_holding = False
         try:
+            before = await coordinators.hold(hold_s)
             found = await read()
+            has_arrivals = await coordinators.may_have_arrived(before, topics, outage)
+            # The next attempt finds that batch closed. Without a hold in between, it would find later ones.
+            keeps_holding = has_arrivals and attempts < ATTEMPTS
         finally:
-            after = await _hold(connection, holder, 0.0)
-        is_settled = all(answer is not None and answer.is_settled for answer in before)
-        # Each answer has a coordinator's leader epoch and count of batches, so equal answers mean no batch.
-        is_exact = is_settled and before == after
-        is_blocked = any(answer is not None and not answer.is_settled for answer in before)
-        if is_exact or is_blocked or attempts == ATTEMPTS:
-            return found, is_exact
+            after = [] if keeps_holding else await coordinators.hold(0.0)
+        if coordinators.are_too_old and not keeps_holding:
+            return found, Hold.UNSUPPORTED
         have_all_answered = None not in (*before, *after)
+        if have_all_answered and not has_arrivals and _counts(before) == _counts(after):
+            return found, Hold.KEPT
+        if attempts == ATTEMPTS:
+            return found, Hold.BROKEN
         if have_all_answered and connection.loop.time() - began >= hold_s:
             hold_s = SLOW_HOLD_SECONDS
 
 
-async def _hold(connection: Connection, holder: int, seconds: float) -> list[pb.HoldScheduledResponse | None]:
-    """Return the answer of each coordinator, or None for one that has given none in time."""
+def _counts(answers: _Answers) -> list[tuple[int, int]]:
+    """Return what stays the same for as long as no coordinator sends another batch."""
+    return [(answer.leader_epoch, answer.batches) for answer in answers if answer is not None]
 
-    async def ask(number: int) -> pb.HoldScheduledResponse | None:
-        request = pb.HoldScheduledRequest(partition=number, holder=holder, hold_ms=round(1000 * seconds))
+
+class _Coordinators:
+    """All coordinators of scheduled messages."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.are_too_old = False
+        self._connection = connection
+        self._holder = random.getrandbits(64)
+
+    async def hold(self, seconds: float) -> _Answers:
+        """Ask all coordinators to delay due messages for `seconds` from now; 0 ends a hold."""
+        topic = self._connection.view.topics.get(SCHEDULED_TOPIC)
+        numbers = range(0 if topic is None else len(topic.partitions))
+        return await _gather(self._ask(number, seconds) for number in numbers)
+
+    async def _ask(self, number: int, seconds: float) -> pb.HoldScheduledResponse | None:
+        request = pb.HoldScheduledRequest(
+            partition=number, holder=self._holder, hold_ms=round(1000 * seconds)
+        )
         key = TopicPartition(SCHEDULED_TOPIC, number)
-        deadline = connection.deadline(ASK_SECONDS)
-        try:
+        deadline = self._connection.deadline(ASK_SECONDS)
+        with self._unless_unanswered():
             answer: pb.HoldScheduledResponse = await ask_leader(
-                connection, key, "HoldScheduled", request, deadline=deadline
+                self._connection, key, "HoldScheduled", request, deadline=deadline
             )
-        except UnsupportedFormat:  # an older broker cannot hold them
-            return pb.HoldScheduledResponse(is_settled=False)
+            return answer
+        return None
+
+    async def may_have_arrived(self, answers: _Answers, topics: Container[str], outage: Outage) -> bool:
+        """Whether one of the `topics` may have a batch that was still open in these answers."""
+        batches = [batch for answer in answers if answer is not None for batch in answer.open]
+        if not batches:
+            return False
+        names = {
+            topic.topic_id: name for name, topic in self._connection.view.topics.items() if name in topics
+        }
+        calls = []
+        for batch in batches:
+            if batch.topic_id in names:
+                key = TopicPartition(names[batch.topic_id], batch.partition)
+                if key not in outage.down:  # otherwise the snapshot lacks that partition's latest records
+                    calls.append(self._may_have(key, batch))
+        return any(await _gather(calls))
+
+    async def _may_have(self, key: TopicPartition, batch: pb.SentBatch) -> bool:
+        deadline = self._connection.deadline(ASK_SECONDS)
+        with suppress(UnknownTopic), self._unless_unanswered():
+            return await has_arrived(self._connection, key, batch.producer_id, batch.sequence, deadline)
+        return True
+
+    @contextmanager
+    def _unless_unanswered(self) -> Iterator[None]:
+        """Leave the block without an error if a broker is down, or too old for its call."""
+        try:
+            yield
+        except UnsupportedFormat:
+            self.are_too_old = True
         except MillpondError as error:
             if not is_transient(error):
                 raise
-            return None
-        return answer
 
-    topic = connection.view.topics.get(SCHEDULED_TOPIC)
-    numbers = range(0 if topic is None else len(topic.partitions))
-    answers = await asyncio.gather(*map(ask, numbers), return_exceptions=True)
-    for answer in answers:
-        if isinstance(answer, BaseException):
-            raise answer
-    return [answer for answer in answers if not isinstance(answer, BaseException)]
+
+async def _gather(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Return the results of all calls. An error is raised only once all have ended."""
+    results = []
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results

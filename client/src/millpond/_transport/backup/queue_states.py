@@ -10,7 +10,7 @@ import asyncio
 import base64
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from millpond._core.backup.snapshot import QueueProgress
 from millpond._core.retry import Deadline
@@ -31,6 +31,14 @@ SMALL_BYTES: Final = 256 << 10
 """The largest earlier state whose lines are named in the first call."""
 
 
+class LettersOnTheirWay(NamedTuple):
+    """The one batch of a state's dead letters that may have been produced, with their messages' offsets."""
+
+    offsets: Sequence[int]
+    producer_id: int
+    sequence: int
+
+
 def _lines_of(state: QueueProgress | None) -> Sequence[bytes]:
     if state is None:
         return ()
@@ -47,6 +55,8 @@ class QueueStates:
         self._is_wanted = asyncio.Event()
         self.marks: list[calls.Mark] = []
         """The high watermarks of the logs when their states were begun, by which a later loss is found."""
+        self.letters: dict[tuple[str, int, str], LettersOnTheirWay] = {}
+        """By topic, partition and group, the dead letters that were on their way in those states."""
 
     async def begin(
         self, key: TopicPartition, group: str, deadline: Deadline, earlier: QueueProgress | None
@@ -64,6 +74,11 @@ class QueueStates:
             return None
         if first.HasField("leader_epoch"):
             self.marks.append(calls.Mark(key, first.high_watermark, first.leader_epoch))
+        if first.HasField("letters"):
+            letters = LettersOnTheirWay(
+                first.letters.offsets, first.letters.producer_id, first.letters.sequence
+            )
+            self.letters[key.topic, key.partition, group] = letters
         if first.rest:
             reading = self._read_rest(key, group, [head], first.rest, earlier)
             self._rests[key.topic, key.partition, group] = self._tasks.start(reading, "backup-queue")
@@ -110,3 +125,4 @@ class QueueStates:
         self._rests = {}
         self._is_wanted.clear()
         self.marks = []
+        self.letters = {}

@@ -108,13 +108,15 @@ async def set_progress(connection: Connection, stored: QueueProgress) -> None:
     lines = base64.b64decode(stored.progress).split(b"\n")
     for _ in range(BEGINNINGS_MAX):
         for part, at in enumerate(range(0, len(lines), PART_LINES)):
+            has_more = at + PART_LINES < len(lines)
             request = pb.RestoreProgressRequest(
                 group=stored.group,
                 topic_id=topic_of(connection, stored.topic).topic_id,
                 partition=stored.partition,
                 progress=b"\n".join(lines[at : at + PART_LINES]),
                 part=part,
-                has_more=at + PART_LINES < len(lines),
+                has_more=has_more,
+                dead_offsets=() if has_more else stored.dead_offsets,
             )
             answer = await ask_leader(connection, key, "RestoreProgress", request, seconds=APPEND_SECONDS)
             if not answer.HasField("next_part"):
