@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
@@ -112,13 +112,16 @@ def _git(*words: str) -> bytes:
 
 
 @contextmanager
-def site_of(commit: str) -> Iterator[Site]:
-    """Install that version everywhere, run its `init`, and install its folders."""
-    with machines_named(["admin", "b1", "b2", "b3"]) as (admin, *hosts):
+def site_of(commit: str, spares: Sequence[str] = ()) -> Iterator[Site]:
+    """Install that version everywhere, run its `init`, and install its folders. The machines named in
+    `spares` only get the program.
+    """
+    with machines_named(["admin", "b1", "b2", "b3", *spares]) as (admin, *others):
+        hosts = others[:3]
         site = Site(admin, hosts)
         site.check_out(commit, "checkout")
         admin.run("cd checkout\n" + recipe("deploying.md", "python3 -m venv"))
-        for host in hosts:  # the same commands would give the same files, and take a minute
+        for host in others:  # the same commands would give the same files, and take a minute
             command = ["cp", "--archive", admin.root / "opt/millpond", host.root / "opt"]
             subprocess.run(command, check=True, timeout=SECONDS_MAX)
         admin.run(recipe("deploying.md", "millpond init b1 b2 b3\n"))
