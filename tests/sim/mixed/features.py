@@ -52,6 +52,8 @@ TASKS_FIRST_SEED: Final = 1000
 STANDBY_FIRST_SEED: Final = 100_000
 NOT_WITH_STANDBY: Final = frozenset({"tunnels", "balancing"})
 """These replace parts of every broker, and know only one cluster."""
+USUAL_WITH_STANDBY: Final = ("transactions", "groups", "schedules", "compaction", "letters")
+"""These have state that a moment has to catch, so runs with a standby often have them."""
 
 
 def _nothing(_stage: Stage) -> None:
@@ -226,7 +228,7 @@ def drawn_with_standby(seed: int) -> tuple[str, ...]:
     """A standby, the bank or tasks, and a few other features."""
     random = Random(f"features {seed}")
     others = [name for name in NAMES if name not in {*NOT_WITH_STANDBY, "standby", "ledger", "tasks"}]
-    usual = [name for name in ("transactions", "groups", "schedules", "compaction") if random.random() < 0.4]
+    usual = [name for name in USUAL_WITH_STANDBY if random.random() < 0.35]
     return ("standby", random.choice(("ledger", "tasks")), *usual, *random.sample(others, 2))
 
 
