@@ -64,6 +64,24 @@ async def test_a_group_of_a_deleted_topic_does_not_take_the_name_of_a_queue(pair
     assert await groups_and_queues(pair.standby) == ([], [("new", "billing")])
 
 
+async def test_a_queue_of_a_deleted_topic_yields_its_name_to_a_group(pair):
+    admin = pair.source.admin
+    for name in ("old", "new"):
+        await admin.create_topic(name, partitions=1)
+        await send(pair.source, name, b"read")
+    async with pair.source.worker("old", group="billing") as worker:
+        await (await anext(aiter(worker))).ack()
+    await pair.mirror_once()
+    await admin.delete_queue("old", "billing")
+    await admin.delete_topic("old")
+    await set_position(pair.source, "billing", "new")
+    await pair.mirror_once()
+    promoted = await mirror.promote(pair.standby)
+    assert (promoted.queues, promoted.missing) == (0, ())
+    assert ["'billing' of old" in note for note in promoted.notes] == [True]
+    assert await groups_and_queues(pair.standby) == (["billing"], [])
+
+
 async def test_the_members_of_a_retired_cluster_do_not_hold_up_the_move_back(pair):
     east = pair.source
     west = pair.standby

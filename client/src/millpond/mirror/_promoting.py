@@ -16,6 +16,7 @@ from millpond._core.backup.snapshot import GroupPosition
 from millpond._core.durations import Duration
 from millpond._core.mirror import copies
 from millpond._core.mirror.head import Moment
+from millpond._core.queue_topics import dead_letters, tiers
 from millpond._core.timestamps import seconds
 from millpond._transport.admin import groups
 from millpond._transport.admin.metadata import catch_up
@@ -141,7 +142,7 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     positions = copies.positions_of(moment)
     await _delete_other_groups(connection, moment, positions)
     await _install_positions(connection, applier, positions)
-    queues, notes = await _install_queues(connection, moment)
+    queues, notes = await _install_queues(connection, moment, missing)
     pages = [(piece.start, await staging.read_blob(piece.file)) for piece in snapshot.scheduled]
     ids = {name: topic.id for name, topic in snapshot.topics.items() if name not in moment.deleted_ms}
     scheduled, refusals = await schedule_again(connection, snapshot.id, ids, pages, keeps_missed_runs=True)
@@ -190,21 +191,40 @@ async def _install_positions(
     await side_by_side(install, by_group)
 
 
-async def _install_queues(connection: Connection, moment: Moment) -> tuple[int, list[str]]:
-    """Create the queues with their settings and states. Returns how many there are, and what was refused."""
+async def _install_queues(
+    connection: Connection, moment: Moment, missing: list[str]
+) -> tuple[int, list[str]]:
+    """Create the queues with their settings and states. Returns how many there are, and notes. A queue that
+    the standby refuses is left out with its state, and is added to `missing` unless its topic was deleted.
+    """
     snapshot = moment.snapshot
     # A new queue would take the defaults that the standby has, so those go first, and the source's come last.
     present = (await read_metadata(connection, connection.deadline(None))).requests
-    requests = {
-        "queue_defaults": [
-            {"pattern": defaults["pattern"]} for defaults in present.get("queue_defaults", ())
-        ],
-        "queues": [
-            queue for queue in snapshot.requests.get("queues", ()) if queue["topic"] in snapshot.topics
-        ],
-    }
-    notes = await replay_requests(connection, requests, ["queue_defaults", "queues"], now_ms())
-    states = [state for state in snapshot.queues if state.topic in snapshot.topics]
+    removals = [{"pattern": defaults["pattern"]} for defaults in present.get("queue_defaults", ())]
+    notes = await replay_requests(connection, {"queue_defaults": removals}, ["queue_defaults"], now_ms())
+
+    count = 0
+    left_out: set[tuple[str, str]] = set()
+    known = connection.view.topics
+    for queue in snapshot.requests.get("queues", ()):
+        topic = queue["topic"]
+        if topic not in snapshot.topics:
+            continue
+        refusal = await restoring.repeat(connection, "queues", queue, now_ms())
+        if not refusal:
+            count += 1
+            continue
+        left_out.update(
+            (name, queue["group"]) for name in (*tiers(topic, known), *dead_letters(topic, known))
+        )
+        texts = notes if topic in moment.deleted_ms else missing
+        texts.append(f"the queue {queue['group']!r} of {topic} was refused: {refusal}")
+
+    states = [
+        state
+        for state in snapshot.queues
+        if state.topic in snapshot.topics and (state.topic, state.group) not in left_out
+    ]
     await side_by_side(lambda state: restoring.set_progress(connection, state), states)
     notes += await replay_requests(connection, snapshot.requests, ["queue_defaults"], now_ms())
-    return len(requests["queues"]), notes
+    return count, notes
