@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from millpond._core.cluster_view import ClusterView
 from millpond._transport.admin import topics as admin
 from millpond._transport.backup import restoring as calls
 from millpond._transport.connection import Connection
@@ -22,7 +23,7 @@ async def create_topic(
     """
     name = request["name"]
     config = dict(request.get("config", {}))
-    replicas, min_insync = replication_for(connection, request)
+    replicas, min_insync = replication_for(connection.view, request)
     notes = []
     if replicas < request["replicas"]:
         notes.append(f"{name} has {replicas} replicas instead of {request['replicas']}")
@@ -59,12 +60,21 @@ async def create_topic(
     return notes
 
 
-def replication_for(connection: Connection, request: Mapping[str, Any]) -> tuple[int, int]:
-    """Return a topic's `replicas` and `min_insync` for a cluster that may have fewer brokers."""
-    brokers = sum(broker.state == "running" for broker in connection.view.brokers.values())
-    if brokers >= request["replicas"]:
-        return request["replicas"], request["min_insync"]
-    return brokers, min(request["min_insync"], brokers // 2 + 1)
+def replication_for(view: ClusterView, request: Mapping[str, Any]) -> tuple[int, int]:
+    """Return a topic's `replicas` and `min_insync` for a cluster that may have fewer brokers.
+
+    A broker that only restarts counts, as it does for any new topic. Otherwise the topic would lack a replica
+    for good, and the next outage of another broker would stop it.
+    """
+    partitions = [partition for topic in view.topics.values() for partition in topic.partitions]
+    holders = {broker_id for partition in partitions for broker_id in partition.replicas}
+    staying = [broker for broker in view.brokers.values() if not broker.leaving]
+    running = {broker.id for broker in staying if broker.state == "running"}
+    expected = running | {broker.id for broker in staying if broker.voter or broker.id in holders}
+    replicas = min(request["replicas"], len(expected))
+    if replicas == request["replicas"] and len(running) >= request["min_insync"]:
+        return replicas, request["min_insync"]
+    return replicas, min(request["min_insync"], replicas // 2 + 1)
 
 
 async def replay_requests(

@@ -169,7 +169,10 @@ class Topics:
             await alter({}, [], partitions=request["partitions"])
             present = await self._request_of(name)
         old = {key: text for key, text in present.get("config", {}).items() if key not in OWN_SETTINGS}
-        _, min_insync = replication_for(connection, request)
+        replicas, min_insync = replication_for(connection.view, request)
+        if present["replicas"] < replicas:  # the source's topic has got more, or the standby more brokers
+            note = f"{name} has {present['replicas']} replicas instead of {request['replicas']}"
+            self._staging.head.add_note(now_ms(), note)
         min_insync = min(min_insync, present["replicas"])
         if (old, present["min_insync"]) == (config, min_insync):
             return has_grown
