@@ -138,7 +138,7 @@ async def contents(client: Client, topics: Sequence[str] = ()) -> dict[str, Any]
         "queues": {queue: await _queue(client, *queue) for queue in queues if queue[0] in names},
         "scheduled": {
             name: [
-                (each.at, each.key, each.size_bytes, each.cron, each.timezone, each.priority)
+                (each.id, each.at, each.key, each.size_bytes, each.cron, each.timezone, each.priority)
                 for each in await admin.list_scheduled(name)
             ]
             for name in names

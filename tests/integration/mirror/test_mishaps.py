@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
@@ -12,9 +13,11 @@ import pytest
 import millpond
 from millpond import mirror
 from millpond._core.retry import Backoff
+from millpond._transport.backup import restoring
 from millpond._transport.backup import standby as calls
 from millpond.errors import InvalidRequest, MirrorFenced, StorageFull
 from millpond.mirror import _draining
+from millpond.v1.schedules_pb2 import MessageToSchedule
 from millpond.wire.record import TopicPartition
 from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
@@ -80,6 +83,49 @@ async def test_a_cron_run_that_falls_due_during_a_move_is_made_up(pair):
     async with pair.standby.consumer("t", start="beginning") as consumer:
         runs = [await anext(aiter(consumer)) for _ in range(before + 1)]
     assert int(runs[-1].headers["millpond-due"]) == round(1000 * held_back.at.timestamp())
+
+
+async def test_a_generated_id_cancels_the_same_scheduled_message_after_each_move(pair):
+    """The messages share their time and their coordinator, so their ids differ only by their offsets."""
+    at = datetime.now(UTC) + timedelta(hours=1)
+    ids = []
+
+    async def schedule(client, count):
+        async with client.producer() as producer:
+            for _ in range(count):
+                ids.append((await producer.schedule("t", b"%d" % len(ids), key=b"k", at=at)).id)
+
+    async def cancel(client, *numbers):
+        async with client.producer() as producer:
+            return [await producer.cancel("t", ids[number]) for number in numbers]
+
+    async def waiting(client):
+        return {int(each.value): each.id for each in await client.admin.list_scheduled("t", values=True)}
+
+    await pair.source.admin.create_topic("t", partitions=1)
+    await schedule(pair.source, 6)
+    assert await cancel(pair.source, 0, 1) == [True, True]
+    await pair.mirror_once()
+    await mirror.promote(pair.standby, drain_source=pair.source)
+    await schedule(pair.standby, 3)
+    assert await cancel(pair.standby, 1, 2, 5, 6) == [False, True, True, True]
+    expected = {number: ids[number] for number in (3, 4, 7, 8)}
+    assert await waiting(pair.standby) == expected
+
+    await pair.reversed.mirror_once()
+    await mirror.promote(pair.source, drain_source=pair.standby)
+    assert await waiting(pair.source) == expected
+    assert await cancel(pair.source, 3, 7, 8) == [True, True, True]
+    assert await waiting(pair.source) == {4: ids[4]}
+
+
+async def test_only_a_restore_names_a_generated_id(pair):
+    await pair.source.admin.create_topic("t", partitions=1)
+    connection = pair.source.connection
+    topic_id = connection.view.topics["t"].topic_id
+    message = MessageToSchedule(topic_id=topic_id, delay_ms=1000, generated_id="0-0-1800000000000")
+    (refusal,) = await restoring.schedule(connection, 0, [message], b"once")
+    assert "only a restore" in refusal
 
 
 async def test_a_setting_that_the_standby_refuses_is_told_and_stops_nothing(tmp_path):

@@ -18,6 +18,7 @@ from millpond.v1.admin_pb2 import AlterQueueRequest, CreateTopicRequest, QueueDe
 from millpond.v1.rights_pb2 import AccessRule, ChangeMembersRequest, ChangeQuotaRequest
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.known_lines import KnownLines
+from millpond.wire.schedules import made_id
 from millpond_broker.broker import Broker
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.image import TopicImage
@@ -212,9 +213,11 @@ def _message_to_schedule(message: Message) -> schedules_pb2.MessageToSchedule:
         expiring_cron = schedules_pb2.ExpiringCronTimes(times=times, ttl_ms=message.ttl_ms)
     elif message.cron:
         cron = times
+    has_generated_id = made_id(message.id) is not None
     return schedules_pb2.MessageToSchedule(
         topic_id=message.topic_id,
-        id=message.id,
+        id="" if has_generated_id else message.id,
+        generated_id=message.id if has_generated_id else "",
         at_ms=None if message.cron else message.due_ms,
         cron=cron,
         expiring_cron=expiring_cron,

@@ -73,6 +73,11 @@ class ScheduleService:
         messages = [_new_message(message, is_staged=is_staged) for message in request.messages]
         checks = self._broker.record_checks()
         for position, message in enumerate(request.messages):
+            # A topic that this broker does not know yet gets UnknownTopic, after which a restore tries again.
+            has_generated_id = message.generated_id and message.topic_id in self._broker.metadata().topics
+            if has_generated_id and (is_staged or not self._is_restored(message.topic_id)):
+                refusal = InvalidRequest(reason="only a restore can give a message a generated id")
+                return self._refusal(request, position, refusal)
             is_checked = message.HasField("value") and checks.are_needed(message.topic_id)
             if is_checked and not self._is_restored(message.topic_id):
                 try:
@@ -205,6 +210,7 @@ def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessag
         ttl_ms=ttl_ms,
         owner=owner,
         delayed_at_ms=message.delayed_at_ms,
+        generated_id=message.generated_id,
     )
 
 

@@ -218,12 +218,12 @@ class ScheduleCoordinator:
             named = [(bytes.fromhex(first.topic_id), first.id)]
         else:
             named = [(each.topic_id, each.id) for each in map(decode_message, records) if each.cron]
-        return [entry.offset for each in named if (entry := self._find_by_id(*each)) is not None]
+        return [entry.offset for each in named if (entry := self._machine.find_by_id(*each)) is not None]
 
     def _request_for_staged(self, offset: int, records: Sequence[bytes]) -> Schedule | Remove:
         """Return the request that a staged batch amounts to in the current state."""
         if isinstance(first := CODEC.decode(records[0]), Cancelling):
-            entry = self._find_by_id(bytes.fromhex(first.topic_id), first.id)
+            entry = self._machine.find_by_id(bytes.fromhex(first.topic_id), first.id)
             if entry is None or self._read_message(entry).owner not in ("", first.owner):
                 return Remove([], [])
             return self._remove_request(entry)
@@ -286,7 +286,7 @@ class ScheduleCoordinator:
                 self._merge_declaration(each, now_ms) if each.cron else each
                 for each in self._accept_messages(messages, guard)
             ]
-            found = await self.host.schedule(producer, new)
+            found = await self.host.schedule(producer, self._with_free_ids(new))
             self._dispatcher.wake_if_sooner(min(each.due_ms for each in found))
         return self._scheduled_ids(messages, found)
 
@@ -304,11 +304,17 @@ class ScheduleCoordinator:
         if found is None:
             self._check_role()
             self._check_space(messages)
-            new = self._accept_messages(messages, guard)
+            new = self._with_free_ids(self._accept_messages(messages, guard))
             replaces = [self._machine.find_by_id(each.topic_id, each.id) is not None for each in new]
             first = await self.host.stage(producer, [encode_message(each) for each in new])
-            found = [StoredMessage(first + at, each.due_ms, replaces[at]) for at, each in enumerate(new)]
+            found = [
+                StoredMessage(first + at, each.due_ms, replaces[at], each.id) for at, each in enumerate(new)
+            ]
         return self._scheduled_ids(messages, found)
+
+    def _with_free_ids(self, messages: Sequence[Message]) -> list[Message]:
+        """Call `with_free_ids` for messages that are appended before the next `await`."""
+        return self._machine.with_free_ids(messages, self._number, self.host.partition.bounds().log_end)
 
     def _check_role(self) -> None:
         """Raise ClusterReadOnly unless the cluster takes new messages from the caller (rule M1)."""
@@ -334,9 +340,11 @@ class ScheduleCoordinator:
         """Stage the cancellation of a message. The result's `replaced` says whether the message exists
         now.
         """
-        is_there = self._find_by_id(named.topic_id, named.id) is not None
+        is_there = self._machine.find_by_id(named.topic_id, named.id) is not None
         if await self.host.find_earlier_attempt(producer, 1) is None:
-            owner = self._checked_owner(self._find_by_id(named.topic_id, named.id), guard) or named.owner
+            owner = (
+                self._checked_owner(self._machine.find_by_id(named.topic_id, named.id), guard) or named.owner
+            )
             if self._metadata.image.feature_level < OWN_RIGHTS_LEVEL:
                 owner = ""
             await self.host.stage(producer, [CODEC.encode(Cancelling(named.topic_id.hex(), named.id, owner))])
@@ -347,7 +355,9 @@ class ScheduleCoordinator:
     ) -> list[ScheduledId]:
         return [
             ScheduledId(
-                new.id or str(MadeId(self._number, each.number, each.due_ms)), each.due_ms, each.replaced
+                new.stored_id or each.id or str(MadeId(self._number, each.number, each.due_ms)),
+                each.due_ms,
+                each.replaced,
             )
             for new, each in zip(messages, found, strict=True)
         ]
@@ -364,8 +374,8 @@ class ScheduleCoordinator:
         for position, new in enumerate(messages):
             try:
                 topic = topic_of(self._metadata, new.topic_id)
-                if new.id and partition_of(topic.name, new.id) != self._number:
-                    raise InvalidRequest(reason=f"id {new.id!r} does not belong to this partition")
+                if new.stored_id and partition_of(topic.name, new.stored_id) != self._number:
+                    raise InvalidRequest(reason=f"id {new.stored_id!r} does not belong to this partition")
                 message = validated_message(new, topic, now_ms, limits.batch_bytes_max)
                 if self._metadata.image.feature_level >= WAITS_LEVEL:
                     message = with_start_of_delay(message, new, now_ms)
@@ -435,14 +445,15 @@ class ScheduleCoordinator:
         await self._preload(topic_id, message_id)
         await self._apply_committed_batches()
         self.host.check_serving()
-        while (entry := self._find_by_id(topic_id, message_id)) is not None:
+        while (entry := self._machine.find_by_id(topic_id, message_id)) is not None:
             if entry.offset < self.host.leader.high_watermark:
                 self._checked_owner(entry, guard)
                 return bool(await self.host.ask(self._remove_request(entry)))
             await self.host.committed(entry.offset + 1)
         made = made_id(message_id)
-        name = topic_id + message_id.encode() if made is None else (made.due_ms, made.number)
-        if repeated and self._machine.was_removed(name):
+        was_removed = self._machine.was_removed(topic_id + message_id.encode())
+        was_removed |= made is not None and self._machine.was_removed((made.due_ms, made.number))
+        if repeated and was_removed:
             await self.host.ask(Produce())  # the earlier removal may not be committed yet
             return True
         return False
@@ -457,17 +468,11 @@ class ScheduleCoordinator:
 
     async def _preload(self, topic_id: bytes, message_id: str) -> None:
         """Return when the message with this id, if any, can be read without a wait for the disk."""
-        if (entry := self._find_by_id(topic_id, message_id)) is not None:
+        if (entry := self._machine.find_by_id(topic_id, message_id)) is not None:
             await self.host.partition.preloader.wait(entry.offset)
 
     def _remove_request(self, entry: Entry) -> Remove:
         return Remove([entry], [len(self.host.records([entry.offset])[entry.offset])])
-
-    def _find_by_id(self, topic_id: bytes, message_id: str) -> Entry | None:
-        made = made_id(message_id)
-        if made is None:
-            return self._machine.find_by_id(topic_id, message_id)
-        return self._machine.find_by_number(topic_id, made.due_ms, made.number)
 
     async def find(self, topic_id: bytes, message_id: str) -> Listed | None:
         """Return the waiting message with this id (rule Q14).
@@ -480,13 +485,15 @@ class ScheduleCoordinator:
         await self._apply_committed_batches()
         self.host.check_serving()
         batches = self._machine.batches
-        if self._find_by_id(topic_id, message_id) is None:  # a batch that is being produced may have it
+        if (
+            self._machine.find_by_id(topic_id, message_id) is None
+        ):  # a batch that is being produced may have it
             for place, batch in [each for each in batches.items() if each[1].may_have(topic_id, message_id)]:
                 while place in batches and batches[place].opened.numbers == batch.opened.numbers:
                     await self.host.wait_for_change()
                     self.host.check_serving()
         found = None
-        if (entry := self._find_by_id(topic_id, message_id)) is not None:
+        if (entry := self._machine.find_by_id(topic_id, message_id)) is not None:
             message = self._read_message(entry)
             found = Listed(message_id, message, self._dispatcher.reason(entry, message))
         await self.host.committed(self._machine.next_offset)

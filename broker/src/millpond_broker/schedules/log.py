@@ -77,6 +77,8 @@ class StoredMessage(NamedTuple):
     number: int
     due_ms: int
     replaced: bool
+    id: str = ""
+    """The id that is stored with it, if any."""
 
 
 class WaitingPage(NamedTuple):
@@ -150,7 +152,10 @@ class ScheduledLog(MachineHost):
         replaced = await reply.wait()
         assert isinstance(replaced, list), "there is an answer for each message"
         rows = enumerate(zip(messages, replaced, strict=True), first)
-        return [StoredMessage(number, message.due_ms, was_there) for number, (message, was_there) in rows]
+        return [
+            StoredMessage(number, message.due_ms, was_there, message.id)
+            for number, (message, was_there) in rows
+        ]
 
     async def stage(self, producer: Producer, records: Sequence[bytes]) -> int:
         """Store new records as a transaction's batch, which has no effect yet, and return the first offset.
@@ -241,8 +246,12 @@ class ScheduledLog(MachineHost):
         """Return what is known of the messages at these offsets, which may have been produced since."""
         log_start = self.partition.bounds().log_start
         there = self.records(offset for offset in offsets if offset >= log_start)
-        dues = {offset: decode_head(data).due_ms for offset, data in there.items() if data[0] == MESSAGE}
-        return [StoredMessage(offset, dues.get(offset, 0), replaced=False) for offset in offsets]
+        found = {offset: StoredMessage(offset, 0, replaced=False) for offset in offsets}
+        for offset, data in there.items():
+            if data[0] == MESSAGE:
+                head = decode_head(data)
+                found[offset] = StoredMessage(offset, head.due_ms, replaced=False, id=head.id.decode())
+        return list(found.values())
 
     def _append(self, events: Sequence[bytes]) -> int:
         log, leader = self.partition.leading()

@@ -135,7 +135,10 @@ type MessageToSchedule struct {
 	Owner *string `protobuf:"bytes,12,opt,name=owner,proto3,oneof" json:"owner,omitempty"`
 	// For a restore, with `at_ms`: when the message's delay began. If that lies ahead, a wrong clock has
 	// stored both times, and the delay begins again.
-	DelayedAtMs   int64 `protobuf:"varint,13,opt,name=delayed_at_ms,json=delayedAtMs,proto3" json:"delayed_at_ms,omitempty"`
+	DelayedAtMs int64 `protobuf:"varint,13,opt,name=delayed_at_ms,json=delayedAtMs,proto3" json:"delayed_at_ms,omitempty"`
+	// For a restore, in place of `id`: the id that an earlier cluster has generated for the message. Programs
+	// go on cancelling it by that id.
+	GeneratedId   string `protobuf:"bytes,14,opt,name=generated_id,json=generatedId,proto3" json:"generated_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -276,6 +279,13 @@ func (x *MessageToSchedule) GetDelayedAtMs() int64 {
 		return x.DelayedAtMs
 	}
 	return 0
+}
+
+func (x *MessageToSchedule) GetGeneratedId() string {
+	if x != nil {
+		return x.GeneratedId
+	}
+	return ""
 }
 
 type isMessageToSchedule_When interface {
@@ -1255,7 +1265,7 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"producerId\x12\x1a\n" +
 	"\bsequence\x18\x03 \x01(\x05R\bsequence\x12:\n" +
 	"\bmessages\x18\x04 \x03(\v2\x1e.millpond.v1.MessageToScheduleR\bmessages\x12%\n" +
-	"\x0eproducer_epoch\x18\x05 \x01(\x05R\rproducerEpoch\"\xfc\x03\n" +
+	"\x0eproducer_epoch\x18\x05 \x01(\x05R\rproducerEpoch\"\x9f\x04\n" +
 	"\x11MessageToSchedule\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x15\n" +
@@ -1270,7 +1280,8 @@ const file_millpond_v1_schedules_proto_rawDesc = "" +
 	"\aheaders\x18\b \x03(\v2\x1c.millpond.v1.ScheduledHeaderR\aheaders\x12\x1f\n" +
 	"\bpriority\x18\t \x01(\rH\x03R\bpriority\x88\x01\x01\x12\x19\n" +
 	"\x05owner\x18\f \x01(\tH\x04R\x05owner\x88\x01\x01\x12\"\n" +
-	"\rdelayed_at_ms\x18\r \x01(\x03R\vdelayedAtMsB\x06\n" +
+	"\rdelayed_at_ms\x18\r \x01(\x03R\vdelayedAtMs\x12!\n" +
+	"\fgenerated_id\x18\x0e \x01(\tR\vgeneratedIdB\x06\n" +
 	"\x04whenB\x06\n" +
 	"\x04_keyB\b\n" +
 	"\x06_valueB\v\n" +

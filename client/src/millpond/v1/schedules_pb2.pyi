@@ -22,7 +22,7 @@ class ScheduleRequest(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., producer_id: _Optional[int] = ..., sequence: _Optional[int] = ..., messages: _Optional[_Iterable[_Union[MessageToSchedule, _Mapping]]] = ..., producer_epoch: _Optional[int] = ...) -> None: ...
 
 class MessageToSchedule(_message.Message):
-    __slots__ = ("topic_id", "id", "at_ms", "delay_ms", "cron", "cancel", "expiring_cron", "key", "value", "headers", "priority", "owner", "delayed_at_ms")
+    __slots__ = ("topic_id", "id", "at_ms", "delay_ms", "cron", "cancel", "expiring_cron", "key", "value", "headers", "priority", "owner", "delayed_at_ms", "generated_id")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     AT_MS_FIELD_NUMBER: _ClassVar[int]
@@ -36,6 +36,7 @@ class MessageToSchedule(_message.Message):
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     DELAYED_AT_MS_FIELD_NUMBER: _ClassVar[int]
+    GENERATED_ID_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     id: str
     at_ms: int
@@ -49,7 +50,8 @@ class MessageToSchedule(_message.Message):
     priority: int
     owner: str
     delayed_at_ms: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., at_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., cancel: bool = ..., expiring_cron: _Optional[_Union[ExpiringCronTimes, _Mapping]] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ..., priority: _Optional[int] = ..., owner: _Optional[str] = ..., delayed_at_ms: _Optional[int] = ...) -> None: ...
+    generated_id: str
+    def __init__(self, topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., at_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., cancel: bool = ..., expiring_cron: _Optional[_Union[ExpiringCronTimes, _Mapping]] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ..., priority: _Optional[int] = ..., owner: _Optional[str] = ..., delayed_at_ms: _Optional[int] = ..., generated_id: _Optional[str] = ...) -> None: ...
 
 class CronTimes(_message.Message):
     __slots__ = ("expression", "timezone")

@@ -13,7 +13,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, NamedTuple
 
-from millpond.wire.schedules import made_id
+from millpond.wire.schedules import MadeId, made_id
 from millpond_broker.core.coordination import Decision, Event, EventCodec
 from millpond_broker.core.schedules import events as e
 from millpond_broker.core.schedules.changes import Changes
@@ -43,6 +43,9 @@ from millpond_broker.core.transactions.log import Transaction
 
 REMOVED_MAX: Final = 10_000
 """How many removed messages are remembered, for clients that retry a cancellation after a lost response."""
+
+SPARE_NUMBERS: Final = 10**15
+"""No log reaches this offset, so no message has a generated id with such a number by itself."""
 
 
 class Target(NamedTuple):
@@ -142,9 +145,12 @@ class Batch:
         """Whether the message with this id may be among its messages."""
         if self.opened.topic_id != topic_id.hex():
             return False
-        if (made := made_id(message_id)) is not None:
-            return made.number in self.opened.numbers
-        return self.names is None or topic_id + message_id.encode() in self.names
+        made = made_id(message_id)
+        if made is not None and made.number in self.opened.numbers:
+            return True
+        if self.names is not None:
+            return topic_id + message_id.encode() in self.names
+        return made is None or made.due_ms in self.opened.due_ms
 
 
 class _NamedMessage(NamedTuple):
@@ -228,10 +234,29 @@ class ScheduleMachine:
 
     # --- reading --------------------------------------------------------------------------------------
 
-    def find_by_id(self, topic_id: bytes, chosen: str) -> Entry | None:
-        """Return the message with this user-chosen id, or None if none can still be cancelled."""
-        found = self._named.get(topic_id + chosen.encode())
-        return None if found is None else self._find_entry(found.when, found.number)
+    def find_by_id(self, topic_id: bytes, message_id: str) -> Entry | None:
+        """Return the message with this id, or None if none can still be cancelled."""
+        found = self._named.get(topic_id + message_id.encode())
+        if found is not None:
+            return self._find_entry(found.when, found.number)
+        made = made_id(message_id)
+        if made is None or made.number in self._names:  # the message with that number has another id
+            return None
+        return self.find_by_number(topic_id, made.due_ms, made.number)
+
+    def with_free_ids(self, messages: Sequence[Message], partition: int, offset: int) -> list[Message]:
+        """Return messages that are to be stored from `offset` on. One whose generated id a restored message
+        has gets another (rule S2).
+        """
+        found = list(messages)
+        for at, message in enumerate(messages) if self._named else ():
+            if message.id:
+                continue
+            made = MadeId(partition, offset + at, message.due_ms)
+            while message.topic_id + str(made).encode() in self._named:
+                made = made._replace(number=made.number + SPARE_NUMBERS)
+                found[at] = message._replace(id=str(made))
+        return found
 
     def recurring_entries(self) -> list[Entry]:
         """Return the pending next run of each recurring schedule."""

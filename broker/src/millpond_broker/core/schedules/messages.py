@@ -59,7 +59,7 @@ class Message(NamedTuple):
     key: bytes | None = None
     headers: tuple[tuple[str, bytes], ...] = ()
     id: str = ""
-    """The id that the user chose, if any."""
+    """The id that the user chose, or a generated one that does not follow from `number` (rule S2)."""
     priority: int = NORMAL
     cron: str = ""
     timezone: str = ""

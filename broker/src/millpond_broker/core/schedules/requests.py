@@ -54,6 +54,13 @@ class NewMessage(NamedTuple):
     """For a message that is restored from a backup: when its delay began. The delay ends at `at_ms`, or
     with the first run of `cron` after this time.
     """
+    generated_id: str = ""
+    """For a message that is restored without an `id`: the one that an earlier cluster has generated."""
+
+    @property
+    def stored_id(self) -> str:
+        """The id that is stored with the message; empty if the coordinator is to generate one."""
+        return self.id or self.generated_id
 
 
 def validated_message(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:
@@ -64,6 +71,8 @@ def validated_message(new: NewMessage, topic: TopicImage, now_ms: int, batch_byt
     if new.key is None and BatchSettings.of(topic.config).needs_keys:
         raise lacks_key(topic.name)
     _check_id(new.id)
+    if new.generated_id and (new.id or made_id(new.generated_id) is None):
+        raise InvalidRequest(reason="a generated id must be one that a broker has made, and the only id")
     if len(new.owner) > SUBJECT_CHARACTERS_MAX:
         raise InvalidRequest(reason=f"an owner may have up to {SUBJECT_CHARACTERS_MAX} characters")
     if not 0 <= new.priority < len(PRIORITIES):
@@ -83,7 +92,7 @@ def validated_message(new: NewMessage, topic: TopicImage, now_ms: int, batch_byt
         new.value,
         new.key,
         headers,
-        new.id,
+        new.stored_id,
         new.priority,
         new.cron,
         new.timezone,

@@ -25,7 +25,7 @@ from millpond.v1 import backup_pb2 as pb
 from millpond.wire.companions import LAST_RUN
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSequence, UnknownTopic
 from millpond.wire.record import TopicPartition
-from millpond.wire.schedules import partition_of
+from millpond.wire.schedules import MadeId, partition_of
 
 M = TypeVar("M", bound=Message)
 
@@ -144,6 +144,7 @@ def waiting(
     for partition, data in pages:
         for each in pb.StoredScheduled.FromString(data).messages:
             found[partition, each.number] = each.message
+    _keep_generated_ids(found)
     by_partition: dict[int, list[schedules_pb2.MessageToSchedule]] = {}
     for (partition, _), message in sorted(found.items()):
         if message.topic_id not in topic_ids:
@@ -162,6 +163,20 @@ def waiting(
         message.headers.extend(headers)
         by_partition.setdefault(partition, []).append(message)
     return by_partition
+
+
+def _keep_generated_ids(messages: Mapping[tuple[int, int], schedules_pb2.MessageToSchedule]) -> None:
+    """Name the id of each message that has it only by its partition and number (rule S2).
+
+    A message that was on its way has dropped its id. It must not replace the one whose id its number spells.
+    """
+    taken = {(each.topic_id, each.generated_id) for each in messages.values() if each.generated_id}
+    for (partition, number), message in messages.items():
+        if message.id or message.generated_id:
+            continue
+        generated_id = str(MadeId(partition, number, message.at_ms))
+        if (message.topic_id, generated_id) not in taken:
+            message.generated_id = generated_id
 
 
 async def schedule(
