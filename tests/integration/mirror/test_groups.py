@@ -6,15 +6,21 @@ import json
 from contextlib import suppress
 from dataclasses import replace
 
+import pytest
+
 from millpond import mirror
 from millpond._core.backup.snapshot import GroupPosition
+from millpond._transport.admin.groups import ask_coordinator
 from millpond._transport.backup import restoring
 from millpond._transport.backup.standby import read_role, set_role
-from millpond.errors import ClusterReadOnly
+from millpond.backup import back_up, opened, restore
+from millpond.errors import ClusterReadOnly, Forbidden, InvalidRequest
 from millpond.mirror._staging import Staging
+from millpond.v1.groups_pb2 import DescribeGroupRequest
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX
 from tests.integration.mirror.pair import send
-from tests.support.waiting import until
+from tests.integration.security.secured import secured
+from tests.support.waiting import WAIT_SECONDS, until
 
 NOTE = "\N{GRINNING FACE}" * 4096
 """The largest note."""
@@ -80,6 +86,64 @@ async def test_a_queue_of_a_deleted_topic_yields_its_name_to_a_group(pair):
     assert (promoted.queues, promoted.missing) == (0, ())
     assert ["'billing' of old" in note for note in promoted.notes] == [True]
     assert await groups_and_queues(pair.standby) == (["billing"], [])
+
+
+@pytest.mark.parametrize("way", ["promotion", "restore"])
+async def test_a_group_that_began_at_the_end_skips_no_topic_that_came_while_it_was_stopped(
+    pair, way, tmp_path
+):
+    admin = pair.source.admin
+    for name in ("kept", "again", "log-old"):
+        await admin.create_topic(name, partitions=1)
+        await send(pair.source, name, b"before the group")
+    subscriptions = {
+        "named": (["kept", "again"], None),
+        "alone": (["again"], None),
+        "matching": ([], "log-.*"),
+    }
+
+    def member(client, group):
+        names, pattern = subscriptions[group]
+        return client.consumer(*names, pattern=pattern, group=group, start="end")
+
+    for group in subscriptions:
+        async with member(pair.source, group) as consumer:
+
+            async def has_begun(consumer=consumer, group=group):
+                await consumer.poll(1, 0.01)
+                return any(each.committed for each in (await admin.describe_group(group)).offsets)
+
+            await until(has_begun)
+    await admin.delete_topic("again")
+    for name in ("again", "log-new"):
+        await admin.create_topic(name, partitions=1)
+        await send(pair.source, name, b"new")
+
+    if way == "promotion":
+        await pair.mirror_once()
+        await mirror.promote(pair.standby)
+    else:
+        async with opened(str(tmp_path / "backup"), is_new=True) as store:
+            await back_up(pair.source, store)
+            await restore(pair.standby, store)
+    for group in subscriptions:
+        async with member(pair.standby, group) as consumer:
+            assert [record.value for record in await consumer.poll(5, WAIT_SECONDS)] == [b"new"]
+
+
+async def test_only_an_administrator_of_the_cluster_gets_at_the_beginnings_of_a_group(tmp_path):
+    async with secured(tmp_path) as cluster:
+        await cluster.admin.admin.add_rule("owner", "administer", "group:g")
+        await restoring.add_beginnings(cluster.admin.connection, "g", {"gone": 0}, ["p"])
+        connection = (await cluster.client("owner")).connection
+        with pytest.raises(Forbidden, match="cluster"):
+            await restoring.add_beginnings(connection, "g", {}, ["q"])
+        request = DescribeGroupRequest(group="g", with_beginnings=True)
+        with pytest.raises(Forbidden, match="cluster"):
+            await ask_coordinator(connection, "DescribeGroup", "g", request, connection.deadline(None))
+        for patterns in (["x" * 1025], [str(number) for number in range(1016)]):
+            with pytest.raises(InvalidRequest, match="pattern"):
+                await restoring.add_beginnings(cluster.admin.connection, "g", {}, patterns)
 
 
 async def test_the_members_of_a_retired_cluster_do_not_hold_up_the_move_back(pair):

@@ -17,6 +17,7 @@ from millpond.v1 import groups_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError, UnknownGroup
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
+from millpond_broker.core.access.rules import CLUSTER, Operation
 from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.assignors import DEFAULT, Partition
 from millpond_broker.core.groups.state import Position
@@ -24,7 +25,7 @@ from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.groups.member_stream import Change, Committed, MemberStream, Response
 from millpond_broker.rpc.calls import Context, bidi, unary
 from millpond_broker.rpc.convert import error_detail
-from millpond_broker.rpc.gate import PATTERN_END, meter, sees_group, sees_topic, stored_pattern
+from millpond_broker.rpc.gate import PATTERN_END, gate, meter, sees_group, sees_topic, stored_pattern
 from millpond_broker.rpc.streams import Stream
 
 SESSION_MS: Final = 10_000
@@ -94,8 +95,10 @@ class GroupService:
         return pb.ListGroupsResponse(groups=map(_group_listing, groups))
 
     async def _describe(self, request: pb.DescribeGroupRequest) -> pb.DescribeGroupResponse:
+        if request.with_beginnings:
+            _require_administrator()
         description: r.GroupDescription = await self._broker.groups().ask(
-            request.group, r.DescribeGroup(request.group)
+            request.group, r.DescribeGroup(request.group, request.with_beginnings)
         )
         stuck = self._broker.groups().lag.stuck(request.group)
         held: dict[str, list[Partition]] = {member: [] for member in description.members}
@@ -119,14 +122,20 @@ class GroupService:
                 for member_id, member in description.members.items()
             ],
             offsets=_offsets(description.positions),
+            beginnings=description.beginnings and _beginnings_message(description.beginnings),
         )
 
     async def _reset(self, request: pb.ResetOffsetsRequest) -> pb.ResetOffsetsResponse:
         groups = self._broker.groups()
+        beginnings = None
+        if request.HasField("beginnings"):
+            _require_administrator()
+            beginnings = _beginnings(request.beginnings)
         if request.may_create:
             await groups.name(r.ClaimName(request.group))
+        positions = _positions(request.offsets)
         await groups.ask(
-            request.group, r.ResetPositions(request.group, _positions(request.offsets), groups.topics())
+            request.group, r.ResetPositions(request.group, positions, groups.topics(), beginnings)
         )
         return pb.ResetOffsetsResponse()
 
@@ -140,6 +149,15 @@ class GroupService:
         with suppress(UnknownGroup):
             await groups.ask(request.group, r.DeleteGroup(request.group))
         return pb.DeleteGroupResponse()
+
+
+def _require_administrator() -> None:
+    """Raise Forbidden unless the caller administers the cluster. A group's beginnings name principals, and
+    topics that others may not see.
+    """
+    call_gate = gate()
+    if call_gate is not None:
+        call_gate.caller.check(Operation.ADMINISTER, CLUSTER)
 
 
 # --- from messages -----------------------------------------------------------------------------------
@@ -194,6 +212,11 @@ def _positions(offsets: Iterable[pb.GroupOffset]) -> dict[Partition, Position]:
         leader_epoch = offset.leader_epoch if offset.HasField("leader_epoch") else -1
         positions[partition] = Position(offset.next_offset, leader_epoch, offset.note)
     return positions
+
+
+def _beginnings(message: pb.GroupBeginnings) -> r.Beginnings:
+    topics = {topic.name: r.Topic(topic.topic_id.hex(), topic.partitions) for topic in message.topics}
+    return r.Beginnings(topics, tuple(message.patterns))
 
 
 # --- to messages -------------------------------------------------------------------------------------
@@ -259,3 +282,11 @@ def _offsets(positions: Mapping[Partition, Position]) -> list[pb.GroupOffset]:
 
 def _group_listing(group: r.GroupSummary) -> pb.GroupListing:
     return pb.GroupListing(group=group.group, kind=group.kind, state=group.state, members=group.members)
+
+
+def _beginnings_message(beginnings: r.Beginnings) -> pb.GroupBeginnings:
+    topics = [
+        pb.KnownTopic(name=name, topic_id=bytes.fromhex(topic.topic_id), partitions=topic.partitions)
+        for name, topic in beginnings.topics.items()
+    ]
+    return pb.GroupBeginnings(topics=topics, patterns=beginnings.patterns)

@@ -50,6 +50,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "GroupListing": ("group",),
         "GroupMember": ("topics",),
         "JoinGroup": ("group", "topics"),
+        "KnownTopic": ("name",),
         "LedPartition": ("topic",),
         "ListSchemasRequest": ("subject",),
         "FindWorkRequest": ("group",),

@@ -1340,16 +1340,134 @@ func (x *GroupListing) GetMembers() uint32 {
 	return 0
 }
 
-type DescribeGroupRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+// What a group remembers in order to begin at offset 0 in partitions that are new to it (rule G10). Backups
+// and mirrors copy it, and need the right to administer the cluster for that.
+type GroupBeginnings struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Topics []*KnownTopic          `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// The patterns with which the group has read, as brokers store them.
+	Patterns      []string `protobuf:"bytes,2,rep,name=patterns,proto3" json:"patterns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
+func (x *GroupBeginnings) Reset() {
+	*x = GroupBeginnings{}
+	mi := &file_millpond_v1_groups_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GroupBeginnings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GroupBeginnings) ProtoMessage() {}
+
+func (x *GroupBeginnings) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_groups_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GroupBeginnings.ProtoReflect.Descriptor instead.
+func (*GroupBeginnings) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *GroupBeginnings) GetTopics() []*KnownTopic {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *GroupBeginnings) GetPatterns() []string {
+	if x != nil {
+		return x.Patterns
+	}
+	return nil
+}
+
+// The latest topic of this name that a group has seen.
+type KnownTopic struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Name    string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	TopicId []byte                 `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	// How many partitions it had then. 0: it is gone, so any topic of this name is new.
+	Partitions    uint32 `protobuf:"varint,3,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KnownTopic) Reset() {
+	*x = KnownTopic{}
+	mi := &file_millpond_v1_groups_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KnownTopic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KnownTopic) ProtoMessage() {}
+
+func (x *KnownTopic) ProtoReflect() protoreflect.Message {
+	mi := &file_millpond_v1_groups_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KnownTopic.ProtoReflect.Descriptor instead.
+func (*KnownTopic) Descriptor() ([]byte, []int) {
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *KnownTopic) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *KnownTopic) GetTopicId() []byte {
+	if x != nil {
+		return x.TopicId
+	}
+	return nil
+}
+
+func (x *KnownTopic) GetPartitions() uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return 0
+}
+
+type DescribeGroupRequest struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Group          string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	WithBeginnings bool                   `protobuf:"varint,2,opt,name=with_beginnings,json=withBeginnings,proto3" json:"with_beginnings,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
 func (x *DescribeGroupRequest) Reset() {
 	*x = DescribeGroupRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[19]
+	mi := &file_millpond_v1_groups_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1361,7 +1479,7 @@ func (x *DescribeGroupRequest) String() string {
 func (*DescribeGroupRequest) ProtoMessage() {}
 
 func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[19]
+	mi := &file_millpond_v1_groups_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1374,7 +1492,7 @@ func (x *DescribeGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupRequest.ProtoReflect.Descriptor instead.
 func (*DescribeGroupRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{19}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DescribeGroupRequest) GetGroup() string {
@@ -1384,19 +1502,27 @@ func (x *DescribeGroupRequest) GetGroup() string {
 	return ""
 }
 
+func (x *DescribeGroupRequest) GetWithBeginnings() bool {
+	if x != nil {
+		return x.WithBeginnings
+	}
+	return false
+}
+
 type DescribeGroupResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Group         *GroupListing          `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	Epoch         int64                  `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	Members       []*GroupMember         `protobuf:"bytes,3,rep,name=members,proto3" json:"members,omitempty"`
 	Offsets       []*GroupOffset         `protobuf:"bytes,4,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	Beginnings    *GroupBeginnings       `protobuf:"bytes,5,opt,name=beginnings,proto3" json:"beginnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeGroupResponse) Reset() {
 	*x = DescribeGroupResponse{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[20]
+	mi := &file_millpond_v1_groups_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1534,7 @@ func (x *DescribeGroupResponse) String() string {
 func (*DescribeGroupResponse) ProtoMessage() {}
 
 func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[20]
+	mi := &file_millpond_v1_groups_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1547,7 @@ func (x *DescribeGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeGroupResponse.ProtoReflect.Descriptor instead.
 func (*DescribeGroupResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{20}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DescribeGroupResponse) GetGroup() *GroupListing {
@@ -1452,6 +1578,13 @@ func (x *DescribeGroupResponse) GetOffsets() []*GroupOffset {
 	return nil
 }
 
+func (x *DescribeGroupResponse) GetBeginnings() *GroupBeginnings {
+	if x != nil {
+		return x.Beginnings
+	}
+	return nil
+}
+
 type GroupMember struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	MemberId  string                 `protobuf:"bytes,1,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
@@ -1470,7 +1603,7 @@ type GroupMember struct {
 
 func (x *GroupMember) Reset() {
 	*x = GroupMember{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[21]
+	mi := &file_millpond_v1_groups_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1482,7 +1615,7 @@ func (x *GroupMember) String() string {
 func (*GroupMember) ProtoMessage() {}
 
 func (x *GroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[21]
+	mi := &file_millpond_v1_groups_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1495,7 +1628,7 @@ func (x *GroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMember.ProtoReflect.Descriptor instead.
 func (*GroupMember) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{21}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GroupMember) GetMemberId() string {
@@ -1566,14 +1699,16 @@ type ResetOffsetsRequest struct {
 	Group   string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	Offsets []*GroupOffset         `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	// Whether to create the group if it does not exist.
-	MayCreate     bool `protobuf:"varint,3,opt,name=may_create,json=mayCreate,proto3" json:"may_create,omitempty"`
+	MayCreate bool `protobuf:"varint,3,opt,name=may_create,json=mayCreate,proto3" json:"may_create,omitempty"`
+	// Added to those that the group has.
+	Beginnings    *GroupBeginnings `protobuf:"bytes,4,opt,name=beginnings,proto3" json:"beginnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ResetOffsetsRequest) Reset() {
 	*x = ResetOffsetsRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[22]
+	mi := &file_millpond_v1_groups_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1585,7 +1720,7 @@ func (x *ResetOffsetsRequest) String() string {
 func (*ResetOffsetsRequest) ProtoMessage() {}
 
 func (x *ResetOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[22]
+	mi := &file_millpond_v1_groups_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1598,7 +1733,7 @@ func (x *ResetOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ResetOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{22}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ResetOffsetsRequest) GetGroup() string {
@@ -1622,6 +1757,13 @@ func (x *ResetOffsetsRequest) GetMayCreate() bool {
 	return false
 }
 
+func (x *ResetOffsetsRequest) GetBeginnings() *GroupBeginnings {
+	if x != nil {
+		return x.Beginnings
+	}
+	return nil
+}
+
 type ResetOffsetsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1630,7 +1772,7 @@ type ResetOffsetsResponse struct {
 
 func (x *ResetOffsetsResponse) Reset() {
 	*x = ResetOffsetsResponse{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[23]
+	mi := &file_millpond_v1_groups_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1642,7 +1784,7 @@ func (x *ResetOffsetsResponse) String() string {
 func (*ResetOffsetsResponse) ProtoMessage() {}
 
 func (x *ResetOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[23]
+	mi := &file_millpond_v1_groups_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1655,7 +1797,7 @@ func (x *ResetOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ResetOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{23}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{25}
 }
 
 type DeleteGroupRequest struct {
@@ -1667,7 +1809,7 @@ type DeleteGroupRequest struct {
 
 func (x *DeleteGroupRequest) Reset() {
 	*x = DeleteGroupRequest{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[24]
+	mi := &file_millpond_v1_groups_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1679,7 +1821,7 @@ func (x *DeleteGroupRequest) String() string {
 func (*DeleteGroupRequest) ProtoMessage() {}
 
 func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[24]
+	mi := &file_millpond_v1_groups_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1692,7 +1834,7 @@ func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGroupRequest) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{24}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeleteGroupRequest) GetGroup() string {
@@ -1710,7 +1852,7 @@ type DeleteGroupResponse struct {
 
 func (x *DeleteGroupResponse) Reset() {
 	*x = DeleteGroupResponse{}
-	mi := &file_millpond_v1_groups_proto_msgTypes[25]
+	mi := &file_millpond_v1_groups_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1722,7 +1864,7 @@ func (x *DeleteGroupResponse) String() string {
 func (*DeleteGroupResponse) ProtoMessage() {}
 
 func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millpond_v1_groups_proto_msgTypes[25]
+	mi := &file_millpond_v1_groups_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1735,7 +1877,7 @@ func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGroupResponse) Descriptor() ([]byte, []int) {
-	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{25}
+	return file_millpond_v1_groups_proto_rawDescGZIP(), []int{27}
 }
 
 var File_millpond_v1_groups_proto protoreflect.FileDescriptor
@@ -1846,14 +1988,28 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x14\n" +
 	"\x05state\x18\x03 \x01(\tR\x05state\x12\x18\n" +
-	"\amembers\x18\x04 \x01(\rR\amembers\",\n" +
+	"\amembers\x18\x04 \x01(\rR\amembers\"^\n" +
+	"\x0fGroupBeginnings\x12/\n" +
+	"\x06topics\x18\x01 \x03(\v2\x17.millpond.v1.KnownTopicR\x06topics\x12\x1a\n" +
+	"\bpatterns\x18\x02 \x03(\tR\bpatterns\"[\n" +
+	"\n" +
+	"KnownTopic\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
+	"\btopic_id\x18\x02 \x01(\fR\atopicId\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x03 \x01(\rR\n" +
+	"partitions\"U\n" +
 	"\x14DescribeGroupRequest\x12\x14\n" +
-	"\x05group\x18\x01 \x01(\tR\x05group\"\xc6\x01\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12'\n" +
+	"\x0fwith_beginnings\x18\x02 \x01(\bR\x0ewithBeginnings\"\x84\x02\n" +
 	"\x15DescribeGroupResponse\x12/\n" +
 	"\x05group\x18\x01 \x01(\v2\x19.millpond.v1.GroupListingR\x05group\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x03R\x05epoch\x122\n" +
 	"\amembers\x18\x03 \x03(\v2\x18.millpond.v1.GroupMemberR\amembers\x122\n" +
-	"\aoffsets\x18\x04 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\"\xa3\x02\n" +
+	"\aoffsets\x18\x04 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\x12<\n" +
+	"\n" +
+	"beginnings\x18\x05 \x01(\v2\x1c.millpond.v1.GroupBeginningsR\n" +
+	"beginnings\"\xa3\x02\n" +
 	"\vGroupMember\x12\x1b\n" +
 	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\tR\bclientId\x12\x18\n" +
@@ -1864,12 +2020,15 @@ const file_millpond_v1_groups_proto_rawDesc = "" +
 	"\n" +
 	"session_ms\x18\a \x01(\rR\tsessionMs\x128\n" +
 	"\bassigned\x18\b \x03(\v2\x1c.millpond.v1.TopicPartitionsR\bassigned\x12\x19\n" +
-	"\bis_stuck\x18\t \x01(\bR\aisStuck\"~\n" +
+	"\bis_stuck\x18\t \x01(\bR\aisStuck\"\xbc\x01\n" +
 	"\x13ResetOffsetsRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x122\n" +
 	"\aoffsets\x18\x02 \x03(\v2\x18.millpond.v1.GroupOffsetR\aoffsets\x12\x1d\n" +
 	"\n" +
-	"may_create\x18\x03 \x01(\bR\tmayCreate\"\x16\n" +
+	"may_create\x18\x03 \x01(\bR\tmayCreate\x12<\n" +
+	"\n" +
+	"beginnings\x18\x04 \x01(\v2\x1c.millpond.v1.GroupBeginningsR\n" +
+	"beginnings\"\x16\n" +
 	"\x14ResetOffsetsResponse\"*\n" +
 	"\x12DeleteGroupRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\"\x15\n" +
@@ -1896,7 +2055,7 @@ func file_millpond_v1_groups_proto_rawDescGZIP() []byte {
 	return file_millpond_v1_groups_proto_rawDescData
 }
 
-var file_millpond_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_millpond_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_millpond_v1_groups_proto_goTypes = []any{
 	(*TopicPartitions)(nil),            // 0: millpond.v1.TopicPartitions
 	(*GroupOffset)(nil),                // 1: millpond.v1.GroupOffset
@@ -1917,14 +2076,16 @@ var file_millpond_v1_groups_proto_goTypes = []any{
 	(*ListGroupsRequest)(nil),          // 16: millpond.v1.ListGroupsRequest
 	(*ListGroupsResponse)(nil),         // 17: millpond.v1.ListGroupsResponse
 	(*GroupListing)(nil),               // 18: millpond.v1.GroupListing
-	(*DescribeGroupRequest)(nil),       // 19: millpond.v1.DescribeGroupRequest
-	(*DescribeGroupResponse)(nil),      // 20: millpond.v1.DescribeGroupResponse
-	(*GroupMember)(nil),                // 21: millpond.v1.GroupMember
-	(*ResetOffsetsRequest)(nil),        // 22: millpond.v1.ResetOffsetsRequest
-	(*ResetOffsetsResponse)(nil),       // 23: millpond.v1.ResetOffsetsResponse
-	(*DeleteGroupRequest)(nil),         // 24: millpond.v1.DeleteGroupRequest
-	(*DeleteGroupResponse)(nil),        // 25: millpond.v1.DeleteGroupResponse
-	(*ErrorDetail)(nil),                // 26: millpond.v1.ErrorDetail
+	(*GroupBeginnings)(nil),            // 19: millpond.v1.GroupBeginnings
+	(*KnownTopic)(nil),                 // 20: millpond.v1.KnownTopic
+	(*DescribeGroupRequest)(nil),       // 21: millpond.v1.DescribeGroupRequest
+	(*DescribeGroupResponse)(nil),      // 22: millpond.v1.DescribeGroupResponse
+	(*GroupMember)(nil),                // 23: millpond.v1.GroupMember
+	(*ResetOffsetsRequest)(nil),        // 24: millpond.v1.ResetOffsetsRequest
+	(*ResetOffsetsResponse)(nil),       // 25: millpond.v1.ResetOffsetsResponse
+	(*DeleteGroupRequest)(nil),         // 26: millpond.v1.DeleteGroupRequest
+	(*DeleteGroupResponse)(nil),        // 27: millpond.v1.DeleteGroupResponse
+	(*ErrorDetail)(nil),                // 28: millpond.v1.ErrorDetail
 }
 var file_millpond_v1_groups_proto_depIdxs = []int32{
 	4,  // 0: millpond.v1.MemberRequest.join:type_name -> millpond.v1.JoinGroup
@@ -1933,7 +2094,7 @@ var file_millpond_v1_groups_proto_depIdxs = []int32{
 	8,  // 3: millpond.v1.MemberRequest.confirm:type_name -> millpond.v1.ConfirmRevoked
 	13, // 4: millpond.v1.MemberRequest.fetch_offsets:type_name -> millpond.v1.FetchGroupOffsets
 	15, // 5: millpond.v1.MemberRequest.leave:type_name -> millpond.v1.LeaveGroup
-	26, // 6: millpond.v1.MemberResponse.error:type_name -> millpond.v1.ErrorDetail
+	28, // 6: millpond.v1.MemberResponse.error:type_name -> millpond.v1.ErrorDetail
 	5,  // 7: millpond.v1.MemberResponse.assignment:type_name -> millpond.v1.GroupAssignment
 	6,  // 8: millpond.v1.MemberResponse.change:type_name -> millpond.v1.AssignmentChange
 	12, // 9: millpond.v1.MemberResponse.commit:type_name -> millpond.v1.CommitOffsetsResult
@@ -1951,30 +2112,33 @@ var file_millpond_v1_groups_proto_depIdxs = []int32{
 	0,  // 21: millpond.v1.FetchGroupOffsets.partitions:type_name -> millpond.v1.TopicPartitions
 	1,  // 22: millpond.v1.GroupOffsets.offsets:type_name -> millpond.v1.GroupOffset
 	18, // 23: millpond.v1.ListGroupsResponse.groups:type_name -> millpond.v1.GroupListing
-	18, // 24: millpond.v1.DescribeGroupResponse.group:type_name -> millpond.v1.GroupListing
-	21, // 25: millpond.v1.DescribeGroupResponse.members:type_name -> millpond.v1.GroupMember
-	1,  // 26: millpond.v1.DescribeGroupResponse.offsets:type_name -> millpond.v1.GroupOffset
-	0,  // 27: millpond.v1.GroupMember.assigned:type_name -> millpond.v1.TopicPartitions
-	1,  // 28: millpond.v1.ResetOffsetsRequest.offsets:type_name -> millpond.v1.GroupOffset
-	2,  // 29: millpond.v1.GroupService.Join:input_type -> millpond.v1.MemberRequest
-	10, // 30: millpond.v1.GroupService.CommitInTransaction:input_type -> millpond.v1.CommitInTransactionRequest
-	11, // 31: millpond.v1.GroupService.CommitUnsubscribed:input_type -> millpond.v1.CommitUnsubscribedRequest
-	16, // 32: millpond.v1.GroupService.ListGroups:input_type -> millpond.v1.ListGroupsRequest
-	19, // 33: millpond.v1.GroupService.DescribeGroup:input_type -> millpond.v1.DescribeGroupRequest
-	22, // 34: millpond.v1.GroupService.ResetOffsets:input_type -> millpond.v1.ResetOffsetsRequest
-	24, // 35: millpond.v1.GroupService.DeleteGroup:input_type -> millpond.v1.DeleteGroupRequest
-	3,  // 36: millpond.v1.GroupService.Join:output_type -> millpond.v1.MemberResponse
-	12, // 37: millpond.v1.GroupService.CommitInTransaction:output_type -> millpond.v1.CommitOffsetsResult
-	12, // 38: millpond.v1.GroupService.CommitUnsubscribed:output_type -> millpond.v1.CommitOffsetsResult
-	17, // 39: millpond.v1.GroupService.ListGroups:output_type -> millpond.v1.ListGroupsResponse
-	20, // 40: millpond.v1.GroupService.DescribeGroup:output_type -> millpond.v1.DescribeGroupResponse
-	23, // 41: millpond.v1.GroupService.ResetOffsets:output_type -> millpond.v1.ResetOffsetsResponse
-	25, // 42: millpond.v1.GroupService.DeleteGroup:output_type -> millpond.v1.DeleteGroupResponse
-	36, // [36:43] is the sub-list for method output_type
-	29, // [29:36] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	20, // 24: millpond.v1.GroupBeginnings.topics:type_name -> millpond.v1.KnownTopic
+	18, // 25: millpond.v1.DescribeGroupResponse.group:type_name -> millpond.v1.GroupListing
+	23, // 26: millpond.v1.DescribeGroupResponse.members:type_name -> millpond.v1.GroupMember
+	1,  // 27: millpond.v1.DescribeGroupResponse.offsets:type_name -> millpond.v1.GroupOffset
+	19, // 28: millpond.v1.DescribeGroupResponse.beginnings:type_name -> millpond.v1.GroupBeginnings
+	0,  // 29: millpond.v1.GroupMember.assigned:type_name -> millpond.v1.TopicPartitions
+	1,  // 30: millpond.v1.ResetOffsetsRequest.offsets:type_name -> millpond.v1.GroupOffset
+	19, // 31: millpond.v1.ResetOffsetsRequest.beginnings:type_name -> millpond.v1.GroupBeginnings
+	2,  // 32: millpond.v1.GroupService.Join:input_type -> millpond.v1.MemberRequest
+	10, // 33: millpond.v1.GroupService.CommitInTransaction:input_type -> millpond.v1.CommitInTransactionRequest
+	11, // 34: millpond.v1.GroupService.CommitUnsubscribed:input_type -> millpond.v1.CommitUnsubscribedRequest
+	16, // 35: millpond.v1.GroupService.ListGroups:input_type -> millpond.v1.ListGroupsRequest
+	21, // 36: millpond.v1.GroupService.DescribeGroup:input_type -> millpond.v1.DescribeGroupRequest
+	24, // 37: millpond.v1.GroupService.ResetOffsets:input_type -> millpond.v1.ResetOffsetsRequest
+	26, // 38: millpond.v1.GroupService.DeleteGroup:input_type -> millpond.v1.DeleteGroupRequest
+	3,  // 39: millpond.v1.GroupService.Join:output_type -> millpond.v1.MemberResponse
+	12, // 40: millpond.v1.GroupService.CommitInTransaction:output_type -> millpond.v1.CommitOffsetsResult
+	12, // 41: millpond.v1.GroupService.CommitUnsubscribed:output_type -> millpond.v1.CommitOffsetsResult
+	17, // 42: millpond.v1.GroupService.ListGroups:output_type -> millpond.v1.ListGroupsResponse
+	22, // 43: millpond.v1.GroupService.DescribeGroup:output_type -> millpond.v1.DescribeGroupResponse
+	25, // 44: millpond.v1.GroupService.ResetOffsets:output_type -> millpond.v1.ResetOffsetsResponse
+	27, // 45: millpond.v1.GroupService.DeleteGroup:output_type -> millpond.v1.DeleteGroupResponse
+	39, // [39:46] is the sub-list for method output_type
+	32, // [32:39] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_millpond_v1_groups_proto_init() }
@@ -2006,7 +2170,7 @@ func file_millpond_v1_groups_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millpond_v1_groups_proto_rawDesc), len(file_millpond_v1_groups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   26,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

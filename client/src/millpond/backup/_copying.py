@@ -41,6 +41,7 @@ from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
 from millpond._transport.backup.holding import CommitsSeen, Hold
 from millpond._transport.backup.records import CREDIT_BYTES, Diverged, RecordReader
+from millpond.backup._beginnings import BEGINNINGS, beginnings_of
 from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._moment import MomentFinder
 from millpond.backup._scheduled import ScheduledReader
@@ -259,6 +260,8 @@ class Copier:
             # Schemas are read last, so that the snapshot has every schema that its records name.
             schemas, schemas_stamp = await self._read_schemas(last)
             requests |= schemas
+        if not self._scope.topic_names:
+            requests[BEGINNINGS] = beginnings_of(moment.positions, self._scope.topics)
         ends = {key: each.end for key, each in wanted.items()}
         cut_short = {key: end for key, end in sorted(ends.items()) if not self._scope.is_readable(key)}
         snapshot = replace(

@@ -43,7 +43,7 @@ class Moment(NamedTuple):
     """Everything that transactions can change, as it was between two commits."""
 
     stored: calls.Stored
-    positions: Mapping[str, Sequence[calls.Committed]]
+    positions: Mapping[str, calls.StoredGroup]
     queues: tuple[QueueProgress, ...]
     scheduled: Scheduled
     logs: Logs
@@ -169,10 +169,11 @@ class MomentFinder:
         had read. This must be settled now: a restored log has other leader epochs, and could not reveal the
         loss.
         """
-        marks = [each.mark for some in moment.positions.values() for each in some if each.mark is not None]
+        groups = moment.positions.values()
+        marks = [each.mark for group in groups for each in group.committed if each.mark is not None]
         losses = await find_losses(self._connection, self._scope, marks)
         found: dict[str, list[GroupPosition]] = {group: [] for group in moment.positions}
-        for group, committed in moment.positions.items():
+        for group, (committed, _) in moment.positions.items():
             for position, mark in committed:
                 if mark is None or mark not in losses:
                     found[group].append(position)
@@ -191,7 +192,7 @@ class MomentFinder:
         elif hold is Hold.UNSUPPORTED:
             self._scope.notes.append(f"until all brokers are upgraded, {risk}")
 
-    async def _read_positions(self) -> Mapping[str, Sequence[calls.Committed]]:
+    async def _read_positions(self) -> Mapping[str, calls.StoredGroup]:
         found = await calls.read_positions(self._connection, self._scope.outage)
         if self._scope.outage.affects(GROUPS_TOPIC):
             self._scope.missing_texts.add(

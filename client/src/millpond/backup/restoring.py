@@ -27,6 +27,7 @@ from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring as calls
 from millpond._transport.backup.calls import read_metadata
+from millpond.backup._beginnings import restore_beginnings
 from millpond.backup._installing import create_topic, replay_requests, schedule_again
 from millpond.backup._side_by_side import side_by_side
 from millpond.backup.schemas import restore_schemas, stranger
@@ -275,6 +276,8 @@ class _RestoreRun:
                 await calls.set_positions(self._connection, group, its, {})
             await side_by_side(lambda key: self._fill_partition(key, copies[key]), copies)
             await self._add_epochs(positions)
+            if not topics:
+                self._notes += await restore_beginnings(self._connection, snapshot)
             settings = [each for each in snapshot.requests.get("queues", ()) if each["topic"] in self._topics]
             self._notes += await replay_requests(
                 self._connection, {"queues": settings}, ["queues"], _now_ms()

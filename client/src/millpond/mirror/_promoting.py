@@ -24,6 +24,7 @@ from millpond._transport.backup import restoring
 from millpond._transport.backup import standby as calls
 from millpond._transport.backup.calls import read_metadata
 from millpond._transport.connection import Connection
+from millpond.backup._beginnings import BEGINNINGS, restore_beginnings
 from millpond.backup._installing import replay_requests, schedule_again
 from millpond.backup._side_by_side import side_by_side
 from millpond.client import Client
@@ -140,8 +141,9 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     missing += await follow_schemas(standby, staging.head, snapshot.requests)
 
     positions = copies.positions_of(moment)
-    await _delete_other_groups(connection, moment, positions)
+    await _delete_other_groups(connection, moment, {*positions, *snapshot.requests.get(BEGINNINGS, ())})
     await _install_positions(connection, applier, positions)
+    missing += await restore_beginnings(connection, snapshot)
     queues, notes = await _install_queues(connection, moment, missing)
     pages = [(piece.start, await staging.read_blob(piece.file)) for piece in snapshot.scheduled]
     ids = {name: topic.id for name, topic in snapshot.topics.items() if name not in moment.deleted_ms}

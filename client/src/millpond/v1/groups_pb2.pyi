@@ -205,23 +205,45 @@ class GroupListing(_message.Message):
     members: int
     def __init__(self, group: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., members: _Optional[int] = ...) -> None: ...
 
+class GroupBeginnings(_message.Message):
+    __slots__ = ("topics", "patterns")
+    TOPICS_FIELD_NUMBER: _ClassVar[int]
+    PATTERNS_FIELD_NUMBER: _ClassVar[int]
+    topics: _containers.RepeatedCompositeFieldContainer[KnownTopic]
+    patterns: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, topics: _Optional[_Iterable[_Union[KnownTopic, _Mapping]]] = ..., patterns: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class KnownTopic(_message.Message):
+    __slots__ = ("name", "topic_id", "partitions")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    topic_id: bytes
+    partitions: int
+    def __init__(self, name: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partitions: _Optional[int] = ...) -> None: ...
+
 class DescribeGroupRequest(_message.Message):
-    __slots__ = ("group",)
+    __slots__ = ("group", "with_beginnings")
     GROUP_FIELD_NUMBER: _ClassVar[int]
+    WITH_BEGINNINGS_FIELD_NUMBER: _ClassVar[int]
     group: str
-    def __init__(self, group: _Optional[str] = ...) -> None: ...
+    with_beginnings: bool
+    def __init__(self, group: _Optional[str] = ..., with_beginnings: bool = ...) -> None: ...
 
 class DescribeGroupResponse(_message.Message):
-    __slots__ = ("group", "epoch", "members", "offsets")
+    __slots__ = ("group", "epoch", "members", "offsets", "beginnings")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    BEGINNINGS_FIELD_NUMBER: _ClassVar[int]
     group: GroupListing
     epoch: int
     members: _containers.RepeatedCompositeFieldContainer[GroupMember]
     offsets: _containers.RepeatedCompositeFieldContainer[GroupOffset]
-    def __init__(self, group: _Optional[_Union[GroupListing, _Mapping]] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ...) -> None: ...
+    beginnings: GroupBeginnings
+    def __init__(self, group: _Optional[_Union[GroupListing, _Mapping]] = ..., epoch: _Optional[int] = ..., members: _Optional[_Iterable[_Union[GroupMember, _Mapping]]] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., beginnings: _Optional[_Union[GroupBeginnings, _Mapping]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
     __slots__ = ("member_id", "client_id", "address", "topics", "pattern", "assignor", "session_ms", "assigned", "is_stuck")
@@ -246,14 +268,16 @@ class GroupMember(_message.Message):
     def __init__(self, member_id: _Optional[str] = ..., client_id: _Optional[str] = ..., address: _Optional[str] = ..., topics: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., assignor: _Optional[str] = ..., session_ms: _Optional[int] = ..., assigned: _Optional[_Iterable[_Union[TopicPartitions, _Mapping]]] = ..., is_stuck: bool = ...) -> None: ...
 
 class ResetOffsetsRequest(_message.Message):
-    __slots__ = ("group", "offsets", "may_create")
+    __slots__ = ("group", "offsets", "may_create", "beginnings")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     MAY_CREATE_FIELD_NUMBER: _ClassVar[int]
+    BEGINNINGS_FIELD_NUMBER: _ClassVar[int]
     group: str
     offsets: _containers.RepeatedCompositeFieldContainer[GroupOffset]
     may_create: bool
-    def __init__(self, group: _Optional[str] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., may_create: bool = ...) -> None: ...
+    beginnings: GroupBeginnings
+    def __init__(self, group: _Optional[str] = ..., offsets: _Optional[_Iterable[_Union[GroupOffset, _Mapping]]] = ..., may_create: bool = ..., beginnings: _Optional[_Union[GroupBeginnings, _Mapping]] = ...) -> None: ...
 
 class ResetOffsetsResponse(_message.Message):
     __slots__ = ()

@@ -30,6 +30,7 @@ from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.assignors import ASSIGNORS, Partition
 from millpond_broker.core.groups.rebalance import rebalance
 from millpond_broker.core.groups.state import (
+    BEGUN_PATTERNS_MAX,
     CONSUMERS,
     WORKERS,
     Group,
@@ -260,7 +261,10 @@ class GroupMachine:
         _check_positions(request.positions)
         if group.is_staged(request.positions):
             raise BrokerNotReady(reason="a transaction that commits offsets of the group has not ended")
-        return Decision(_commit_events(request.group, request.positions, topics.version))
+        events: list[Event] = [*_commit_events(request.group, request.positions, topics.version)]
+        if request.beginnings is not None:
+            events += _beginning_events(request.group, group, request.beginnings, topics)
+        return Decision(events)
 
     def _delete(self, request: r.DeleteGroup, _now_ms: int) -> Decision:
         self._group_without_members(request.group)
@@ -284,6 +288,7 @@ class GroupMachine:
                 for topic_id, positions in group.positions.items()
                 for number, position in positions.items()
             },
+            beginnings=_beginnings_of(group) if request.with_beginnings else None,
         )
         return Decision(reply=description)
 
@@ -381,6 +386,29 @@ def _commit_events(
         for topic_id, rows in _by_topic(positions).items()
         for event in committed_events(group, topic_id, rows, metadata_version)
     ]
+
+
+def _beginnings_of(group: Group) -> r.Beginnings:
+    topics = {
+        name: r.Topic(topic_id, group.counted.get(topic_id, 0)) for name, topic_id in group.named.items()
+    }
+    return r.Beginnings(topics, group.begun)
+
+
+def _beginning_events(name: str, group: Group, beginnings: r.Beginnings, topics: r.Topics) -> list[Event]:
+    """Return the events that add these beginnings. Raises InvalidRequest, and as `_check_partitions`."""
+    patterns = [pattern for pattern in dict.fromkeys(beginnings.patterns) if pattern not in group.begun]
+    if len(group.begun) + len(patterns) > MEMBERS_MAX + BEGUN_PATTERNS_MAX:
+        raise InvalidRequest(reason=f"a group remembers up to {MEMBERS_MAX + BEGUN_PATTERNS_MAX} patterns")
+    if not all(0 < len(text) <= TEXT_CHARACTERS_MAX for text in (*beginnings.topics, *patterns)):
+        raise InvalidRequest(reason=f"a name or a pattern must have 1 to {TEXT_CHARACTERS_MAX} characters")
+    counted = [topic for topic in beginnings.topics.values() if topic.partitions]
+    _check_partitions(group, [(topic.topic_id, topic.partitions - 1) for topic in counted], topics)
+
+    events: list[Event] = []
+    for topic_name, (topic_id, partitions) in beginnings.topics.items():
+        events.append(e.Counted(name, topic_id if partitions else "", partitions, topic_name))
+    return [*events, *(e.PatternBegun(name, pattern) for pattern in patterns)]
 
 
 def _stage_events(request: r.Stage | r.CommitUnsubscribed, transaction: Transaction) -> list[e.Staged]:

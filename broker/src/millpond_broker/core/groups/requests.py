@@ -198,12 +198,22 @@ class ReleaseName(NamedTuple):
     group: str
 
 
+class Beginnings(NamedTuple):
+    """What a group remembers in order to tell which partitions are new to it (rule G10)."""
+
+    topics: Mapping[str, Topic]
+    """By name, the latest topic that it has seen, with the partitions that it had then; 0 if it is gone."""
+    patterns: Sequence[str]
+
+
 class ResetPositions(NamedTuple):
     """Set the committed offsets of a group that has no members. The partitions must exist."""
 
     group: str
     positions: Mapping[Partition, Position]
     topics: Topics
+    beginnings: Beginnings | None = None
+    """Those of the group in another cluster, which a restore adds."""
 
 
 class DeleteGroup(NamedTuple):
@@ -229,6 +239,7 @@ class DescribeGroup(NamedTuple):
     """Describe one group. The reply is a `GroupDescription`."""
 
     group: str
+    with_beginnings: bool = False
 
 
 class GroupDescription(NamedTuple):
@@ -239,3 +250,4 @@ class GroupDescription(NamedTuple):
     members: Mapping[str, Member]
     holders: Mapping[Partition, str]
     positions: Mapping[Partition, Position]
+    beginnings: Beginnings | None = None

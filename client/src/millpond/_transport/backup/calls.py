@@ -13,7 +13,7 @@ from millpond._core.backup.snapshot import GroupPosition, LogStamp
 from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import written_ends
-from millpond._transport.admin.groups import ask_coordinator, group_request, list_groups
+from millpond._transport.admin.groups import ask_coordinator, list_groups
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.admin.schemas import ask as ask_registry
 from millpond._transport.backup.outage import Outage
@@ -128,7 +128,14 @@ class Committed(NamedTuple):
     mark: Mark | None
 
 
-async def read_positions(connection: Connection, outage: Outage) -> dict[str, tuple[Committed, ...]]:
+class StoredGroup(NamedTuple):
+    """A consumer group's positions, and what tells it which partitions are new to it (rule G10)."""
+
+    committed: tuple[Committed, ...]
+    beginnings: groups_pb2.GroupBeginnings
+
+
+async def read_positions(connection: Connection, outage: Outage) -> dict[str, StoredGroup]:
     """The committed offsets of the consumer groups whose coordinator is not down, in existing topics."""
     listings = None
     if not outage.affects(GROUPS_TOPIC):
@@ -149,18 +156,19 @@ async def read_positions(connection: Connection, outage: Outage) -> dict[str, tu
     return found
 
 
-async def _read_group(connection: Connection, outage: Outage, name: str) -> tuple[Committed, ...] | None:
+async def _read_group(connection: Connection, outage: Outage, name: str) -> StoredGroup | None:
     """Return a group's offsets, or None if it was deleted meanwhile, or its coordinator is down."""
     with suppress(UnknownGroup), outage.tolerated(GROUPS_TOPIC):
-        request = group_request("Describe", name)
+        request = groups_pb2.DescribeGroupRequest(group=name, with_beginnings=True)
         deadline = outage.deadline(GROUPS_TOPIC)
         group = await ask_coordinator(connection, "DescribeGroup", name, request, deadline)
         names = {topic.topic_id: topic.name for topic in connection.view.topics.values()}
-        return tuple(
+        committed = tuple(
             _committed(TopicPartition(names[each.topic_id], each.partition), each)
             for each in sorted(group.offsets, key=lambda each: (each.topic_id, each.partition))
             if each.topic_id in names
         )
+        return StoredGroup(committed, group.beginnings)
     return None
 
 

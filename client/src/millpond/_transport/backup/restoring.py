@@ -40,6 +40,8 @@ APPEND_SECONDS: Final = 30.0
 POSITIONS_MAX: Final = 10_000
 POSITIONS_BYTES_MAX: Final = 1 << 20
 """How many of a group's positions go into one request, and their size. Brokers refuse larger requests."""
+KNOWN_AT_ONCE: Final = 200
+"""How many topics or patterns of a group's beginnings go into one request."""
 
 
 class Bounds(NamedTuple):
@@ -99,6 +101,32 @@ async def set_positions(
     ]
     for some in _split_into_requests(offsets, POSITIONS_MAX, POSITIONS_BYTES_MAX):
         request = groups_pb2.ResetOffsetsRequest(group=group, offsets=some, may_create=True)
+        await ask_coordinator(connection, "ResetOffsets", group, request, connection.deadline(None))
+
+
+async def add_beginnings(
+    connection: Connection, group: str, partitions: Mapping[str, int], patterns: Sequence[str]
+) -> None:
+    """Create a consumer group that has seen so many partitions of these topics, and has read with these
+    patterns (rule G10). Raises GroupNotEmpty and InvalidRequest.
+    """
+    topics = [
+        groups_pb2.KnownTopic(
+            name=name, topic_id=topic_of(connection, name).topic_id if count else b"", partitions=count
+        )
+        for name, count in partitions.items()
+    ]
+    # The patterns come last, since they make each topic new that the group does not know.
+    parts = [
+        groups_pb2.GroupBeginnings(topics=topics[at : at + KNOWN_AT_ONCE])
+        for at in range(0, len(topics), KNOWN_AT_ONCE)
+    ]
+    parts += [
+        groups_pb2.GroupBeginnings(patterns=patterns[at : at + KNOWN_AT_ONCE])
+        for at in range(0, len(patterns), KNOWN_AT_ONCE)
+    ]
+    for part in parts:
+        request = groups_pb2.ResetOffsetsRequest(group=group, may_create=True, beginnings=part)
         await ask_coordinator(connection, "ResetOffsets", group, request, connection.deadline(None))
 
 
