@@ -68,6 +68,7 @@ from millpond.wire.header import Attributes
 from millpond.wire.lz4_frames import measure_lz4
 from millpond.wire.mqtt_rights import covers, is_ordinary
 from millpond.wire.names import is_reserved_name
+from millpond.wire.origins import MARK_MIN, ORIGIN_NOTE, lineage_of, topic_mark_of
 from millpond.wire.positions import CUT, positions_in
 from millpond.wire.record import Headers, TopicPartition
 from millpond.wire.uptime import Span, Uptime
@@ -78,6 +79,8 @@ if TYPE_CHECKING:
 __all__ = [
     "BUILT_IN_TOPICS",
     "CUT",
+    "MARK_MIN",
+    "ORIGIN_NOTE",
     "PRIORITIES",
     "QUEUE_SETTINGS",
     "TICKETS_MAX",
@@ -135,6 +138,7 @@ __all__ = [
     "is_ordinary",
     "is_reserved_name",
     "jobs_of_batch",
+    "lineage_of",
     "listening_socket",
     "measure_lz4",
     "position_epoch",
@@ -144,6 +148,7 @@ __all__ = [
     "scram",
     "seek_with_epoch",
     "set_offsets",
+    "topic_mark_of",
     "transaction_delegate",
     "uncounted",
     "unmapped",

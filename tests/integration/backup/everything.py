@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -127,7 +127,10 @@ async def contents(client: Client, topics: Sequence[str] = ()) -> dict[str, Any]
     queues = [(queue.topic, queue.group) for queue in await admin.list_queues()]
     found = {
         "topics": {
-            name: (topic.config, [(each.log_start, each.high_watermark) for each in topic.partitions])
+            name: (
+                _settings(topic.config),
+                [(each.log_start, each.high_watermark) for each in topic.partitions],
+            )
             for name, topic in described.items()
         },
         "records": records,
@@ -155,6 +158,11 @@ async def contents(client: Client, topics: Sequence[str] = ()) -> dict[str, Any]
             "schema settings": await admin.schema_settings("orders-value"),
         }
     return found
+
+
+def _settings(config: Mapping[str, str]) -> dict[str, str]:
+    """Only a copy has notes on its origin."""
+    return {key: text for key, text in config.items() if not key.startswith("note.origin.")}
 
 
 async def _queue(client: Client, topic: str, group: str) -> Any:

@@ -8,6 +8,7 @@ import pytest
 
 import millpond
 from millpond import mirror
+from millpond.backup import back_up, opened, restore
 from tests.integration.mirror.pair import Pair
 from tests.support.gateway import running
 from tests.support.mqtt_client import MqttClient
@@ -39,3 +40,18 @@ async def test_a_session_repeats_nothing_after_the_standby_has_had_a_new_leader(
             await mirror.promote(standby)
             assert standby.connection.view.topics["mqtt.messages"].partitions[0].leader_epoch > 0
             assert await asyncio.to_thread(visit, second.address, b"after") == (True, [b"after"])
+
+
+@pytest.mark.real
+async def test_a_session_that_is_ahead_of_a_copy_skips_none_of_its_new_messages(pair, tmp_path):
+    client = pair.source
+    bootstrap = client.connection.bootstrap
+    await client.admin.create_topic("mqtt.messages", partitions=1)
+    async with opened(str(tmp_path / "backup"), is_new=True) as store:
+        await back_up(client, store)
+        assert await asyncio.to_thread(visit, bootstrap, b"lost") == (False, [b"lost"])
+        await client.admin.delete_topic("mqtt.messages")
+        await restore(client, store)
+    async with client.producer() as producer:
+        await producer.send("mqtt.messages", b"missed", key=b"readings")
+    assert await asyncio.to_thread(visit, bootstrap, b"after") == (True, [b"missed"])

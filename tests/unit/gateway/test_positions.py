@@ -6,20 +6,28 @@ import pytest
 
 from millpond import Record, TopicPartition
 from millpond.errors import InvalidRequest
+from millpond.gateways import TopicView, topic_mark_of
+from millpond.wire.origins import notes_of_complete_copy, request_for_copy
 from millpond.wire.record import NO_HEADERS
+from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.pages import Offsets, decode_opaque, encode_opaque
 from millpond_gateway.http.positions import (
+    Done,
     EventId,
     Position,
+    carrier_into,
     decode_done,
     encode_done,
     encode_event_id,
     parse_event_id,
-    topic_mark_of,
     with_positions,
 )
 
 KEY = TopicPartition("t", 0)
+
+
+def topic(topic_id, config=None):
+    return TopicView("t", topic_id, (), 1, 1, config or {})
 
 
 def test_an_event_id_names_a_partition_with_its_offset_last():
@@ -33,15 +41,35 @@ def test_an_event_id_tells_its_topic_from_another_and_is_read_by_older_gateways(
     text = encode_event_id(EventId(topic_mark_of(b"old"), {3: position})).decode()
     parsed = parse_event_id(text)
     assert parsed.positions == {3: position}
-    assert parsed.is_of_another_topic(b"new")
-    assert not parsed.is_of_another_topic(b"old")
+    assert carrier_into(topic(b"new"), parsed.topic_mark).is_unrelated
+    assert carrier_into(topic(b"old"), parsed.topic_mark).carry(3, position) == position
     assert dict(entry.split(":") for entry in text.split(",")) == {"3": str(position.offset)}
 
 
 def test_the_event_id_of_an_older_gateway_fits_any_topic():
     parsed = parse_event_id("0:5312096274,1:5")
     assert parsed.positions == {0: Position(5312096274), 1: Position(5)}
-    assert not parsed.is_of_another_topic(b"any")
+    assert carrier_into(topic(b"any"), parsed.topic_mark).carry(1, Position(5)) == Position(5)
+
+
+@pytest.mark.parametrize(
+    ("partition", "offset", "carried"),
+    [(0, 9, Position(9, 1)), (0, 10, Position(10, 1)), (0, 11, Position(10, 1)), (1, 4, Position(0))],
+    ids=["before the copy's end", "at it", "beyond it", "in a partition that came later"],
+)
+def test_a_position_in_an_origin_goes_no_further_than_the_copy_and_gets_its_epoch(partition, offset, carried):
+    notes = notes_of_complete_copy(b"old", {}, copy_id=b"new", ends=[10], epochs=[1])
+    carrier = carrier_into(topic(b"new", notes), topic_mark_of(b"old"))
+    assert not carrier.is_unrelated
+    assert carrier.carry(partition, Position(offset, 7)) == carried
+
+
+def test_only_a_position_in_its_origin_has_to_wait_while_a_copy_is_filled():
+    copy = topic(b"new", request_for_copy(b"old", {})["config"])
+    with pytest.raises(Refusal, match="promoted or restored"):
+        carrier_into(copy, topic_mark_of(b"old"))
+    assert carrier_into(copy, topic_mark_of(b"new")).carry(0, Position(5, 2)) == Position(5, 2)
+    assert carrier_into(copy, topic_mark_of(b"other")).is_unrelated
 
 
 def test_done_is_read_by_older_gateways_and_theirs_by_this_one():
@@ -50,16 +78,17 @@ def test_done_is_read_by_older_gateways_and_theirs_by_this_one():
         TopicPartition("t", 1): Position(5),
         TopicPartition("u", 0): Position(3),
     }
-    done = encode_done(positions)
-    assert decode_done(done) == positions
+    marks = {"t": topic_mark_of(b"t"), "u": topic_mark_of(b"u")}
+    done = encode_done(Done(marks, positions))
+    assert decode_done(done) == Done(marks, positions)
     assert decode_opaque(done, Offsets) == {"t": {0: 17, 1: 5}, "u": {0: 3}}
-    assert decode_done(encode_opaque({"t": {0: 17}})) == {KEY: Position(17)}
+    assert decode_done(encode_opaque({"t": {0: 17}})) == Done({}, {KEY: Position(17)})
 
 
 @pytest.mark.parametrize("epoch", [-1, "x"])
 def test_done_with_a_wrong_epoch_is_refused(epoch):
     with pytest.raises(InvalidRequest):
-        decode_done(encode_done({KEY: Position(17, epoch)}))
+        decode_done(encode_done(Done({}, {KEY: Position(17, epoch)})))
 
 
 @pytest.mark.parametrize(

@@ -23,12 +23,14 @@ import msgspec
 
 from millpond import Consumer, TopicPartition
 from millpond.errors import CommitFenced, UnknownMember
-from millpond.gateways import epoch_end, position_epoch, seek_with_epoch
+from millpond.gateways import epoch_end, position_epoch, seek_with_epoch, topic_mark_of, view_of
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.pages import decode_opaque, encode_opaque
 from millpond_gateway.http.positions import (
+    Done,
     PolledRecord,
     Position,
+    carrier_into,
     decode_done,
     encode_done,
     leader_epoch_of,
@@ -75,14 +77,20 @@ class Member:
         self.silence_s: Final = subscription.silence_s
         self.in_hand: list[PolledRecord] = []
         """Records that the member has not confirmed: those of the last answer, and any that did not fit."""
+        self.topic_marks: dict[str, int] = {}
+        """The marks that the topics of those records had when they were read."""
+        self.group: Final = subscription.group
         self.lock: Final = asyncio.Lock()
         self.heard_at = 0.0
         """The event loop's time at which the member's latest request began or ended."""
 
 
-def done_token_of(polled: list[PolledRecord]) -> str:
+def done_token_of(member: Member, polled: list[PolledRecord]) -> str:
     """Return the token that a caller sends back as `done` to commit these records."""
-    return encode_done({each.key: each.after for each in polled})
+    positions = {each.key: each.after for each in polled}
+    names = {key.topic for key in positions}
+    marks = {name: mark for name, mark in member.topic_marks.items() if name in names}
+    return encode_done(Done(marks, positions))
 
 
 class Members:
@@ -156,21 +164,55 @@ class Members:
         """
         if done:
             await self.commit(member, done)
-        held = set(member.consumer.assignment)
+        marks = await self._marks_of(member.in_hand)
+        undeleted = {name for name, mark in marks.items() if mark == member.topic_marks.get(name)}
+        held = {key for key in member.consumer.assignment if key.topic in undeleted}
         member.in_hand = [each for each in member.in_hand if each.key in held]
         loop = asyncio.get_running_loop()
         until = loop.time() + wait
         while not member.in_hand and not self._cluster.stopping.is_set():
             left = max(until - loop.time(), 0.0)
             member.in_hand = await poll_with_positions(member.consumer, limit, min(left, POLL_SECONDS))
+            member.topic_marks = await self._marks_of(member.in_hand)
             if not left or (not member.in_hand and await is_gone()):
                 break
         fitting = count_fitting([each.record for each in member.in_hand])
         return member.in_hand[: min(limit, fitting)]
 
+    async def _marks_of(self, polled: list[PolledRecord]) -> dict[str, int]:
+        """Return the marks that the topics of these records have now."""
+        topics = view_of(await self._cluster.client()).topics
+        names = {each.record.topic for each in polled}
+        return {name: topic_mark_of(topics[name].topic_id) for name in names if name in topics}
+
+    async def _carried_over(self, done: Done) -> dict[TopicPartition, Position]:
+        """Return a caller's positions in the topics as they are now (rule M6). Those in a topic that was
+        deleted and created again are left out, since they say nothing about its records.
+        """
+        topics = view_of(await self._cluster.client()).topics
+        marks = done.topic_marks
+        carriers = {name: carrier_into(topics[name], marks[name]) for name in marks if name in topics}
+        positions = {}
+        for key, position in done.positions.items():
+            carrier = carriers.get(key.topic)
+            if carrier is None:
+                positions[key] = position
+            elif not carrier.is_unrelated:
+                positions[key] = carrier.carry(key.partition, position)
+        return positions
+
     async def commit(self, member: Member, done: str) -> None:
-        """Commit a `done` value. If some partitions have moved, commit the rest and raise CommitFenced."""
-        positions = decode_done(done)
+        """Commit a `done` value. If some partitions have moved, or are those of a deleted topic, commit the
+        rest and raise CommitFenced.
+        """
+        decoded = decode_done(done)
+        positions = await self._carried_over(decoded)
+        if positions:
+            await self._commit_positions(member, positions)
+        if len(positions) < len(decoded.positions):
+            raise CommitFenced(group=member.group)
+
+    async def _commit_positions(self, member: Member, positions: dict[TopicPartition, Position]) -> None:
         await self._wait_for_assignment(member, positions)
         valid = {key: await self._without_lost(member, key, each) for key, each in positions.items()}
         offsets = {key: position.offset for key, position in valid.items()}

@@ -1,20 +1,21 @@
 """Encodes the read positions that callers keep and send back: the ids of server-sent events, for
-`routes.streaming`, and a group member's `done`, for `members`.
+`routes.streaming`, and a group member's `done`, for `members`. It also carries positions over from the topic
+that a standby or a restore has copied (rule M6), for those and for `routes.browsing`.
 
 Each offset has its leader epoch beside it, since a log that loses records gives their offsets to new ones
 (rule 3). Both formats name a partition twice: first with the epoch, then with the offset. That keeps them
 compatible with older gateways, which take the last number for each partition, and write only the offset.
 
-The id of an event also tells its topic from an earlier one of the same name. It begins by naming its first
-partition once more, with the topic's *mark*, a checksum of the topic's id. For example,
-`0:5312096274,0:2,0:17` is offset 17 of partition 0, in leader epoch 2.
+Both also have their topic's *mark*, a checksum of its id, which tells it from others of the same name. The id
+of an event begins by naming its first partition once more, with the mark. For example,
+`0:5312096274,0:2,0:17` is offset 17 of partition 0, in leader epoch 2. A `done` has the mark among the
+epochs, under a partition for which it has no offset.
 """
 
 from __future__ import annotations
 
 import base64
 import json
-import zlib
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
@@ -23,14 +24,13 @@ import msgspec
 import millpond
 from millpond import Consumer, TopicPartition
 from millpond.errors import InvalidRequest
-from millpond.gateways import position_epoch, view_of
+from millpond.gateways import MARK_MIN, TopicView, lineage_of, position_epoch, topic_mark_of, view_of
+from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.pages import Offsets, decode_opaque, flatten_offsets
 from millpond_gateway.http.readers import AnyRecord
 
 DIGITS_MAX: Final = 18
 """Numbers of this length fit into 64 bits."""
-MARK_MIN: Final = 1 << 32
-"""The marks of topics begin here, so that none can be taken for a leader epoch."""
 
 
 class Position(NamedTuple):
@@ -57,9 +57,49 @@ class EventId(NamedTuple):
     positions: dict[int, Position]
     """The position in each partition, by the partition's number."""
 
-    def is_of_another_topic(self, topic_id: bytes) -> bool:
-        """Whether its positions are certainly not in this topic, as after the topic was recreated."""
-        return self.topic_mark is not None and self.topic_mark != topic_mark_of(topic_id)
+
+class Done(NamedTuple):
+    """What a member of a group has processed."""
+
+    topic_marks: dict[str, int]
+    """The mark of each topic. Older gateways leave them out."""
+    positions: dict[TopicPartition, Position]
+
+
+class Carrier(NamedTuple):
+    """Carries the positions that a caller has kept into a topic as it is now (rule M6)."""
+
+    copied_ends: Mapping[int, Position] | None
+    """By partition, where the topic's copy of the caller's topic has ended. None: they are the same topic."""
+
+    @property
+    def is_unrelated(self) -> bool:
+        """Whether the topic has nothing of the caller's, as after it was deleted and created again."""
+        return self.copied_ends == {}
+
+    def carry(self, partition: int, position: Position) -> Position:
+        """Return the position before which the caller has had every record of this topic."""
+        if self.copied_ends is None:
+            return position
+        end = self.copied_ends.get(partition, Position(0))
+        return Position(min(position.offset, end.offset), end.epoch)
+
+
+def carrier_into(topic: TopicView, topic_mark: int | None) -> Carrier:
+    """Return the carrier for positions that have this mark. Those without a mark fit any topic.
+
+    Raises Refusal while the topic is still being filled from theirs, since nobody knows where that will end.
+    """
+    if topic_mark is None or topic_mark == topic_mark_of(topic.topic_id):
+        return Carrier(None)
+    lineage = lineage_of(topic.topic_id, topic.config)
+    origin = lineage.origin(topic_mark)
+    if origin is None:
+        return Carrier({})
+    if not lineage.is_complete:
+        reason = f"{topic.name!r} is a copy; this position counts once it is promoted or restored"
+        raise Refusal(503, "BROKER_NOT_READY", reason)
+    return Carrier(dict(enumerate(map(Position, origin.ends, lineage.epochs))))
 
 
 class PolledRecord(NamedTuple):
@@ -119,11 +159,6 @@ def leader_epoch_of(client: millpond.Client, key: TopicPartition) -> int:
     return topic.partitions[key.partition].leader_epoch
 
 
-def topic_mark_of(topic_id: bytes) -> int:
-    """Return the number that stands for a topic in the ids of events."""
-    return MARK_MIN + zlib.crc32(topic_id)
-
-
 def encode_event_id(event_id: EventId) -> bytes:
     """Encode the id of an event."""
     entries = []
@@ -156,22 +191,25 @@ def parse_event_id(text: str) -> EventId:
     return EventId(topic_mark, positions)
 
 
-def encode_done(positions: Mapping[TopicPartition, Position]) -> str:
-    """Encode the `done` with which a member commits these positions."""
+def encode_done(done: Done) -> str:
+    """Encode the text with which a member commits these positions."""
     epochs: Offsets = {}
     offsets: Offsets = {}
-    for (topic, partition), (offset, epoch) in positions.items():
+    for (topic, partition), (offset, epoch) in done.positions.items():
         offsets.setdefault(topic, {})[partition] = offset
         if epoch is not None:
             epochs.setdefault(topic, {})[partition] = epoch
     if not offsets:
         return ""
+    for topic, topic_mark in done.topic_marks.items():
+        unused_partition = max(offsets[topic]) + 1
+        epochs.setdefault(topic, {})[unused_partition] = topic_mark
     # One JSON object that names each topic twice: the epochs, then the offsets. Parsers keep the last.
     members = (msgspec.json.encode(each)[1:-1] for each in (epochs, offsets) if each)
     return base64.urlsafe_b64encode(b"{%s}" % b",".join(members)).decode("ascii").rstrip("=")
 
 
-def decode_done(done: str) -> dict[TopicPartition, Position]:
+def decode_done(done: str) -> Done:
     """Decode a `done`. Raises InvalidRequest."""
     try:
         offsets = flatten_offsets(decode_opaque(done, Offsets))
@@ -185,4 +223,5 @@ def decode_done(done: str) -> dict[TopicPartition, Position]:
         for topic, partitions in members[: len(members) - len(names)]
         for partition, epoch in partitions
     }
-    return {key: Position(offset, epochs.get(key)) for key, offset in offsets.items()}
+    topic_marks = {key.topic: number for key, number in epochs.items() if key not in offsets}
+    return Done(topic_marks, {key: Position(offset, epochs.get(key)) for key, offset in offsets.items()})

@@ -29,6 +29,7 @@ from millpond._transport.backup import restoring as calls
 from millpond._transport.backup.calls import read_metadata
 from millpond.backup._beginnings import restore_beginnings
 from millpond.backup._installing import create_topic, replay_requests, schedule_again
+from millpond.backup._origins import complete_lineages
 from millpond.backup._side_by_side import side_by_side
 from millpond.backup.schemas import restore_schemas, stranger
 from millpond.backup.store import Store
@@ -44,6 +45,7 @@ from millpond.wire.errors import (
     UnsupportedFormat,
 )
 from millpond.wire.names import check_topic_name
+from millpond.wire.origins import NOTES_LEVEL, request_for_copy
 from millpond.wire.record import TopicPartition
 from millpond.wire.schemas import SCHEMAS_TOPIC
 
@@ -278,6 +280,7 @@ class _RestoreRun:
             await self._add_epochs(positions)
             if not topics:
                 self._notes += await restore_beginnings(self._connection, snapshot)
+            self._notes += await complete_lineages(self._connection, self._topics, self._epochs)
             settings = [each for each in snapshot.requests.get("queues", ()) if each["topic"] in self._topics]
             self._notes += await replay_requests(
                 self._connection, {"queues": settings}, ["queues"], _now_ms()
@@ -399,11 +402,19 @@ class _RestoreRun:
         for name, topic in self._topics.items():
             if name in self._connection.view.topics:
                 continue  # from an earlier run
-            config = {**topic.request.get("config", {}), "restoring": self._restoring_marker(topic)}
+            request = self._request_for(name)
+            request["config"] = {**request.get("config", {}), "restoring": self._restoring_marker(topic)}
             owner = next(owners_of(ids, name), None)
-            owner_request = None if owner is None else {**self._topics[owner].request, "name": owner}
-            request = {**topic.request, "name": name, "config": config}
+            owner_request = None if owner is None else self._request_for(owner)
             self._notes += await create_topic(self._connection, request, owner_request)
+
+    def _request_for(self, name: str) -> dict[str, Any]:
+        """Return the request for a topic of the snapshot, with notes that name its origin (rule M6)."""
+        topic = self._topics[name]
+        request = {**topic.request, "name": name}
+        if self._connection.view.feature_level < NOTES_LEVEL:
+            return request
+        return request_for_copy(bytes.fromhex(topic.id), request)
 
     async def _fill_partition(self, key: TopicPartition, copy: PartitionCopy) -> None:
         """Append the records that a partition still lacks. A fail-over can move its log end back."""

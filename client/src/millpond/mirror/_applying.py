@@ -15,6 +15,7 @@ from millpond._core.mirror import copies
 from millpond._core.mirror.head import Moment
 from millpond._transport.backup import restoring, standby
 from millpond._transport.backup.restoring import Bounds
+from millpond.backup._origins import complete_lineages
 from millpond.backup._side_by_side import side_by_side
 from millpond.client import Client
 from millpond.mirror._schemas import follow_schemas
@@ -69,6 +70,16 @@ class Applier:
             for name, topic in snapshot.topics.items()
         }
         return moment._replace(snapshot=replace(snapshot, topics=topics)), sorted(lost)
+
+    async def complete_lineages(self, moment: Moment) -> list[str]:
+        """Note where each copy has ended, once a final moment is applied. Returns what to tell operators."""
+        topics = moment.snapshot.topics
+        epochs = {}
+        for name, topic in topics.items():
+            for number in range(len(topic.partitions)):
+                key = TopicPartition(name, number)
+                epochs[key] = (await self.topics.bounds(key)).leader_epoch
+        return await complete_lineages(self._connection, topics, epochs)
 
     async def _fill(
         self, key: TopicPartition, copy: PartitionCopy, end: int, left_out: Container[tuple[int, int]] | None

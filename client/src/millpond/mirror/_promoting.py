@@ -145,6 +145,7 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     await _install_positions(connection, applier, positions)
     missing += await restore_beginnings(connection, snapshot)
     queues, notes = await _install_queues(connection, moment, missing)
+    notes += await applier.complete_lineages(moment)
     pages = [(piece.start, await staging.read_blob(piece.file)) for piece in snapshot.scheduled]
     ids = {name: topic.id for name, topic in snapshot.topics.items() if name not in moment.deleted_ms}
     scheduled, refusals = await schedule_again(connection, snapshot.id, ids, pages, keeps_missed_runs=True)

@@ -22,6 +22,7 @@ from millpond.backup._installing import create_topic, replication_for
 from millpond.mirror._staging import Staging, now_ms
 from millpond.wire.errors import InvalidConfig, UnknownTopic
 from millpond.wire.names import is_reserved_name
+from millpond.wire.origins import request_for_copy
 from millpond.wire.record import TopicPartition
 
 OWN_SETTINGS: Final = ("flush", "catch_up_rate")
@@ -40,6 +41,11 @@ class Wanted(NamedTuple):
     topic_id: str
     copy_id: str
     request: Mapping[str, Any]
+
+    @property
+    def own_request(self) -> Mapping[str, Any]:
+        """The request for the standby's topic, whose notes name the source's as its origin (rule M6)."""
+        return request_for_copy(bytes.fromhex(self.topic_id), self.request)
 
 
 class Topics:
@@ -85,14 +91,14 @@ class Topics:
                 continue
             placed_copy, _ = head.placed.get(name, ("", ""))
             if placed_copy != topic.copy_id or not self.exists(name):
-                owner_request = None if owner is None else wanted[owner].request
-                await self._create(name, topic.request, owner_request)
+                owner_request = None if owner is None else wanted[owner].own_request
+                await self._create(name, topic.own_request, owner_request)
                 head.placed[name] = topic.copy_id, self._connection.view.topics[name].topic_id.hex()
                 has_created = True
                 if owner is None:
                     self._made[name] = topic
             if is_passed_on or self._made.get(name) != topic:
-                if await self._alter(name, topic.request):
+                if await self._alter(name, topic.own_request):
                     changed.add(name)
                 self._made[name] = topic
         if has_created:

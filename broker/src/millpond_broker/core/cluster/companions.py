@@ -7,12 +7,13 @@ A companion's id shows which topic it belongs to: see `companion_id` in `millpon
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import replace
 from typing import Final
 
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion_id
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.origins import ORIGIN_NOTE
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.metadata.commands import OWNERS_LEVEL, CreateTopic, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
@@ -55,7 +56,7 @@ def new_companion(
         partition_count = partitions or partition_count
         if flush and flush != owner.config.flush:
             own_settings["flush"] = flush
-    inherited = {key: value for key, value in owner.config_set if key not in left_out}
+    inherited = {key: value for key, value in owner.config_set if _is_inherited(key, left_out)}
     command = new_topic(
         image,
         topic_id=companion_id(random_id, owner.topic_id),
@@ -66,6 +67,11 @@ def new_companion(
         config=inherited | own_settings,
     )
     return owned_by(image, command, owner.topic_id)
+
+
+def _is_inherited(key: str, own_settings: Container[str]) -> bool:
+    """Whether a companion takes this setting from its owner. Each topic has its own origin (rule M6)."""
+    return key not in own_settings and not key.startswith(ORIGIN_NOTE)
 
 
 def owned_by(image: MetadataImage, command: CreateTopic, owner_id: bytes) -> CreateTopic:
@@ -84,8 +90,8 @@ def passed_on(companion: TopicImage, change: SetTopicConfig) -> SetTopicConfig:
     return replace(
         change,
         topic_id=companion.topic_id,
-        set=tuple((key, text) for key, text in change.set if key not in own),
-        unset=tuple(key for key in change.unset if key not in own),
+        set=tuple((key, text) for key, text in change.set if _is_inherited(key, own)),
+        unset=tuple(key for key in change.unset if _is_inherited(key, own)),
         min_insync=min_insync,
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator
 from typing import Annotated, Final, Literal, NamedTuple
 
@@ -12,6 +13,7 @@ from millpond import TopicPartition
 from millpond.admin import Admin
 from millpond.admin.scans import Cursor, Scan, cursor_of, has_field, has_text
 from millpond.errors import InvalidRequest
+from millpond.gateways import TopicView, find_topic, topic_mark_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
     HttpCall,
@@ -23,12 +25,15 @@ from millpond_gateway.http.operations import (
     milliseconds_of,
 )
 from millpond_gateway.http.pages import Next, Rows, decode_cursor, encode_opaque
+from millpond_gateway.http.positions import Position, carrier_into
 from millpond_gateway.http.readers import AnyRecord
 from millpond_gateway.http.steps import JsonField, Needle, Walk, verdicts
 from millpond_gateway.http.values import Message, message_of
 
 POLL_SECONDS: Final = 0.25
 """How often a request that waits asks for the ends of the logs."""
+_MARKED: Final = re.compile(rb'\[\{("\d+"):(\d+),\1:')
+"""The beginning of a cursor that has its topic's mark."""
 
 
 class Browse(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -67,6 +72,37 @@ class _Place(NamedTuple):
     is_backward: bool = False
     total: int = 0
     """The number of offsets that the whole search covers."""
+
+
+def _encode_place(place: _Place, topic: TopicView) -> str:
+    """Encode a cursor. Its `ends` name their first partition twice, first with the topic's mark, so that
+    older gateways still read it.
+    """
+    data = msgspec.json.encode(place)
+    if place.ends:
+        mark = b'[{"%d":%d,' % (next(iter(place.ends)), topic_mark_of(topic.topic_id))
+        data = mark + data.removeprefix(b"[{")
+    return encode_opaque(msgspec.Raw(data))
+
+
+def _decode_place(text: str, topic: TopicView) -> _Place:
+    """Decode a cursor, and carry it over if it is from another topic (rule M6). Raises InvalidRequest and
+    Refusal.
+    """
+    place = decode_cursor(text, _Place)
+    marked = _MARKED.match(bytes(decode_cursor(text, msgspec.Raw)))
+    if marked is None:
+        return place
+    carrier = carrier_into(topic, int(marked[2]))
+
+    def carry(number: int, offset: int) -> int:
+        return carrier.carry(number, Position(offset)).offset
+
+    place = place._replace(ends={number: carry(number, end) for number, end in place.ends.items()})
+    if place.left is None:
+        return place
+    left = {number: (carry(number, start), carry(number, end)) for number, (start, end) in place.left.items()}
+    return place._replace(left=left)
 
 
 def _count(spans: dict[int, tuple[int, int]]) -> int:
@@ -147,9 +183,8 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
         )
 
     with gateway.readers.count_reader():
-        place = (
-            await _first_place(admin, call) if wanted.after is None else decode_cursor(wanted.after, _Place)
-        )
+        view = await find_topic(await gateway.cluster.client(), topic)
+        place = await _first_place(admin, call) if wanted.after is None else _decode_place(wanted.after, view)
         if is_live := place.left is None:
             place = await _later_place(gateway, call, place.ends)
         spans = {TopicPartition(topic, number): span for number, span in (place.left or {}).items()}
@@ -162,8 +197,8 @@ async def browse(gateway: Gateway, call: HttpCall) -> Browsed:
         messages=messages,
         scanned=place.total - _count(left),
         total=place.total,
-        tail=encode_opaque(_Place(tail)),
-        next=encode_opaque(place._replace(left=left)) if left else None,
+        tail=_encode_place(_Place(tail), view),
+        next=_encode_place(place._replace(left=left), view) if left else None,
     )
 
 

@@ -173,7 +173,7 @@ async def poll(gateway: Gateway, call: HttpCall) -> Polled:
             is_gone=call.request.is_disconnected,
         )
         messages = await messages_of(gateway, [each.record for each in polled])
-        return Polled(messages=messages, done=done_token_of(polled))
+        return Polled(messages=messages, done=done_token_of(member, polled))
 
 
 async def commit(gateway: Gateway, call: HttpCall) -> Membership:

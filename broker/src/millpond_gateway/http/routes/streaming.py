@@ -1,7 +1,8 @@
 """The messages of a topic as server-sent events.
 
 The id of an event has the position in every partition. So a browser that connects again, and sends the
-last id, continues where it was. If the topic was recreated since, it gets the new one from its beginning.
+last id, continues where it was, also in a copy of the topic (rule M6). If the topic was recreated since, it
+gets the new one from its beginning.
 
 `positions` has the format of the ids.
 """
@@ -17,7 +18,7 @@ from starlette.responses import Response
 
 from millpond import Client, Consumer, TopicPartition
 from millpond.errors import MillpondError, UnknownTopic
-from millpond.gateways import TopicView, find_topic, seek_with_epoch, view_of
+from millpond.gateways import TopicView, find_topic, seek_with_epoch, topic_mark_of, view_of
 from millpond_gateway.http.errors import encode
 from millpond_gateway.http.events import (
     KEEP_ALIVE,
@@ -32,12 +33,12 @@ from millpond_gateway.http.operations import HttpCall, Operation, Partition
 from millpond_gateway.http.positions import (
     EventId,
     Position,
+    carrier_into,
     encode_event_id,
     leader_epoch_of,
     parse_event_id,
     poll_with_positions,
     position_of,
-    topic_mark_of,
 )
 from millpond_gateway.http.readers import BUFFER_BYTES
 from millpond_gateway.http.values import messages_of
@@ -67,19 +68,19 @@ async def stream(gateway: Gateway, call: HttpCall) -> Response:
     async with AsyncExitStack() as stack:
         stack.enter_context(gateway.readers.count_reader())
         topic = await find_topic(client, call.path.topic)
-        is_recreated = before.is_of_another_topic(topic.topic_id)
+        carrier = carrier_into(topic, before.topic_mark)
         consumer = await stack.enter_async_context(
             client.consumer(
                 call.path.topic,
                 partitions=None if wanted.partition is None else [wanted.partition],
-                start="beginning" if is_recreated else wanted.start,
+                start="beginning" if carrier.is_unrelated else wanted.start,
                 buffer_bytes=BUFFER_BYTES,
             )
         )
-        if before.positions and not is_recreated:
+        if before.positions and not carrier.is_unrelated:
             ends = await client.admin.list_offsets(call.path.topic, at="end")
             for key in consumer.assignment:
-                position = before.positions.get(key.partition, Position(0))
+                position = carrier.carry(key.partition, before.positions.get(key.partition, Position(0)))
                 await _resume(consumer, key, position, ends.get(key, 0), leader_epoch_of(client, key))
         positions = {key.partition: position_of(consumer, key) for key in consumer.assignment}
         _check_not_deleted(client, topic)

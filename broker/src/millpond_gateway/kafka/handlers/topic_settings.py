@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from millpond.errors import InvalidConfig
+from millpond.gateways import ORIGIN_NOTE
 
 UNLIMITED: Final = (1 << 63) - 1
 """Kafka's value for "no limit", where the cluster has -1."""
@@ -412,7 +413,7 @@ def _is_own_default(name: str, config: Mapping[str, str]) -> bool:
     """Whether to report a `millpond.` setting as a default. Tools copy only the settings that are not
     defaults, so this holds for each setting that a copy of the topic may lack.
     """
-    if name in _TEMPORARY:
+    if name in _TEMPORARY or name.startswith(ORIGIN_NOTE):
         return True
     if name == "has_grown" and config.get("cleanup_policy", "delete") == "delete":
         # Without compaction the setting has no effect, and Kafka's tools expect no new setting after they

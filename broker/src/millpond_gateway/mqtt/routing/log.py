@@ -4,7 +4,7 @@ A new leader may lack the last records of a partition, and then gives their offs
 So before the first batch of a new leader epoch is dispatched, all offsets in the pool's memory are *cut* back
 to where that batch begins. Offsets in the table of sessions are stored together with the pool's `epochs`, so
 that they can be cut when the session is resumed. Epochs count only in the log with the same `id`: a copy in a
-standby, or from a backup, has the same offsets and other epochs.
+standby, or from a backup, has the same offsets and other epochs (rule M6).
 
 `session_pool` owns the `Log`. `catching_up` replays from it, and `sessions.table` checks stored offsets
 against it.
@@ -24,7 +24,7 @@ from typing import Any, Final
 import millpond
 from millpond import Ack, TopicPartition
 from millpond.errors import OffsetOutOfRange
-from millpond.gateways import epoch_end, find_topic, position_epoch
+from millpond.gateways import epoch_end, find_topic, lineage_of, position_epoch, topic_mark_of
 from millpond_gateway.mqtt.messages import Message, message_of
 from millpond_gateway.mqtt.routing.filters import BYTES_MAX, is_topic
 
@@ -39,8 +39,6 @@ PASSED_SECONDS: Final = 2.0
 RECORD_BYTES: Final = 200
 """The approximate memory that a record takes in addition to its value."""
 NO_EPOCH: Final = -1
-ID_BYTES: Final = 6
-"""How much of the topic's id each stored session has."""
 EPOCH_ENDS_MAX: Final = 1000
 """How many ends of earlier leader epochs are remembered. A forgotten one is looked up in the
 cluster again.
@@ -70,7 +68,7 @@ class Log:
         self._dispatch = dispatch
         self._on_cut = on_cut
         self.id = ""
-        """The beginning of the topic's id; empty if this pool does not read the log."""
+        """The topic's mark; empty if this pool does not read the log."""
         self._first_ends: dict[int, int] = {}
         """By partition, where the log ended when this pool opened it."""
         self.ends: list[int] = []
@@ -106,7 +104,7 @@ class Log:
             self.ends[partition] = self.stored[partition] = self._consumer.position(topic, partition)
             self.epochs[partition] = self._consumer_epoch(partition)
         self._first_ends = dict(enumerate(self.ends))
-        self.id = (await find_topic(self._client, MESSAGES)).topic_id[:ID_BYTES].hex()
+        self.id = str(topic_mark_of((await find_topic(self._client, MESSAGES)).topic_id))
 
     def _consumer_epoch(self, partition: int) -> int:
         epoch = position_epoch(self._consumer, TopicPartition(MESSAGES, partition))
@@ -165,13 +163,22 @@ class Log:
         beginning of the next epoch yet, and will cut the offsets when it does.
         """
         is_copy = bool(log_id) and log_id != self.id
-        if is_copy:  # it was complete before this pool opened it
-            return self._first_ends
+        if is_copy:
+            return await self._ends_of_copy(log_id)
         found = {}
         for partition, (epoch, own) in enumerate(zip(epochs, self.epochs, strict=False)):
             if NO_EPOCH < epoch < own:
                 found[partition] = await self._end_of_epoch(partition, epoch)
         return found
+
+    async def _ends_of_copy(self, log_id: str) -> dict[int, int]:
+        """Return, by partition, up to where this log has the records of another one."""
+        topic = await find_topic(self._client, MESSAGES)
+        ends = dict(self._first_ends)  # any copy was complete before this pool opened it
+        for origin in lineage_of(topic.topic_id, topic.config).origins:
+            if str(origin.mark) == log_id:
+                ends |= enumerate(map(min, origin.ends, self._first_ends.values()))
+        return ends
 
     async def _end_of_epoch(self, partition: int, epoch: int) -> int:
         while (end := self._epoch_ends.get((partition, epoch))) is None:

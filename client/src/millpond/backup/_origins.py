@@ -1,0 +1,65 @@
+"""Tells each filled topic where the copy of its origin has ended, before anybody can write to it (rule M6).
+
+A restore and a promotion call this. It can be repeated, since it takes nothing from the notes that it writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import groupby
+
+from millpond._core.backup.companions import owners_first
+from millpond._core.backup.snapshot import TopicCopy
+from millpond._transport.admin import topics as admin
+from millpond._transport.backup.calls import topic_of
+from millpond._transport.connection import Connection
+from millpond.backup._side_by_side import side_by_side
+from millpond.wire.errors import InvalidConfig, InvalidRequest
+from millpond.wire.origins import NOTES_LEVEL, ORIGIN_NOTE, notes_of_complete_copy
+from millpond.wire.record import TopicPartition
+
+
+async def complete_lineages(
+    connection: Connection, topics: Mapping[str, TopicCopy], epochs: Mapping[TopicPartition, int | None]
+) -> list[str]:
+    """Write the lineage of each topic. `epochs` has the leader epoch in which each partition was filled.
+    Returns a note for each topic that has no room for its lineage.
+    """
+    if connection.view.feature_level < NOTES_LEVEL:
+        return []
+    without_room = []
+
+    async def complete(name: str) -> None:
+        origin = topics[name]
+        notes = notes_of_complete_copy(
+            bytes.fromhex(origin.id),
+            origin.request.get("config", {}),
+            copy_id=topic_of(connection, name).topic_id,
+            ends=[copy.end for copy in origin.partitions],
+            epochs=[epochs[TopicPartition(name, number)] for number in range(len(origin.partitions))],
+        )
+        try:
+            await _replace_lineage(connection, name, notes)
+        except (InvalidConfig, InvalidRequest):  # full metadata must not keep a topic closed
+            notes = {}
+            await _replace_lineage(connection, name, notes)
+        if not notes:
+            without_room.append(name)
+
+    # Older brokers pass the notes of a topic on to its companions, so those come later.
+    for _, names in groupby(owners_first(topics), key=lambda name: name.count(".")):
+        await side_by_side(complete, names)
+    return [
+        f"{name} has no room to note its origin, so readers over HTTP get its records again"
+        for name in sorted(without_room)
+    ]
+
+
+async def _replace_lineage(connection: Connection, name: str, notes: Mapping[str, str]) -> None:
+    present = [key for key in topic_of(connection, name).config if key.startswith(ORIGIN_NOTE)]
+    unset = [key for key in present if key not in notes]
+    if notes or unset:
+        deadline = connection.deadline(None)
+        await admin.alter_topic(
+            connection, name, deadline, partitions=None, config=notes, unset=unset, min_insync=None
+        )
