@@ -64,13 +64,16 @@ def test_a_mirror_waits_for_clusters_that_are_down_until_it_is_ended() -> None:
     with LocalCluster() as first, LocalCluster() as second:
         first.stop(0)
         second.stop(0)
-        words = ("--from", first.bootstrap, "--timeout", "1", "-o", "json")
+        words = ("--from", first.bootstrap, "--timeout", "2", "-o", "json")
         with mirroring(Cli(second.bootstrap), *words) as process:
             assert b"the standby cannot be reached" in process.stderr.readline()
             second.restart(0)
             assert any(b"the source cannot be reached" in line for line in process.stderr)
             first.restart(0)
             assert json.loads(process.stdout.readline())["role"] == "standby"
+            first.stop(0)
+            told = next(line for line in process.stderr if b"no broker could be reached" in line)
+            assert b"in the source" in told
         assert process.returncode == 143
 
 

@@ -25,7 +25,7 @@ from millpond.mirror._rights import follow_rights
 from millpond.mirror._roles import acting, checked_pair, first_error, is_final
 from millpond.mirror._staging import now_ms
 from millpond.mirror._status import MirrorStatus, status_of
-from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond.wire.errors import ClusterUnavailable, InvalidConfig, MillpondError
 
 EVERY_SECONDS: Final = 2.0
 HELD_SHARE: Final = 0.01
@@ -112,12 +112,22 @@ class _Mirror:
             error = first_error(errors)
         if is_final(error):
             raise error
-        if str(error) != self._problem:
-            _log.warning("mirror: %s; trying again", error)
-        self._problem = str(error)
+        problem = self._problem_of(error)
+        if problem != self._problem:
+            _log.warning("mirror: %s; trying again", problem)
+        self._problem = problem
         self._failures += 1
         self._report(follower)
         await asyncio.sleep(RETRY.delay_s(self._failures, random.random()))  # noqa: S311 - jitter
+
+    def _problem_of(self, error: MillpondError) -> str:
+        """Describe an error. An outage names its cluster, and reads the same whichever call has met it."""
+        outage = error if isinstance(error, ClusterUnavailable) else error.__cause__
+        if isinstance(outage, ClusterUnavailable):
+            for name, client in (("source", self._source), ("standby", self._standby)):
+                if outage.tried.keys() & client.connection.watch.known_addresses():
+                    return f"in the {name}, {outage}"
+        return str(error)
 
     async def _claim(self) -> None:
         """Set the role. If an earlier try has done that without an answer, this one repeats it."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -160,11 +161,26 @@ def run(common: CommonOptions, *, source: Source, every: float, rate: float | No
             await _until_up(following, lambda error: log.waiting(str(error)))
 
     try:
-        with log:
+        with log, _without_warnings_of_clients():
             with_client(common, follow, reach=reach)
     except (MirrorFenced, InvalidRequest, UnsupportedFormat) as error:
         say(f"millpond: {error}")
     return REFUSED
+
+
+@contextmanager
+def _without_warnings_of_clients() -> Iterator[None]:
+    """Leave out a client's own warning of an outage. The mirror tells of it too, and names the cluster."""
+
+    def is_wanted(record: logging.LogRecord) -> bool:
+        return not any(isinstance(each, ClusterUnavailable) for each in record.args or ())
+
+    logger = logging.getLogger("millpond")
+    logger.addFilter(is_wanted)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_wanted)
 
 
 class _MirrorLog(RecordBar):
