@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.queue_topics import dead_letter, place_of
 from millpond.client import Client
-from millpond.wire.companions import DEAD_LETTERS, DUE
+from millpond.wire.companions import DEAD_LETTERS, DUE, EXPIRES
 from millpond.wire.errors import UnknownGroup
 from tests.sim.cluster.world import Anomaly, World
 from tests.sim.mixed import cron, ledger, orders
@@ -251,9 +251,16 @@ class Examiner(Program):
 def _removed_since(
     topic: Topic, records: list[Any], copied: Container[tuple[int, int]], starts: list[int]
 ) -> Iterator[Entry]:
-    """Yield the source's records that the standby's own retention or compaction may have removed."""
+    """Yield the source's records that the standby's own retention or compaction may have removed.
+
+    A key that expires gets a tombstone, which compaction may remove too.
+    """
     own = [record for record in records if (record.partition, record.offset) not in copied]
     replaced = {(record.partition, record.key): record.offset for record in own if topic.is_compacted}
+    for entry in (entry for log in topic.logs for entry in log.entries.values()):
+        place = entry.log.number, entry.key
+        if topic.is_compacted and EXPIRES in entry.headers:
+            replaced[place] = max(replaced.get(place, 0), entry.offset + 1)
     has_retention = topic.image.config.retention_bytes is not None
     for log, start in zip(topic.logs, starts, strict=False):
         for entry in log.entries.values():
