@@ -186,9 +186,10 @@ def waiting(
         is_cron = message.WhichOneof("when") in ("cron", "expiring_cron")
         if is_cron and not keeps_missed_runs:
             message.delayed_at_ms = 0
-        headers = [header for header in message.headers if header.name != LAST_RUN]
-        del message.headers[:]
-        message.headers.extend(headers)
+        if not keeps_missed_runs:
+            headers = [header for header in message.headers if header.name != LAST_RUN]
+            del message.headers[:]
+            message.headers.extend(headers)
         by_partition.setdefault(partition, []).append(message)
     return by_partition
 
