@@ -26,4 +26,7 @@ def test_work_goes_on_in_a_cluster_that_was_drained_and_promoted_again():
     plan = promotion("tasks", "schedules", "groups", drains=True, moves_back=True)(0)
     report = run(replace(plan, source_vanishes=True))
     assert (report.anomaly, report.detail) == (None, "")
+    for kind in ("metadata", "groups", "queues"):
+        compared = f"{kind} compared after a drain"
+        assert report.counts[compared] == report.counts[f"west {compared}"] == 1
     assert report.counts["moves back"] == report.counts["standbys judged"] == 1

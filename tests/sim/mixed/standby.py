@@ -24,6 +24,7 @@ from tests.sim.cluster.nemesis import FAR_SECONDS, Mix, Nemesis
 from tests.sim.cluster.ports import EPOCH_MS
 from tests.sim.cluster.run import ALL_FAULTS, START_SECONDS
 from tests.sim.cluster.world import Anomaly, Neighbour, World
+from tests.sim.mixed.carried import compare_at_promotions
 from tests.sim.mixed.keepers import Keeper
 from tests.sim.mixed.orders import Book
 from tests.sim.mixed.promoted import Examiner, Promotion, go_on_with_orders, orders_as_of
@@ -299,3 +300,4 @@ def begin(stage: Stage) -> None:
     stage.awaited.append(promoter.outstanding)
     if promoter.drains:
         stage.faults = (*stage.faults, "a drain")
+        compare_at_promotions(stage)

@@ -8,7 +8,7 @@ from millpond._transport.backup import restoring
 from millpond._transport.backup.holding import Hold
 from millpond.backup import _moment
 from millpond.backup._letters import LetterWatch
-from millpond.mirror import _draining
+from millpond.mirror import _draining, _promoting
 from tests.sim.mixed.planting import Mutant
 from tests.sim.mixed.stories import Story, story
 
@@ -17,6 +17,10 @@ def promotion(*features: str, drains: bool = False, **habits: Any) -> Story:
     """A short run without faults, with a standby of one broker."""
     habits |= {"drains": drains, "promotes_after": 2.0, "mirrors_every": 0.3, "standby_brokers": 1}
     return story("standby", *features, seconds=2.5, **{"standby_was_in_use": False} | habits)
+
+
+async def _no_notes(*_given: object) -> list[str]:
+    return []
 
 
 async def _nothing(*_given: object) -> None:
@@ -58,5 +62,17 @@ STANDBY: Final = (
         ("standby-lacks",),
         ((_draining, "_copy_all", _nothing),),
         promotion(drains=True, writer_rests=0.01),
+    ),
+    Mutant(
+        "a promotion forgets which topics a group has seen (rule G10)",
+        ("standby-forgets",),
+        ((_promoting, "restore_beginnings", _no_notes),),
+        promotion("groups", drains=True),
+    ),
+    Mutant(
+        "a promotion gives scheduled messages new ids (rule S2)",
+        ("standby-forgets",),
+        ((restoring, "_keep_generated_ids", lambda _messages: None),),
+        promotion("schedules", drains=True, writers=0, scheduler_rests=0.05),
     ),
 )
