@@ -8,6 +8,7 @@ import pytest
 
 from millpond import mirror
 from millpond.errors import ClusterReadOnly, InvalidRequest, OperationTimeout
+from millpond.tasks import App
 from tests.integration.backup.everything import contents, fill, write
 from tests.integration.mirror.pair import send, topics, values
 from tests.support.waiting import until
@@ -99,3 +100,19 @@ async def test_a_promotion_that_was_interrupted_is_finished_by_the_next(pair, mo
     assert await contents(pair.standby) == expected
     with pytest.raises(InvalidRequest, match="no standby"):
         await mirror.promote(pair.standby)
+
+
+async def test_callers_that_wait_in_a_retired_cluster_are_told_where_their_job_is(pair):
+    app = App("shop", bootstrap=pair.source.connection.bootstrap)
+    try:
+        job = await app.task(name="never")(lambda: None).aenqueue()
+        await pair.mirror_once()
+        waits = asyncio.gather(
+            job.aresult(timeout=30), anext(job.aoutput(timeout=30)), return_exceptions=True
+        )
+        await mirror.promote(pair.standby, drain_source=pair.source)
+        for error in await waits:
+            assert isinstance(error, ClusterReadOnly)
+            assert error.other_address == pair.standby.connection.bootstrap
+    finally:
+        await asyncio.to_thread(app.close)

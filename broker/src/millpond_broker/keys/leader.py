@@ -16,7 +16,14 @@ from copy import copy
 from functools import partial
 from typing import Final, Protocol
 
-from millpond.wire.errors import BrokerNotReady, Forbidden, MillpondError, Outcome, ProducerFenced
+from millpond.wire.errors import (
+    BrokerNotReady,
+    ClusterReadOnly,
+    Forbidden,
+    MillpondError,
+    Outcome,
+    ProducerFenced,
+)
 from millpond.wire.jobs import has_results, is_declaration, is_state_of_app
 from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite
 from millpond_broker.core.keys.admission import KeyRules
@@ -330,10 +337,16 @@ class PartitionKeys:
             self._hold(client, results, self._end_of(results), max(read.log_end for read in reads))
 
     def _park(self, read: Read, expires_in_ms: int | None) -> None:
-        """Make a read wait until its key changes, or expires in `expires_in_ms`."""
+        """Make a read wait until its key changes, or expires in `expires_in_ms`.
+
+        In a retired cluster no key changes any more, so the read is refused (rule M1).
+        """
+        role = self.partition.options.read_only
         try:
+            if role is not None and role.name == "retired":
+                raise role.refusal()
             read.client.park(read)
-        except BrokerNotReady as error:
+        except (BrokerNotReady, ClusterReadOnly) as error:
             read.client.deliver(self, [KeyResult(read.id, KeyOutcome.FAILED, error=error)])
             return
         self._waiting.setdefault(read.digest, {})[read] = None
