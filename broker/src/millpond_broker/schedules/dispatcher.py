@@ -67,9 +67,13 @@ class Dispatcher:
 
     def reason(self, entry: Entry, message: Message) -> str:
         """Return why a due message has not been produced; empty if it is not due or nothing is wrong."""
+        if due_ms_of(entry.when) > self._clock.now_ms():
+            return ""
+        role = self._image().role
+        if not role.is_primary:
+            return f"this cluster is {role.name}, and sends no scheduled message"
         writer = self._writers.get(target_of(entry.when))
-        is_due = due_ms_of(entry.when) <= self._clock.now_ms()
-        return "" if writer is None or not is_due else writer.reason(entry, message)
+        return "" if writer is None else writer.reason(entry, message)
 
     def unsent(self) -> Iterator[Batch]:
         """Yield the open batches that are not known to be in their topics. Their messages are no longer

@@ -22,7 +22,9 @@ from millpond.mirror._topics import Topics
 from millpond.wire.errors import InvalidRequest, MillpondError, MirrorFenced, UnsupportedFormat
 from millpond.wire.standby import Role
 
-_HOW_TO_RESET: Final = "`millpond mirror reset` deletes all that it has, and makes it a standby"
+_HOW_TO_RESET: Final = (
+    "back it up; `millpond mirror reset` then deletes all that it has, and makes it a standby"
+)
 _OTHER_SOURCE: Final = "the source has become another cluster; the standby keeps the data of the old one"
 
 
@@ -89,7 +91,7 @@ async def checked_pair(source: Connection, target: Connection) -> tuple[ClusterR
     elif role.role != "primary":
         why = f"is {role.role}"
     elif knows_source:
-        why = "was promoted in the place of this source"
+        why = "is a primary that once replaced this source, and may have data of its own"
     elif stored.topics:
         why = f"has topics, such as {min(stored.topics)}"
     else:

@@ -359,4 +359,4 @@ def reopen(common: CommonOptions, *, force: bool) -> None:
     if common.as_objects:
         common.print_object({"role": "primary"})
     else:
-        print(f"{common.bootstrap} is a primary, and takes writes")
+        print(f"{common.bootstrap} is a primary, and takes writes; start its mirror again, unless that runs")
