@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from millpond import mirror
+from millpond._transport.backup import standby as calls
 from millpond.errors import ClusterReadOnly, InvalidRequest, OperationTimeout
 from millpond.tasks import App
 from tests.integration.backup.everything import contents, fill, write
@@ -116,3 +117,19 @@ async def test_callers_that_wait_in_a_retired_cluster_are_told_where_their_job_i
             assert error.other_address == pair.standby.connection.bootstrap
     finally:
         await asyncio.to_thread(app.close)
+
+
+async def test_a_partition_has_one_owner_of_jobs_after_its_cluster_has_changed_its_role(pair, monkeypatch):
+    def owners():
+        return {task for task in asyncio.all_tasks() if task.get_name() == "millpond-owner"}
+
+    monkeypatch.setattr("millpond_broker.jobs.service.POLL_SECONDS", 3600.0)  # it has only just started it
+    config = {"cleanup_policy": "compact", "key_index": "true"}
+    await pair.source.admin.create_topic("tasks.shop.state", partitions=1, config=config)
+    await pair.source.table("tasks.shop.state", lazy=True).get(b"job:1")
+    await until(owners)
+    first = owners()
+    connection = pair.source.connection
+    await calls.set_role(connection, await calls.read_role(connection), role="closed")
+    await until(lambda: owners() - first)
+    assert len(owners()) == 1

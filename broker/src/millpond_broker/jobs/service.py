@@ -82,8 +82,8 @@ class JobOwners:
         self._new_id = new_id
         self._led: dict[PartitionKeys, PartitionJobs] = {}
         """The partitions that have an owner here, by their key index."""
-        self._new: list[PartitionKeys] = []
-        """The key indexes of state topics that may not have an owner yet."""
+        self._new: dict[PartitionKeys, None] = {}
+        """The key indexes of state topics that have no owner yet."""
         self._has_new = asyncio.Event()
         self._turns: dict[int, asyncio.Semaphore] = {}
         """By broker: what bounds the requests that are under way to it."""
@@ -93,7 +93,7 @@ class JobOwners:
 
     def _note_index(self, keys: PartitionKeys) -> None:
         if _STATE_TOPIC.fullmatch(keys.partition.name.topic):
-            self._new.append(keys)
+            self._new[keys] = None
             self._has_new.set()
 
     async def run(self) -> None:
@@ -104,11 +104,11 @@ class JobOwners:
             while True:
                 self._has_new.clear()
                 for keys in [keys for keys, jobs in self._led.items() if not jobs.fits_role]:
+                    self._new[keys] = None
                     await self._stop(keys)
-                    self._new.append(keys)
-                self._new = [keys for keys in self._new if not (keys.has_ended or keys in self._led)]
+                self._new = {keys: None for keys in self._new if not keys.has_ended}
                 if self._metadata.image.feature_level >= JOBS_LEVEL:
-                    for keys in self._new:
+                    for keys in list(self._new):
                         self._start(keys)
                 for keys in [keys for keys in self._led if keys.has_ended]:
                     await self._stop(keys)
@@ -129,6 +129,8 @@ class JobOwners:
             self._has_new.set()
 
     def _start(self, keys: PartitionKeys) -> None:
+        assert keys not in self._led, "a partition has one owner (rule J1)"
+        self._new.pop(keys, None)
         name = _STATE_TOPIC.fullmatch(keys.partition.name.topic)
         rules = keys.partition.options.keys
         if name is None or rules is None:
