@@ -15,6 +15,7 @@ from millpond import mirror
 from millpond._core.retry import Backoff
 from millpond._transport.backup import restoring
 from millpond._transport.backup import standby as calls
+from millpond.backup import back_up, opened, restore
 from millpond.errors import InvalidRequest, MirrorFenced, StorageFull
 from millpond.mirror import _draining
 from millpond.v1.schedules_pb2 import MessageToSchedule
@@ -311,3 +312,15 @@ async def test_an_administrator_who_came_after_the_first_mirror_does_not_lock_it
         await mirror.promote(newcomer, drain_source=source.admin)
         for administrator in (newcomer, standby.admin):
             assert await administrator.admin.list_tokens()
+
+
+async def test_a_restore_into_a_promoted_standby_undoes_no_revocation_of_its_source(pair, tmp_path):
+    await pair.source.admin.add_rule("leaver", "read", "topic:orders")
+    async with opened(str(tmp_path / "backup"), is_new=True) as store:
+        await back_up(pair.source, store)
+        await pair.source.admin.remove_rule("leaver", "read", "topic:orders")
+        await pair.mirror_once()
+        await mirror.promote(pair.standby)
+        restored = await restore(pair.standby, store)
+    assert any("may have been withdrawn" in note for note in restored.notes)
+    assert not await pair.standby.admin.list_rules()

@@ -21,6 +21,7 @@ from millpond.wire.ranges import OffsetSet
 from millpond.wire.schedules import MadeId
 from millpond_broker.core.cluster import internal_topics
 from millpond_broker.core.groups.state import CONSUMERS, Group, Position
+from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.queues.deferred.store import DeferredMessages
@@ -36,6 +37,7 @@ STAYS_BEHIND: Final[Mapping[type, Mapping[str, str]]] = {
         "next_producer_id proposers agreed_at_ms balancing role": "of its own work",
         "topics topic_ids summary": "topics are compared by name",
     },
+    AccessImage: {"has_withdrawals": "a restore takes that for true in any cluster that was a standby"},
     TopicImage: {"topic_id replicas min_insync partitions config_set": "each cluster places its replicas"},
     TopicConfig: {"catch_up_rate": "likewise"},
     QueueSettings: {"seen_day since": "brokers set them"},

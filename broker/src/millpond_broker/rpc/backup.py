@@ -60,10 +60,11 @@ class BackupService:
         image = self._broker.options.original or current
         topics = [image.topics[key] for key in image.topics if not is_internal(key)]
         rights = image.access.rights
+        has_had_role = image.role.since > 0  # a standby lacks what its source has withdrawn (rule M3)
         return pb.StoredMetadata(
             cluster_id=image.cluster_id or b"",
             version=current.version,
-            has_withdrawals=image.access.has_withdrawals,
+            has_withdrawals=image.access.has_withdrawals or has_had_role,
             topics=[
                 pb.StoredTopic(topic_id=topic.topic_id, request=_create_topic_request(topic))
                 for topic in topics
