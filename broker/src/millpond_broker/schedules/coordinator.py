@@ -342,9 +342,8 @@ class ScheduleCoordinator:
         """
         is_there = self._machine.find_by_id(named.topic_id, named.id) is not None
         if await self.host.find_earlier_attempt(producer, 1) is None:
-            owner = (
-                self._checked_owner(self._machine.find_by_id(named.topic_id, named.id), guard) or named.owner
-            )
+            entry = self._machine.find_by_id(named.topic_id, named.id)
+            owner = self._checked_owner(entry, guard) or named.owner
             if self._metadata.image.feature_level < OWN_RIGHTS_LEVEL:
                 owner = ""
             await self.host.stage(producer, [CODEC.encode(Cancelling(named.topic_id.hex(), named.id, owner))])
@@ -485,9 +484,8 @@ class ScheduleCoordinator:
         await self._apply_committed_batches()
         self.host.check_serving()
         batches = self._machine.batches
-        if (
-            self._machine.find_by_id(topic_id, message_id) is None
-        ):  # a batch that is being produced may have it
+        is_waiting = self._machine.find_by_id(topic_id, message_id) is not None
+        if not is_waiting:  # a batch that is being produced may have it
             for place, batch in [each for each in batches.items() if each[1].may_have(topic_id, message_id)]:
                 while place in batches and batches[place].opened.numbers == batch.opened.numbers:
                     await self.host.wait_for_change()
