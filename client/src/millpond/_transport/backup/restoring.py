@@ -163,6 +163,7 @@ def waiting(
     names: Mapping[bytes, str],
     *,
     keeps_missed_runs: bool = False,
+    keeps_generated_ids: bool = True,
 ) -> dict[int, list[schedules_pb2.MessageToSchedule]]:
     """Parse backed-up pages of scheduled messages, each with its partition of `__scheduled`, and group the
     messages by target partition. `topic_ids` and `names` map old topic ids to the new ids and names; messages
@@ -180,6 +181,8 @@ def waiting(
         if message.id:
             partition = partition_of(names[message.topic_id], message.id)  # noqa: PLW2901 - the name may be another
         message.topic_id = topic_ids[message.topic_id]
+        if not keeps_generated_ids:
+            message.generated_id = ""
         # An older backup has no owners. Without this, the principal that restores would become the owner.
         if not message.HasField("owner"):
             message.owner = ""
