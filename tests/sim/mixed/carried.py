@@ -41,7 +41,10 @@ STAYS_BEHIND: Final[Mapping[type, Mapping[str, str]]] = {
     TopicImage: {"topic_id replicas min_insync partitions config_set": "each cluster places its replicas"},
     TopicConfig: {"catch_up_rate": "likewise"},
     QueueSettings: {"seen_day since": "brokers set them"},
-    Group: {"empty_since_ms epoch metadata_version is_balanced members patterns held revoked": "of members"},
+    Group: {
+        "empty_since_ms epoch metadata_version is_balanced members patterns held revoked": "of members",
+        "staged": "of open transactions, which a drain aborts",
+    },
     Position: {"leader_epoch": "each cluster has its own"},
     Progress: {"letter_producer": "it has no use in another log", "leased_to slots taken freed": "of leases"},
     Redelivery: {"ticket is_out limit has_slot": "of leases"},
@@ -101,7 +104,7 @@ def _plain(value: Any, names: Mapping[Any, str]) -> Any:
     if isinstance(value, str | bytes):
         return names.get(value, value)
     if isinstance(value, Mapping):
-        return {_plain(key, names): _plain(each, names) for key, each in value.items()}
+        return {names.get(key, key): _plain(each, names) for key, each in value.items()}
     if dataclasses.is_dataclass(value):
         fields = [field.name for field in dataclasses.fields(value)]
     elif hasattr(value, "_fields"):
