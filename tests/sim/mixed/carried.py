@@ -17,7 +17,7 @@ from unittest.mock import patch
 from millpond.client import Client
 from millpond.mirror import _promoting
 from millpond.wire.errors import MillpondError
-from millpond.wire.ranges import OffsetSet
+from millpond.wire.ranges import OffsetSet, Range
 from millpond.wire.schedules import MadeId
 from millpond_broker.core.cluster import internal_topics
 from millpond_broker.core.groups.state import CONSUMERS, Group, Position
@@ -25,7 +25,7 @@ from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.queues.deferred.store import DeferredMessages
-from millpond_broker.core.queues.progress import Progress, Redelivery
+from millpond_broker.core.queues.progress import Change, Progress, Redelivery
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.core.schedules.messages import Message, decode_message
 from tests.sim.cluster.world import Anomaly, World
@@ -47,7 +47,7 @@ STAYS_BEHIND: Final[Mapping[type, Mapping[str, str]]] = {
     },
     Position: {"leader_epoch": "each cluster has its own"},
     Progress: {"letter_producer": "it has no use in another log", "leased_to slots taken freed": "of leases"},
-    Redelivery: {"ticket is_out limit has_slot": "of leases"},
+    Redelivery: {"ticket is_out limit has_slot": "of leases", "is_fresh": "any message may have run"},
     Message: {"number": "an offset in the coordinator's log"},
 }
 """The fields that a successor need not have, with the reason."""
@@ -87,12 +87,22 @@ def _compare(source: World, successor: World) -> None:
             wanted, found = read(source), read(successor)
         except _NotLoaded:
             continue
+        if "access" in wanted and _has_changed_rights_while_closed(source):
+            wanted["access"] = found["access"]
         for key in sorted(wanted.keys() | found.keys(), key=repr):
             if wanted.get(key) != found.get(key):
                 told = f"of {kind}, {key} is {found.get(key)}, and was {wanted.get(key)}"
                 raise Anomaly("standby-forgets", told)
         if wanted:
             source.count(f"{kind} compared after a drain")
+
+
+def _has_changed_rights_while_closed(world: World) -> bool:
+    """Whether rights were changed so late that they may count only for the old cluster."""
+    index = world.voters.last_index
+    while world.voters.snapshots[index].role.is_read_only:
+        index -= 1
+    return world.voters.snapshots[index].access != world.image.access
 
 
 def _plain(value: Any, names: Mapping[Any, str]) -> Any:
@@ -165,10 +175,18 @@ def _queues(world: World) -> State:
     for coordinator in _coordinators(world, internal_topics.QUEUES, "queues._coordinators._coordinators"):
         for (group, topic_id, number), stored in coordinator._machine._stored.items():
             if topic_id in names:
-                values = _plain(stored.progress, names)
+                values = _plain(_without_ended(stored.progress), names)
                 key = group, names[topic_id], number
                 found |= {(*key, field): value for field, value in values.items() if value}
     return found
+
+
+def _without_ended(progress: Progress) -> Progress:
+    """Settle the messages that are cancelled or dead, as a promotion may."""
+    ended = [at for at, entry in progress.redeliveries.items() if entry.is_cancelled or entry.is_dead]
+    progress = progress.copy()
+    progress.apply(Change(settled=[Range(at, at + 1) for at in sorted(ended)]))
+    return progress
 
 
 def _scheduled(world: World) -> State:
