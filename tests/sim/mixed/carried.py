@@ -100,9 +100,10 @@ def _compare(source: World, successor: World) -> None:
 def _has_changed_rights_while_closed(world: World) -> bool:
     """Whether rights were changed so late that they may count only for the old cluster."""
     index = world.voters.last_index
-    while world.voters.snapshots[index].role.is_read_only:
+    snapshots = world.voters.snapshots  # only the latest are kept
+    while snapshots[index].role.is_read_only and index - 1 in snapshots:
         index -= 1
-    return world.voters.snapshots[index].access != world.image.access
+    return snapshots[index].access != world.image.access
 
 
 def _plain(value: Any, names: Mapping[Any, str]) -> Any:
@@ -200,3 +201,12 @@ def _scheduled(world: World) -> State:
                 its_id = message.id or str(MadeId(coordinator._number, entry.number, message.due_ms))
                 found[names[message.topic_id], its_id] = _plain(message._replace(id=its_id), names)
     return found
+
+
+def may_be_sending(world: World) -> bool:
+    """Whether a scheduled message may be on its way to its topic."""
+    try:
+        coordinators = _coordinators(world, internal_topics.SCHEDULED, "schedules._coordinators")
+        return any(coordinator._machine.batches for coordinator in coordinators)
+    except _NotLoaded:
+        return True

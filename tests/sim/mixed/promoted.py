@@ -29,6 +29,7 @@ from millpond.wire.companions import DEAD_LETTERS, DUE, EXPIRES
 from millpond.wire.errors import UnknownGroup
 from tests.sim.cluster.world import Anomaly, World
 from tests.sim.mixed import cron, ledger, orders
+from tests.sim.mixed.carried import may_be_sending
 from tests.sim.mixed.judge import acknowledged, judge_deleted, judge_read, judge_whole
 from tests.sim.mixed.model import EXPIRING, Backup, Entry, Team, Told, Topic, Write, name_of
 from tests.sim.mixed.queues import inspect_letters
@@ -115,11 +116,14 @@ class Examiner(Program):
 
     async def _has_fired(self, client: Client, name: str) -> bool:
         until = self._promotion.ended_at + FIRING_SECONDS
-        while any(not each.cron for each in await client.admin.list_scheduled(name)):
+        assert self.neighbour is not None, "it is set at the start"
+        while True:
+            is_waiting = any(not each.cron for each in await client.admin.list_scheduled(name))
+            if not is_waiting and not may_be_sending(self.neighbour):  # no list has those on their way
+                return True
             if self.model.now() > until:
                 return False
             await asyncio.sleep(0.5)
-        return True
 
     def _judge_topic(self, name: str, records: list[Any] | None, starts: list[int]) -> Backup | None:
         """Return what the standby has of the source's topic, unless that was replaced around the moment."""
@@ -141,7 +145,8 @@ class Examiner(Program):
         entries = {(entry.log.number, entry.offset): entry for entry in self._copied(topic, records)}
         got = set(entries.values())
         last_offsets = {entry.log: entry.offset for entry in entries.values()}
-        promised = acknowledged(topic, moment_at)
+        # The source may have lacked a record at the moment that it had lost, and has got back since.
+        promised = [it for it in acknowledged(topic, moment_at) if it.at < moment_at or not it.log.was_cut]
         owed = {entry.write.act for entry in (*promised, *got)}
         removed = dict.fromkeys(_removed_since(topic, records, entries, starts))
         gone = [entry for entry in removed if entry.write.act in owed]

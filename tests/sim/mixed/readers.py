@@ -156,8 +156,15 @@ async def report(program: Program, client: Client, topic: Topic) -> None:
             if program.stage.phase is Phase.BUSY and program.chance("dawdles", 0.03):
                 await asyncio.sleep(0.5)
     if not topic.is_deleted:
-        judge_read("short-read", program.name, promised, got)
+        owed = [entry for entry in promised if not _was_replaced_by_lost(entry, began_at)]
+        judge_read("short-read", program.name, owed, got)
         program.world.count("reports")
+
+
+def _was_replaced_by_lost(entry: Entry, since: float) -> bool:
+    """Whether the old leader may have compacted it away for a record that was lost during the reading."""
+    log = entry.log
+    return log.topic.is_compacted and any(each.lost_at > since for each in log.lost_after(entry))
 
 
 class Reporter(Program):
