@@ -193,16 +193,18 @@ async def test_a_mirror_completes_no_moment_until_such_a_batch_is_closed(tmp_pat
     async def has_problem():
         return "could not be held" in (await mirror.status(pair.standby)).problem
 
+    value = b"due" * 1000
     async with served_pair(tmp_path) as pair:
         await pair.source.admin.create_topic("orders", partitions=1)
         road.close(delivers=True)
         async with pair.source.producer() as producer:
-            await producer.schedule("orders", b"due", delay=0)
+            await producer.schedule("orders", value, delay=0)
         await road.has_delivered.wait()
+        await pair.source.admin.alter_topic("orders", config={"record_bytes_max": 1024})  # not for a retry
         async with pair.mirroring():
             await until(has_problem)
             assert (await mirror.status(pair.standby)).moment is None
             road.open()
             await pair.caught_up()
         assert (await mirror.promote(pair.standby)).scheduled == 0
-        assert await values(pair.standby, "orders") == [b"due"]
+        assert await values(pair.standby, "orders") == [value]

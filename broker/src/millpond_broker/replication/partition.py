@@ -34,6 +34,7 @@ from millpond.wire.errors import (
     MillpondError,
     NotLeader,
     Outcome,
+    RecordTooLarge,
     StorageFailed,
     StorageFull,
     UnsupportedFormat,
@@ -424,8 +425,12 @@ class Partition:
         self.check_restored()
         now_ms = self._clock.now_ms()
         batch = admit(data, self.options.limits, now_ms)
-        check_record_size(batch, self.options.record_bytes_max)
         header = batch.header
+        try:
+            check_record_size(batch, self.options.record_bytes_max)
+        except RecordTooLarge:
+            if not log.producers.is_retry(header):  # the limit may have been lowered since its original came
+                raise
         if acks is Acks.ALL:
             leader.check_in_sync(has_lease=self._host.has_lease())
         if header.attributes & Attributes.TRANSACTIONAL:

@@ -215,6 +215,13 @@ class Producers:
             raise OutOfOrderSequence(producer_id=header.producer_id, sequence=first, expected=expected)
         return None
 
+    def is_retry(self, header: BatchHeader) -> bool:
+        """Whether a batch repeats an earlier one."""
+        try:
+            return self.check(header) is not None
+        except (OutOfOrderSequence, ProducerFenced):
+            return False
+
     def _check_continues_predecessor(self, header: BatchHeader, first_epoch: int) -> None:
         """Raise OutOfOrderSequence unless a delegated producer's first batch under an id continues what it
         has written under the id before.
