@@ -20,8 +20,9 @@ ORIGIN_NOTE: Final = "note.origin."
 NOTES_LEVEL: Final = 9
 """The feature level from which topics have notes."""
 NOTES_MAX: Final = 64
-NOTE_CHARACTERS: Final = 256
-"""The brokers' limits for the notes of one topic."""
+"""The most notes that brokers allow a topic."""
+NOTE_LENGTH_MAX: Final = 256
+"""The longest key and the longest text of a note, in characters."""
 ORIGIN_NOTES_MAX: Final = 48
 """The other notes stay free for people and tools."""
 ORIGINS_MAX: Final = 8
@@ -118,10 +119,10 @@ def _without_lineage(config: Mapping[str, str]) -> dict[str, str]:
 def _notes_of(lineage: Lineage, config: Mapping[str, str]) -> dict[str, str]:
     """Encode a lineage with as many of its latest origins as fit beside the other notes in `config`."""
     other_notes = sum(key.startswith("note.") for key in _without_lineage(config))
-    room = min(ORIGIN_NOTES_MAX, NOTES_MAX - other_notes) * NOTE_CHARACTERS
+    room = min(ORIGIN_NOTES_MAX, NOTES_MAX - other_notes) * NOTE_LENGTH_MAX
     for kept in range(min(len(lineage.origins), ORIGINS_MAX), 0, -1):
         text = json.dumps(lineage._replace(origins=lineage.origins[:kept])._asdict(), separators=(",", ":"))
         if len(text) <= room:
-            pieces = (text[at : at + NOTE_CHARACTERS] for at in range(0, len(text), NOTE_CHARACTERS))
+            pieces = (text[at : at + NOTE_LENGTH_MAX] for at in range(0, len(text), NOTE_LENGTH_MAX))
             return {f"{ORIGIN_NOTE}{number}": piece for number, piece in enumerate(pieces)}
     return {}

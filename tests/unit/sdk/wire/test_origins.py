@@ -86,7 +86,5 @@ def test_a_lineage_takes_only_the_notes_that_are_free(other_notes, kept):
     assert len(lineage.origins) == kept
 
 
-def test_the_limits_of_notes_are_the_brokers():
-    assert origins.NOTES_MAX == topic_config.NOTES_MAX
-    assert origins.NOTE_CHARACTERS == topic_config.NOTE_LENGTH_MAX
+def test_the_feature_level_of_notes_is_the_brokers():
     assert origins.NOTES_LEVEL == commands.KEY_HASH_LEVEL

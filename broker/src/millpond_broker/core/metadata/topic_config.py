@@ -18,6 +18,7 @@ from typing import Any, Final, Literal
 
 from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.origins import NOTE_LENGTH_MAX, NOTES_MAX
 from millpond.wire.partitioner import KEY_HASHES
 from millpond_broker.core.metadata.commands import (
     COMPACTION_GUARDS_LEVEL,
@@ -34,9 +35,6 @@ from millpond_broker.core.metadata.commands import (
 _DAY_MS: Final = 24 * 3600 * 1000
 NOTE: Final = "note."
 """The prefix of keys that hold a text for people or tools, and have no effect on the topic."""
-NOTES_MAX: Final = 64
-NOTE_LENGTH_MAX: Final = 256
-"""The longest key and the longest text of a note, in characters."""
 
 
 def _integer_field(
