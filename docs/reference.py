@@ -109,7 +109,7 @@ PAGES: Final = (
                 ),
             ),
             Part("runner.Runner", "runner", made="millpond.Runner"),
-            Part("_core.durations.Backoff", made="millpond.Backoff"),
+            Part("wire.durations.Backoff", made="millpond.Backoff"),
             Part("receipts.Receipts", "client.receipts"),
             Part("receipts.Received", "message", own=True),
             Part("receipts.Outcome"),

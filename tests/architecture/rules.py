@@ -74,6 +74,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.v1": Unit("v1", 0),
         "millpond._system": Unit("_system", 0),
         "millpond._systemd": Unit("_systemd", 0),
+        "millpond._background": Unit("_background", 1),
         "millpond._streams": Unit("_streams", 1),
         "millpond.errors": Unit("errors", 1),  # public names for the table in wire
         "millpond._core": Unit("_core", 1),
@@ -164,7 +165,13 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
     }
 )
 
-SHARED: Final = ("millpond.wire", "millpond.v1", "millpond._streams", "millpond._systemd")
+SHARED: Final = (
+    "millpond.wire",
+    "millpond.v1",
+    "millpond._background",
+    "millpond._streams",
+    "millpond._systemd",
+)
 """The only parts of the client package that the broker may import."""
 
 
@@ -202,12 +209,6 @@ CROSSINGS: Final = (
         "millpond._core.tasks.delays",
         lazy=False,
         reason="only the message of a job shows by which clock it was delayed",
-    ),
-    Crossing(
-        "millpond_broker.standby.staging",
-        "millpond._core.backup.batches",
-        lazy=False,
-        reason="a standby's leaders prepare staged batches as a restore does",
     ),
     Crossing(
         "millpond_broker.storage.job_records",

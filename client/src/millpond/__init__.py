@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from millpond import sync as sync
     from millpond._core.consumer.arrow import ArrowRecords
     from millpond._core.consumer.record_batch import RecordBatch
-    from millpond._core.durations import Backoff, Duration
     from millpond._core.keys.entries import Entry, Write
     from millpond._core.serdes import Serde, SerdeContext
     from millpond._core.typed_json import Json
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
     from millpond.schedules import Scheduled
     from millpond.table import Table
     from millpond.transaction import Transaction
+    from millpond.wire.durations import Backoff, Duration
     from millpond.wire.errors import VersionConflict
     from millpond.wire.keys import ABSENT
     from millpond.worker import Message, Worker
@@ -76,12 +76,12 @@ _AT_FIRST_USE = {
     "ABSENT": "millpond.wire.keys",
     "Ack": "millpond.producer",
     "ArrowRecords": "millpond._core.consumer.arrow",
-    "Backoff": "millpond._core.durations",
+    "Backoff": "millpond.wire.durations",
     "Changes": "millpond.changes",
     "Client": "millpond.client",
     "Consumer": "millpond.consumer",
     "Delivery": "millpond.producer",
-    "Duration": "millpond._core.durations",
+    "Duration": "millpond.wire.durations",
     "Json": "millpond._core.typed_json",
     "Entry": "millpond._core.keys.entries",
     "LazyTable": "millpond.lazy_table",

@@ -15,13 +15,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedDivergence, FetchedError, FetchedGap
 from millpond._core.consumer.whole import lacks_records, transaction_of
 from millpond._core.held_batches import HeldBatches, Offsets
 from millpond._core.retry import Deadline
-from millpond._runtime.tasks import Tasks
 from millpond._transport.admin.ends import find_ends, written_ends
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection

@@ -12,10 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, overload
 
 from millpond._core.counters import received
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.keys.entries import check_lazy_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
-from millpond._core.timestamps import check_number
 from millpond._runtime import at_exit
 from millpond._runtime.leaving import Delivering
 from millpond._runtime.signatures import shows_options_of
@@ -32,7 +30,9 @@ from millpond.receipts import Receipts
 from millpond.stats import ClientStats, Reporter, stats_of
 from millpond.table import Table
 from millpond.tracing import Exporter, Tracing
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import ClientClosed, InvalidConfig
+from millpond.wire.timestamps import check_number
 from millpond.worker import Worker, WorkerArguments
 
 if TYPE_CHECKING:

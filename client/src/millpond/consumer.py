@@ -36,10 +36,8 @@ from millpond._core.consumer.options import (
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.record_batch import Reading, RecordBatch
 from millpond._core.consumer.subscription import Start, Stop, assign
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer
-from millpond._core.timestamps import milliseconds
 from millpond._runtime.opening import Openable
 from millpond._transport.admin.ends import find_ends, stop_offsets
 from millpond._transport.admin.metadata import catch_up
@@ -48,6 +46,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import start_offset
 from millpond._transport.consumer.own_end import OwnEnd
 from millpond._transport.consumer.stream import FetchStreams
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     ClientClosed,
     InvalidConfig,
@@ -58,6 +57,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond.wire.record import Record, TopicPartition
+from millpond.wire.timestamps import milliseconds
 
 __all__ = ["Batches", "Consumer", "ConsumerOptions"]
 

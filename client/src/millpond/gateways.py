@@ -16,7 +16,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.exposition import family, sample
 from millpond._core.gateways.partition_fetcher import is_hole
 from millpond._core.queue_settings import QUEUE_SETTINGS
@@ -63,6 +62,7 @@ from millpond.wire.companions import BUILT_IN_TOPICS, PRIORITIES, companion
 from millpond.wire.compression import Codec, compress
 from millpond.wire.credentials import without_secrets
 from millpond.wire.demand import uncounted
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import MillpondError, NotLeader, UnknownJob
 from millpond.wire.header import Attributes
 from millpond.wire.lz4_frames import measure_lz4

@@ -26,6 +26,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Literal, TypeVar
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.commits import seconds_to_commit
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
@@ -41,10 +42,8 @@ from millpond._core.consumer.options import check_group, checked_group_durations
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.share import InHand, Share
 from millpond._core.consumer.subscription import assign, subscribed
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._runtime.own_loop import clock_of
-from millpond._runtime.tasks import Tasks
 from millpond._transactions.offsets import ConsumerPart
 from millpond._transactions.parts import AnyProducer, HasPart, ProducerPart, part_of, parts_in
 from millpond._transport.admin.metadata import catch_up
@@ -58,6 +57,7 @@ from millpond._transport.consumer.group_end import GroupEnd
 from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReadingTask
 from millpond.consumer import ERROR_CHECK_SECONDS, Consumer, OnRevoke
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     ClientClosed,
     CommitFenced,

@@ -16,9 +16,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
+from millpond._background import Tasks
 from millpond._core.worker.messages import Message, Verdict
 from millpond._runner.job import finished, is_asynchronous, needs_awaiting
-from millpond._runtime.tasks import Tasks
 from millpond._transactions.offsets import ConsumerPart
 from millpond._transactions.parts import AnyProducer, AnyWorker, find_part, part_of
 from millpond._transactions.steps import steps_of

@@ -18,7 +18,6 @@ from typing import Any, Final, Generic, Literal, TypedDict, TypeVar
 
 from millpond import _system
 from millpond._core.cluster_view import ClusterView
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.producer.accumulator import AccumulatorOptions, Partitioner
 from millpond._core.producer.batch import Ack
 from millpond._core.producer.partition_queue import IN_FLIGHT_MAX
@@ -41,6 +40,7 @@ from millpond.schedules import Scheduled, Schedules
 from millpond.transaction import Transaction
 from millpond.wire.companions import REPLIES, TRACES, Priority, companion
 from millpond.wire.compression import codec_named, compress
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     ClientClosed,
     DeliveryFailed,

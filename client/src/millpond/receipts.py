@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.cluster_view import TopicView
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.queue_topics import dead_letters_of, tiers
 from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
@@ -22,6 +21,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.receiving import ATTEMPT_SECONDS, VERDICTS, LeasedMessage, QueuePartition
 from millpond._transport.retry import Retry
 from millpond.wire.companions import WEIGHTS
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, NotLeader, UnknownTopic
 from millpond.wire.names import check_group_name
 from millpond.wire.record import Record, TopicPartition, mark_steering

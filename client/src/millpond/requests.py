@@ -18,17 +18,17 @@ from itertools import count
 from typing import Final
 from weakref import WeakValueDictionary
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.record_batch import Reading, deserialize_record
-from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer, Value, decode_with
-from millpond._runtime.tasks import Tasks
 from millpond._transport.admin.topics import create_topic
 from millpond._transport.connection import Connection
 from millpond._transport.producer.expiry import expiring
 from millpond.consumer import Consumer
 from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_ID
+from millpond.wire.durations import Duration
 from millpond.wire.errors import (
     ClientClosed,
     MillpondError,

@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar
 
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.worker.messages import RemoteFailure
 from millpond._runner.calls import RunnerCall, ThreadCalls, send_note
 from millpond._runner.job import is_asynchronous
 from millpond._runner.running import validate_run_arguments
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import ClientClosed, InvalidConfig
 
 if TYPE_CHECKING:

@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, Final
 
-from millpond._core.as_dict import AsDict
-from millpond._core.durations import Duration
 from millpond._core.queue_messages import ScheduledMessage as ScheduledMessage  # noqa: PLC0414 - its public place
 from millpond._core.retry import Deadline
 from millpond._core.scans import Cursor, Scan
@@ -26,7 +24,9 @@ from millpond._transport.producer.expiry import expiring_at
 from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.topic import HeadersLike
 from millpond._transport.producer.transactional import Transactional
+from millpond.wire.as_dict import AsDict
 from millpond.wire.companions import PRIORITIES, Priority
+from millpond.wire.durations import Duration
 from millpond.wire.errors import UnsupportedFormat
 
 __all__ = ["ScheduleAdmin", "Scheduled", "ScheduledMessage"]

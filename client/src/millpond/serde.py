@@ -13,7 +13,6 @@ from base64 import b64encode
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
 
-from millpond._core.durations import Duration
 from millpond._core.serdes import SerdeContext
 from millpond._core.typed_json import Json, is_model
 from millpond._transport.admin.schemas import ask_now
@@ -24,6 +23,7 @@ from millpond.wire.avro.from_json_schema import avro_schema_of
 from millpond.wire.avro.reading import Reader
 from millpond.wire.avro.schema import Type, document_of, parse
 from millpond.wire.companions import PRIORITIES, companion_id
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidRecord
 from millpond.wire.protobuf import position_of
 from millpond.wire.schemas import Framed, Kind, framed, position_in, reference_key, unframed

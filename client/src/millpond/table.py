@@ -29,10 +29,10 @@ from functools import partial
 from itertools import chain, repeat
 from typing import Any, Final, Generic, TypeVar
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.record_batch import Reading, RecordBatch, Refused, decode_own_batch, open_batch
-from millpond._core.durations import Duration
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.producer.draft import current_draft, differs
 from millpond._core.retry import Deadline
@@ -41,7 +41,6 @@ from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode
 from millpond._core.table_values import TableValues
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.opening import Openable
-from millpond._runtime.tasks import Tasks
 from millpond._table_reader import RETRY_SECONDS, ReadAgain, TableReader
 from millpond._transactions.parts import HasPart, part_of
 from millpond._transactions.tables import TablePart
@@ -52,6 +51,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.retry import is_transient
 from millpond.producer import Producer
 from millpond.wire.batch import Batch
+from millpond.wire.durations import Duration
 from millpond.wire.errors import (
     BrokerNotReady,
     ClientClosed,

@@ -21,8 +21,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
+from millpond._background import Tasks
 from millpond._core.tracing import Span, Tracer, broker_spans
-from millpond._runtime.tasks import Tasks
 from millpond._tracing.current import RealEnvironment, within
 from millpond._tracing.otlp import Collector
 from millpond._tracing.span_file import SpanFile, print_spans

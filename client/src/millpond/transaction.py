@@ -10,7 +10,6 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Self
 
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import Message
 from millpond._transactions.offsets import ConsumerPart, Offsets
@@ -19,6 +18,7 @@ from millpond._transactions.steps import Steps
 from millpond.changes import Changes
 from millpond.consumer import Consumer
 from millpond.receipts import Received
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     InvalidConfig,
 )

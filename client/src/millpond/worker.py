@@ -17,10 +17,8 @@ from contextlib import suppress
 from typing import Final, Generic, Literal, TypedDict, TypeVar, Unpack
 
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.durations import Duration, Retries, in_seconds, waits_of
 from millpond._core.priorities import Priorities, weights_of
 from millpond._core.serdes import Deserializer
-from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.traced import traced
 from millpond._runner.running import RunOptions, validate_run_arguments
@@ -35,9 +33,11 @@ from millpond._transport.worker.queue_end import begin_at_end
 from millpond._transport.worker.replies import Replies
 from millpond._transport.worker.streams import WorkerOptions
 from millpond.producer import Producer
+from millpond.wire.durations import Duration, Retries, in_seconds, waits_of
 from millpond.wire.errors import ClientClosed, InvalidConfig
 from millpond.wire.fair import checked_fair
 from millpond.wire.names import check_group_name
+from millpond.wire.timestamps import seconds
 
 __all__ = ["Message", "Settlement", "Worker"]
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from millpond._runtime.tasks import Tasks
+from millpond._background import Tasks
 from millpond._transport.connection import Connection
 from millpond.errors import ClientClosed, ClusterUnavailable, OperationTimeout
 from tests.support.scripted_broker import ScriptedBroker

@@ -13,8 +13,8 @@ import grpc
 import pytest
 
 import millpond
+from millpond._background import Tasks
 from millpond._local.up.checks import CONFIG
-from millpond._runtime.tasks import Tasks
 from millpond._transport.admin import status
 from millpond._transport.admin.schemas import ask_now
 from millpond._transport.channel import WRITE_ERRORS, Link

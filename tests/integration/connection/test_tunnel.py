@@ -11,7 +11,7 @@ from functools import partial
 import grpc
 import pytest
 
-from millpond._runtime.tasks import Tasks
+from millpond._background import Tasks
 from millpond._transport import detours
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import METADATA

@@ -24,8 +24,8 @@ import millpond
 import millpond.mirror
 import millpond.worker
 from millpond import _system
+from millpond._background import Tasks
 from millpond._runtime import own_loop, process
-from millpond._runtime.tasks import Tasks
 from millpond._transport.connection import Connection
 from millpond._transport.producer import pipeline
 from millpond._transport.worker import message_source as taking

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextvars import Context
 from typing import Final
 
-from millpond._core.backup.batches import parts_of
 from millpond._core.backup.snapshot import Piece, Snapshot
 from millpond.backup import back_up, restore
 from millpond.backup.writing import Silent, read_snapshot
 from millpond.client import Client
 from millpond.wire.batch import decode_batch, parse_batch
+from millpond.wire.copied_batches import parts_of
 from millpond.wire.errors import MillpondError, TopicExists
 from millpond.wire.header import Attributes, parse_header
 from millpond.wire.record import Record

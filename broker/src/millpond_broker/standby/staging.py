@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from millpond._core.backup.batches import parts_of
 from millpond.wire.batch import decode_batch
+from millpond.wire.copied_batches import parts_of
 from millpond.wire.errors import (
     BrokerNotReady,
     CorruptBatch,

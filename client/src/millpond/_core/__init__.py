@@ -4,6 +4,6 @@ Each feature has a package, such as `producer`, `consumer`, `worker`, `keys`, `t
 `_transport` does their I/O.
 
 The modules directly in this package are shared helpers and small features. For example, `cluster_view` is the
-cluster's metadata, `retry` has backoff and deadlines, `serdes` serializers, `timestamps` the conversion of
-times, `addresses` the parsing of bootstrap addresses, and `as_dict` the JSON form of data classes.
+cluster's metadata, `retry` has backoff and deadlines, `serdes` serializers, and `addresses` the parsing of
+bootstrap addresses.
 """

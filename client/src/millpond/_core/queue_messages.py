@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
-from millpond._core.as_dict import AsDict, dict_of
-from millpond._core.durations import Duration
-from millpond._core.timestamps import seconds
+from millpond.wire.as_dict import AsDict, dict_of
+from millpond.wire.durations import Duration
 from millpond.wire.record import Record
+from millpond.wire.timestamps import seconds
 
 MessageState = Literal["ready", "leased", "waiting", "dead", "settled"]
 

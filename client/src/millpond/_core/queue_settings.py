@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from types import EllipsisType
 from typing import Any, Final, Literal, NamedTuple, TypedDict, get_args
 
-from millpond._core.as_dict import AsDict
-from millpond._core.durations import Duration, Retries, in_seconds, is_number, waits_of
+from millpond.wire.as_dict import AsDict
+from millpond.wire.durations import Duration, Retries, in_seconds, is_number, waits_of
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.fair import is_fair_option
 from millpond.wire.filters import is_filter

@@ -7,9 +7,9 @@ import re
 from datetime import UTC, datetime, tzinfo
 from typing import Final, NamedTuple
 
-from millpond._core.durations import Duration, delay_ms, ttl_ms
-from millpond._core.timestamps import milliseconds, seconds
 from millpond.wire import schedules
+from millpond.wire.durations import Duration, delay_ms, ttl_ms
+from millpond.wire.timestamps import milliseconds, seconds
 
 _NAMED: Final = {
     "@yearly": "0 0 1 1 *",

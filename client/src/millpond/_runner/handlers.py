@@ -20,11 +20,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
+from millpond._background import Tasks
 from millpond._core.worker.messages import Message, Verdict, reason_of
 from millpond._runner.failures import Failures
 from millpond._runner.job import Around, Handler
 from millpond._runner.variables import free_variables
-from millpond._runtime.tasks import Tasks
 from millpond.wire.companions import REPLY_TO
 from millpond.wire.errors import DeserializationError, OperationTimeout
 from millpond.wire.record import NO_HEADERS

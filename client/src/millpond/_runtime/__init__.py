@@ -1,6 +1,6 @@
 """How the SDK lives in a program's process: its event loop and thread, forks, and the program's end.
 
-- `tasks` owns background tasks. `opening` and `leaving` implement `async with`.
+- `opening` and `leaving` implement `async with`.
 - `loop_thread` runs the event loop of synchronous clients, with `own_loop`, `crossing` and `thread_logs`; and
   `green` under gevent.
 - `process` checks for forks and patched modules, and `at_exit` delivers records when the program ends.

@@ -22,6 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from millpond._background import Tasks
 from millpond._core.tasks.owner.catalog import current_catalog
 from millpond._core.tasks.owner.change import Change, Cold, Partition, Rights, Write, allow_all
 from millpond._core.tasks.owner.commands import Answer, Command, Later, Refused, Watched
@@ -37,7 +38,6 @@ from millpond._core.tasks.owner.machine import (
     wait_begun_ahead_ms,
 )
 from millpond._core.tasks.owner.performing import EffectBackend, perform
-from millpond._runtime.tasks import Tasks
 from millpond.wire.clocks import LastCorrection
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, QueueFull, UnknownTopic
 from millpond.wire.errors import Outcome as Written

@@ -18,11 +18,11 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from millpond import _system
+from millpond._background import Tasks
 from millpond._runtime import process
 from millpond._runtime.crossing import Crossing
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.own_loop import OwnLoop
-from millpond._runtime.tasks import Tasks
 from millpond._runtime.thread_logs import ThreadLogs, fill_level_caches
 from millpond.wire.errors import ClientClosed, ForkedClient, InvalidRequest, Outcome
 

@@ -20,14 +20,13 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 from google.protobuf.descriptor import ServiceDescriptor
 
+from millpond._background import Tasks
 from millpond._core.addresses import addresses_of
 from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreached
 from millpond._core.counters import Telemetry
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._runtime import at_exit, process
 from millpond._runtime.own_loop import OwnLoop
-from millpond._runtime.tasks import Tasks
 from millpond._streams.notices import GREETING_METHODS
 from millpond._streams.race import race
 from millpond._transport.authorization import Authorization, with_certificate_hint
@@ -38,6 +37,7 @@ from millpond._transport.silence import silence_limit
 from millpond._transport.tls import ClientTls
 from millpond._transport.watch import METADATA, RETRY, Watch
 from millpond.v1 import metadata_pb2
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     BrokerNotReady,
     ClientClosed,

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import ServiceDescriptor
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView, may_be_balancer
-from millpond._runtime.tasks import Tasks
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX, race
 from millpond._transport.channel import Dial, Link, may_have_arrived
 from millpond._transport.tunnel import METADATA, call_through, call_through_now, open_tunnel

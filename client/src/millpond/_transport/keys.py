@@ -18,10 +18,10 @@ from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.keys.router import LostRound, Message, RoutedCall, Router
 from millpond._core.retry import Deadline
-from millpond._runtime.tasks import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection

@@ -11,8 +11,8 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import NotReady, NotTrusted, Unreached
-from millpond._runtime.tasks import Tasks
 from millpond._streams.race import race
 from millpond._transport.channel import Link
 from millpond.wire.errors import (

@@ -24,8 +24,8 @@ import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
+from millpond._background import Tasks, end
 from millpond._runner import forks
-from millpond._runtime.tasks import Tasks, end
 from millpond._streams.frame_socket import FrameSocket
 from millpond._streams.message_writer import MessageWriter
 from millpond._streams.notices import (

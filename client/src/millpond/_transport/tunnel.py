@@ -18,9 +18,9 @@ from typing import Any, Final, TypeAlias
 import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
 
+from millpond._background import Tasks
 from millpond._runner import forks
 from millpond._runtime.own_loop import run_to_end
-from millpond._runtime.tasks import Tasks
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import MillpondError

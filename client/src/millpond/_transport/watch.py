@@ -19,9 +19,9 @@ from typing import Final, Protocol
 import grpc.aio
 from google.protobuf.message import DecodeError
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView, Unreached, is_permanent_failure, may_be_balancer
 from millpond._core.retry import Backoff
-from millpond._runtime.tasks import Tasks
 from millpond._streams.notices import ALIVE
 from millpond._transport.channel import NOTHING, Link
 from millpond._transport.search import Found, Search

@@ -15,11 +15,8 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
-from millpond._core.as_dict import dict_of
 from millpond._core.cluster_view import BrokerView, PartitionView, TopicView
-from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
-from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import status as surveys
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
@@ -41,9 +38,12 @@ from millpond.admin.trace import MessageTraces
 from millpond.admin.traces import TraceSearch
 from millpond.admin.transactions import TransactionAdmin
 from millpond.schedules import ScheduleAdmin
+from millpond.wire.as_dict import dict_of
+from millpond.wire.durations import Duration
 from millpond.wire.errors import Forbidden, InvalidConfig, MillpondError, TopicExists, UnknownTopic
 from millpond.wire.names import is_reserved_name
 from millpond.wire.record import TopicPartition
+from millpond.wire.timestamps import milliseconds
 
 OFFSETS_WAIT_SECONDS: Final = 5.0
 """How long `describe_topic` waits for the log ends of a partition whose leader does not answer. After that it

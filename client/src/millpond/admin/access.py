@@ -7,10 +7,9 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from millpond._core.as_dict import AsDict, dict_of
-from millpond._core.durations import Duration, in_seconds
 from millpond._transport.admin import access as calls
 from millpond._transport.connection import Connection
+from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.credentials import (
     SALT_BYTES,
     SECRET_BYTES,
@@ -21,6 +20,7 @@ from millpond.wire.credentials import (
     token_id_of,
     verifier_of,
 )
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidRequest
 
 LIFETIME_SECONDS_MAX: Final = 100 * 365 * 86_400

@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from millpond._core import wording
 from millpond._core.cluster_view import TopicView
-from millpond._core.durations import Duration
 from millpond._core.queue_topics import owner_of
 from millpond._core.refusals import explain_refusal as explain_refusal  # noqa: PLC0414 - its public place
 from millpond._transport.admin import activity as calls
@@ -21,6 +20,7 @@ from millpond._transport.admin.metadata import catch_up
 from millpond.admin.groups import GroupAdmin, GroupListing
 from millpond.admin.queues import QueueAdmin, QueueListing
 from millpond.wire.activity import SHARES, STEP_MS, STEPS, percentile
+from millpond.wire.durations import Duration
 from millpond.wire.errors import MillpondError
 from millpond.wire.names import is_reserved_name
 

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from millpond._core.cluster_view import TopicView
-from millpond._core.durations import Duration
 from millpond._core.queue_topics import dead_letters, tiers
 from millpond._transport.admin import activity as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond.admin.queues import QueueAdmin
 from millpond.wire.demand import DemandShare
+from millpond.wire.durations import Duration
 
 
 @dataclass(frozen=True, kw_only=True)

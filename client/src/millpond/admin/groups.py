@@ -8,21 +8,21 @@ from datetime import datetime
 from itertools import chain
 from typing import Any, Final, Literal
 
-from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.member import Position
-from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
-from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin import transactions
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.retry import Retry
+from millpond.wire.as_dict import AsDict, dict_of
+from millpond.wire.durations import Duration
 from millpond.wire.errors import GroupNotEmpty, InvalidRequest
 from millpond.wire.names import check_consumer_group_name, is_reserved_name
 from millpond.wire.record import TopicPartition
+from millpond.wire.timestamps import milliseconds
 
 SHIFT_MAX: Final = 1 << 62
 """The cap on `shift`: more records than any log has, yet small enough for a request's field."""

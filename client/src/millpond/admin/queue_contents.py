@@ -16,13 +16,10 @@ from itertools import zip_longest
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
-from millpond._core.as_dict import AsDict
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.found_records import with_epoch
 from millpond._core.queue_messages import Cancellation, MessageStatus, checked_key, checked_wait
 from millpond._core.queue_topics import dead_letter, dead_letters, dead_letters_of, place_of, tiers
 from millpond._core.retry import Deadline
-from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import queues as settings
 from millpond._transport.admin import single_messages
 from millpond._transport.admin import work as calls
@@ -31,11 +28,14 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.work import Listed
 from millpond.admin.queues import Order, QueueAdmin, QueueListing
 from millpond.consumer import Consumer, Isolation
+from millpond.wire.as_dict import AsDict
 from millpond.wire.companions import Priority, companion
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, UnknownGroup, UnsupportedFormat
 from millpond.wire.names import check_group_name
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.record import Record, TopicPartition
+from millpond.wire.timestamps import milliseconds
 
 State = Literal["ready", "leased", "waiting", "dead"]
 STATES: Final[tuple[State, ...]] = ("ready", "leased", "waiting", "dead")

@@ -14,15 +14,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from millpond._core.as_dict import AsDict
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.durations import Duration, in_seconds, is_number
 from millpond._core.rebalance import Move, is_left, limit, plan
 from millpond._core.retry import Deadline
 from millpond._transport.admin import topics as calls
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
+from millpond.wire.as_dict import AsDict
+from millpond.wire.durations import Duration, in_seconds, is_number
 from millpond.wire.errors import (
     InvalidConfig,
     InvalidRequest,

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from types import EllipsisType
 from typing import Literal
 
-from millpond._core.as_dict import AsDict
-from millpond._core.durations import Duration
 from millpond._transport.admin import rights as calls
 from millpond._transport.connection import Connection
+from millpond.wire.as_dict import AsDict
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig
 
 Granted = Literal["view", "read", "write", "administer"]

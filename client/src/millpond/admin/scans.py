@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from datetime import datetime
 from typing import Final, Literal, NamedTuple, TypeVar
 
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.failure_kinds import FailureKind as FailureKind  # noqa: PLC0414 - public here
 from millpond._core.failure_kinds import first_line as first_line  # noqa: PLC0414 - public here
 from millpond._core.failure_kinds import kind_of_reason as kind_of_reason  # noqa: PLC0414 - public here
@@ -30,6 +29,7 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond.admin.queue_contents import PAGE, STATES, QueueContents, QueueMessage, State, Stored
 from millpond.consumer import Consumer
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.ranges import OFFSET_MAX
 from millpond.wire.record import TopicPartition

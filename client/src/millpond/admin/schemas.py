@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from millpond._core.as_dict import AsDict, dict_of
-from millpond._core.durations import Duration
 from millpond._core.typed_json import Json, is_model
 from millpond._transport.admin.schemas import ask
 from millpond._transport.connection import Connection
+from millpond.wire.as_dict import AsDict, dict_of
+from millpond.wire.durations import Duration
 from millpond.wire.errors import Outcome, SchemaProtected, UnknownSchema
 from millpond.wire.schemas import Kind
 

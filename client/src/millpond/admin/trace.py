@@ -13,7 +13,6 @@ from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import PartitionView, TopicView
-from millpond._core.durations import Duration
 from millpond._core.queue_topics import dead_letter, dead_letters, owner_of, place_of, tiers
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as group_calls
@@ -26,6 +25,7 @@ from millpond.admin.queues import QueueListing
 from millpond.consumer import Consumer
 from millpond.schedules import ScheduleAdmin
 from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.durations import Duration
 from millpond.wire.errors import (
     Forbidden,
     InvalidRequest,

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from millpond._core.as_dict import AsDict
-from millpond._core.durations import Duration
 from millpond._transport.admin import transactions as calls
 from millpond._transport.connection import Connection
+from millpond.wire.as_dict import AsDict
+from millpond.wire.durations import Duration
 from millpond.wire.record import TopicPartition
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

@@ -16,8 +16,8 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
-from millpond._core.durations import Duration, in_seconds
 from millpond.backup.bucket_lock import BucketLock
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
 
 _log: Final = logging.getLogger(__name__)

@@ -16,8 +16,6 @@ from typing import Any, Final
 
 from crc32c import crc32c
 
-from millpond._core.as_dict import AsDict
-from millpond._core.backup.batches import Part, nothing_in, parts_of
 from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.renaming import renamed
 from millpond._core.backup.rights import RIGHTS, absent, without_moved
@@ -35,6 +33,8 @@ from millpond.backup.schemas import restore_schemas, stranger
 from millpond.backup.store import Store
 from millpond.backup.writing import Progress, Silent, read_snapshot, snapshots
 from millpond.client import Client
+from millpond.wire.as_dict import AsDict
+from millpond.wire.copied_batches import Part, nothing_in, parts_of
 from millpond.wire.errors import (
     CorruptBatch,
     GroupNotEmpty,

@@ -17,9 +17,9 @@ from typing import Final, Protocol, runtime_checkable
 from urllib.parse import unquote
 
 from millpond import _system
-from millpond._core.durations import Duration
 from millpond.backup.bucket import AWAY_SECONDS, ObjectStore
 from millpond.backup.bucket_lock import LOCK
+from millpond.wire.durations import Duration
 from millpond.wire.errors import DirectoryInUse, InvalidConfig, NotADataDirectory
 
 SNAPSHOTS: Final = "snapshots"

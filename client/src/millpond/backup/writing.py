@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from millpond._core.as_dict import AsDict
 from millpond._core.backup import chains
 from millpond._core.backup.planning import durable, lacking, merged
 from millpond._core.backup.snapshot import (
@@ -42,6 +41,7 @@ from millpond.backup.store import (
     sizes_in,
 )
 from millpond.client import Client
+from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import (
     CorruptBatch,
 )

@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import NamedTuple
 
-from millpond._core.timestamps import unambiguous
 from millpond.cli.records import Parsed, parse_document, parse_json
+from millpond.wire.timestamps import unambiguous
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,8 +15,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from millpond._core.timestamps import other_unit
 from millpond.cli.yaml_text import yaml_document
+from millpond.wire.timestamps import other_unit
 
 if TYPE_CHECKING:
     from millpond import Headers, RecordBatch

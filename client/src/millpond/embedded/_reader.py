@@ -11,13 +11,13 @@ from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.options import checked_stop
 from millpond._core.consumer.record_batch import PackedBatch
 from millpond._core.consumer.subscription import Stop
-from millpond._core.durations import Duration, in_seconds
 from millpond.embedded._places import TOPIC
 from millpond.embedded._store import Store
 from millpond.embedded.partition import RawRecord
 from millpond.embedded.spool import POLL_SECONDS
 from millpond.embedded.stats import GroupStats, QueueStats, lag_records, partition_stats, with_shares
 from millpond.embedded.stopping import Stops, records_before
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     ClientClosed,
     CorruptBatch,

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Generic, Self
 
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.keys.coding import Coding
 from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_of
 from millpond._core.retry import Deadline
@@ -16,6 +15,7 @@ from millpond._core.tasks.owner.change import Write as JobWrite
 from millpond.embedded.keys import Keys
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import MillpondError, OperationTimeout, Outcome, VersionConflict
 from millpond.wire.keys import ABSENT, KeyResult
 

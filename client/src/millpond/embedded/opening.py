@@ -9,12 +9,12 @@ from pathlib import Path
 from types import EllipsisType
 from typing import Literal
 
-from millpond._core.durations import Duration
-from millpond._core.timestamps import seconds
 from millpond.embedded._places import PARTITIONS_MAX
 from millpond.embedded.queue import Queue
 from millpond.embedded.settings import check_open_files, parse_config
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.timestamps import seconds
 from millpond_broker.storage.files import Files, OsFiles
 
 

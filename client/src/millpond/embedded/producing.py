@@ -20,7 +20,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from millpond._core.durations import Duration
 from millpond._core.schedule_times import when_of
 from millpond.embedded.columns import Column, Pair, columns_of
 from millpond.embedded.queue import Queue
@@ -30,6 +29,7 @@ from millpond.embedded.shield import Shield
 from millpond.embedded.spool import DIRECTORY, MORE_DIRECTORY, framed
 from millpond.wire import batch as wire
 from millpond.wire.companions import Priority
+from millpond.wire.durations import Duration
 from millpond.wire.errors import (
     ClientClosed,
     DirectoryInUse,

@@ -17,7 +17,6 @@ from typing import Any, Literal, Self, TypeVar, overload
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.consumer.subscription import Stop
-from millpond._core.durations import Duration, Retries, in_seconds, waits_of
 from millpond._core.keys.coding import Coding
 from millpond._core.keys.entries import check_lazy_options
 from millpond._core.priorities import Priorities, weights_of
@@ -45,6 +44,7 @@ from millpond.embedded.stats import QueueStats
 from millpond.embedded.table import Table
 from millpond.embedded.worker import Worker, check_options
 from millpond.wire.companions import Priority
+from millpond.wire.durations import Duration, Retries, in_seconds, waits_of
 from millpond.wire.errors import (
     InvalidConfig,
 )

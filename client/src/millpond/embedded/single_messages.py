@@ -24,7 +24,6 @@ from millpond._core.queue_messages import (
     with_letter,
 )
 from millpond._core.queue_topics import dead_letter, place_of
-from millpond._core.timestamps import milliseconds
 from millpond.embedded._places import LETTERS
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.work import ASK_SECONDS
@@ -33,6 +32,7 @@ from millpond.wire.batch import Batch
 from millpond.wire.errors import InvalidConfig, OffsetOutOfRange, OperationTimeout, UnknownGroup
 from millpond.wire.ranges import OffsetSet, Range
 from millpond.wire.record import TopicPartition
+from millpond.wire.timestamps import milliseconds
 from millpond_broker.core.queues import administration, cancelling
 from millpond_broker.core.queues.administration import Located, State
 from millpond_broker.core.queues.key_search import KeySearch, Log

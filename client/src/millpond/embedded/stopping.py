@@ -11,8 +11,8 @@ from typing import Any
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.subscription import Stop
-from millpond._core.timestamps import milliseconds
 from millpond.embedded.partition import RawRecord
+from millpond.wire.timestamps import milliseconds
 
 
 class Stops:

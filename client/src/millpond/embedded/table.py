@@ -14,14 +14,13 @@ from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 from millpond._core.consumer.record_batch import Reading, deserialize_record
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, Key, SerdeContext, Serializer, Value, encode_with
-from millpond._core.timestamps import seconds
 from millpond.embedded._places import TOPIC
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     ClientClosed,
     DeserializationError,
@@ -31,6 +30,7 @@ from millpond.wire.errors import (
     OffsetOutOfRange,
     OperationTimeout,
 )
+from millpond.wire.timestamps import seconds
 
 OnChange = Callable[[Any, Any], object]
 

@@ -18,9 +18,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, Self, Unpack
 
 from millpond._core.consumer.record_batch import Reading, deserialize_record
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.serdes import Key, MaybeNone, Value
-from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, reason_of
 from millpond._runner.running import RunOptions, validate_run_arguments
 from millpond._runner.termination import on_sigterm
@@ -29,7 +27,9 @@ from millpond.embedded.handling import Handling
 from millpond.embedded.running import Begun
 from millpond.embedded.sending import has_expired
 from millpond.embedded.work import READY_MAX, Group, Job, WorkerState, wait_for
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import ClientClosed, DeserializationError, InvalidConfig, OperationTimeout
+from millpond.wire.timestamps import seconds
 from millpond_broker.core.queues.leases import Terms
 
 CONCURRENCY_MAX: Final = 1_000

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from dataclasses import replace
 
-from millpond._core.backup.batches import Part, nothing_in, parts_of
 from millpond._core.backup.snapshot import PartitionCopy, Piece
 from millpond._core.mirror import copies
 from millpond._core.mirror.head import Moment
@@ -21,6 +20,7 @@ from millpond.client import Client
 from millpond.mirror._schemas import follow_schemas
 from millpond.mirror._staging import Staging, now_ms
 from millpond.mirror._topics import Topics, Wanted
+from millpond.wire.copied_batches import Part, nothing_in, parts_of
 from millpond.wire.errors import BrokerNotReady
 from millpond.wire.record import TopicPartition
 

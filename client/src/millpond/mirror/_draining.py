@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from millpond._core.as_dict import AsDict
 from millpond._transport.backup import standby as calls
 from millpond._transport.backup.calls import read_metadata
 from millpond._transport.backup.standby import ClusterRole
@@ -21,6 +20,7 @@ from millpond.client import Client
 from millpond.mirror._following import Follower
 from millpond.mirror._rights import follow_rights
 from millpond.mirror._roles import fence_mirror
+from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import (
     InvalidRequest,
     MillpondError,

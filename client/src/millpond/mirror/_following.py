@@ -14,7 +14,6 @@ from typing import Final
 
 from crc32c import crc32c
 
-from millpond._core.backup.batches import parts_of
 from millpond._core.backup.snapshot import Piece, Snapshot, TopicCopy
 from millpond._core.mirror import copies
 from millpond._core.mirror.head import Mark, Moment
@@ -29,6 +28,7 @@ from millpond.mirror._applying import Applier
 from millpond.mirror._roles import begin_empty, check_source, check_source_role, first_error
 from millpond.mirror._staging import Staging, now_ms
 from millpond.mirror._topics import Wanted
+from millpond.wire.copied_batches import parts_of
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.record import TopicPartition
 

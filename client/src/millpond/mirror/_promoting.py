@@ -11,13 +11,10 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
 
-from millpond._core.as_dict import AsDict
 from millpond._core.backup.snapshot import GroupPosition
-from millpond._core.durations import Duration
 from millpond._core.mirror import copies
 from millpond._core.mirror.head import Moment
 from millpond._core.queue_topics import dead_letters, tiers
-from millpond._core.timestamps import seconds
 from millpond._transport.admin import groups
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring
@@ -34,8 +31,11 @@ from millpond.mirror._roles import acting, fence_mirror, first_error
 from millpond.mirror._schemas import follow_schemas
 from millpond.mirror._staging import Staging, now_ms
 from millpond.mirror._status import time_of
+from millpond.wire.as_dict import AsDict
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
 from millpond.wire.record import TopicPartition
+from millpond.wire.timestamps import seconds
 
 DRAIN_SECONDS: Final = 60.0
 

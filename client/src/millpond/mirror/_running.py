@@ -13,9 +13,7 @@ import random
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-from millpond._core.durations import Duration
 from millpond._core.retry import Backoff
-from millpond._core.timestamps import seconds
 from millpond._transport.backup import standby as calls
 from millpond._transport.backup.standby import ClusterRole, Summary
 from millpond.backup._copying import Progress, Silent
@@ -25,7 +23,9 @@ from millpond.mirror._rights import follow_rights
 from millpond.mirror._roles import acting, checked_pair, first_error, is_final
 from millpond.mirror._staging import now_ms
 from millpond.mirror._status import MirrorStatus, status_of
+from millpond.wire.durations import Duration
 from millpond.wire.errors import ClusterUnavailable, InvalidConfig, MillpondError
+from millpond.wire.timestamps import seconds
 
 EVERY_SECONDS: Final = 2.0
 HELD_SHARE: Final = 0.01

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from millpond._core.backup.batches import REQUEST_BATCHES_MAX
 from millpond._core.backup.snapshot import Piece
 from millpond._core.mirror import copies
 from millpond._core.mirror.head import Head, blob_name, check_format, encode_json, head_of, values_of
@@ -24,6 +23,7 @@ from millpond._transport.connection import Connection
 from millpond.backup._side_by_side import side_by_side
 from millpond.wire.batch import encode_batch, seal
 from millpond.wire.compression import Codec
+from millpond.wire.copied_batches import REQUEST_BATCHES_MAX
 from millpond.wire.errors import BrokerNotReady, CorruptBatch
 from millpond.wire.header import HEADER_BYTES
 from millpond.wire.record import TopicPartition

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from millpond._core.as_dict import AsDict
 from millpond._transport.backup import standby
 from millpond._transport.backup.standby import ClusterRole, Summary
 from millpond.client import Client
+from millpond.wire.as_dict import AsDict
 from millpond.wire.standby import Role
 
 

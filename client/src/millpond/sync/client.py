@@ -10,7 +10,6 @@ from millpond import consumer as asyncio_consumer
 from millpond import producer as asyncio_producer
 from millpond import table as asyncio_table
 from millpond import worker as asyncio_worker
-from millpond._core.durations import Duration
 from millpond._core.keys.entries import check_lazy_options
 from millpond._core.serdes import Deserializer, Key, MaybeNone, Serializer, Value
 from millpond._runtime.failing import with_callers_error
@@ -29,6 +28,7 @@ from millpond.sync.receipts import Receipts
 from millpond.sync.table import Table
 from millpond.sync.worker import Worker
 from millpond.tracing import Tracing
+from millpond.wire.durations import Duration
 from millpond.worker import WorkerArguments
 
 if TYPE_CHECKING:

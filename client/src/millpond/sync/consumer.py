@@ -12,11 +12,11 @@ from typing import Any, Generic, Literal, Self, TypeVar
 from millpond import consumer as asyncio_consumer
 from millpond._core.consumer.arrow import ArrowRecords
 from millpond._core.consumer.record_batch import RecordBatch
-from millpond._core.durations import Duration
 from millpond._runtime.loop_thread import LoopThread
 from millpond._transport.consumer.callbacks import CallbacksDue
 from millpond.group_consumer import GroupConsumer
 from millpond.sync.closing import Closing
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond.wire.record import Record, TopicPartition
 

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
 from millpond import lazy_table as asyncio_table
-from millpond._core.durations import Duration
 from millpond._core.keys.entries import Entry, Write, checked_version
 from millpond._core.keys.router import LostRound
 from millpond._core.retry import Deadline
@@ -19,6 +18,7 @@ from millpond._transport.fast_keys import FastRead, FastWrite, KeyRoute, check_o
 from millpond._transport.socket_pool import VALUE_BYTES_MAX, WAIT_SECONDS
 from millpond.sync.closing import Closing
 from millpond.wire.batch import BODY_BYTES_MAX
+from millpond.wire.durations import Duration
 from millpond.wire.errors import ClientClosed, Outcome, VersionConflict
 
 K = TypeVar("K")

@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from millpond import producer as asyncio_producer
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.producer.accumulator import VALUE_OVERHEAD_BYTES, RoomWaiter
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.serdes import Deserializer, Value
@@ -35,6 +34,7 @@ from millpond.sync.consumer import Consumer
 from millpond.sync.transaction import Transaction
 from millpond.sync.worker import Worker
 from millpond.wire.companions import Priority, companion
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import BufferFull, ClientClosed, MillpondError, Outcome
 
 K = TypeVar("K")

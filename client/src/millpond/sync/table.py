@@ -6,11 +6,11 @@ from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Generic, TypeVar
 
 from millpond import table as asyncio_table
-from millpond._core.durations import Duration
 from millpond._runtime.loop_thread import LoopThread
 from millpond._transactions.parts import HasPart, part_of
 from millpond._transactions.tables import TablePart
 from millpond.sync.closing import Closing
+from millpond.wire.durations import Duration
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -8,12 +8,12 @@ from contextlib import suppress
 from typing import Any, Generic, Self, TypeVar, Unpack
 
 from millpond import worker as asyncio_worker
-from millpond._core.durations import Duration, in_seconds
 from millpond._core.worker.messages import Message
 from millpond._runner.running import RunOptions
 from millpond._runner.termination import on_sigterm
 from millpond._runtime.loop_thread import LoopThread
 from millpond.sync.closing import Closing
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import ClientClosed, ForkedClient
 
 K = TypeVar("K")

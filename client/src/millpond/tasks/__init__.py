@@ -23,7 +23,6 @@ Where to read on:
 - Administering: `admin` and `scans`.
 """
 
-from millpond._core.durations import Backoff
 from millpond._core.tasks.call import Parameter, TaskInfo
 from millpond._core.tasks.filters import JobFilter, failure_kind
 from millpond._core.tasks.jobs import Enqueued
@@ -53,6 +52,7 @@ from millpond.tasks.context import Current, Fail, Snooze, current
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.scans import ScannedJob
 from millpond.tasks.task import Bound, Prepared, Task
+from millpond.wire.durations import Backoff
 from millpond.wire.errors import InvalidArguments, JobFailed, UnknownJob, UnknownTask
 
 __all__ = [

@@ -18,14 +18,14 @@ from string import Formatter
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, TypeVar, cast
 
-from millpond._core.durations import Duration
 from millpond._core.tasks.call import TaskCall, fields_of, key_of
 from millpond._core.tasks.gathering import SIZE_MAX
-from millpond._core.timestamps import seconds
 from millpond.tasks.options import BulkOptions, KeyLimit, TaskOptions, check_template
 from millpond.tasks.signature import Signature
 from millpond.tasks.task import Task
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.timestamps import seconds
 
 if TYPE_CHECKING:
     from millpond.tasks.app import App

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Self
 
-from millpond._core.durations import Duration
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.output.lines import parse_cursor
 from millpond._core.tasks.output.reading import OutputItem, OutputReader
 from millpond._core.tasks.status import State
 from millpond.tasks.session import AppSession, Work
+from millpond.wire.durations import Duration
 from millpond.wire.errors import OperationTimeout
 
 FindJob = Callable[[Jobs, int | None], Awaitable[str]]

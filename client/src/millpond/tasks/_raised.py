@@ -13,8 +13,8 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Final, TypeGuard
 
-from millpond._core.durations import Duration
 from millpond._core.worker.messages import delay_of, reason_of, safe_text
+from millpond.wire.durations import Duration
 
 MESSAGE_CHARACTERS_MAX: Final = 2000
 TRACEBACK_CHARACTERS_MAX: Final = 10_000

@@ -12,7 +12,6 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack
 
-from millpond._core.durations import Duration
 from millpond._core.scans import Cursor, Scan
 from millpond._core.tasks.call import Options, TaskCall, TaskInfo, call_of, checked_arguments, queue_of
 from millpond._core.tasks.describing import with_steps
@@ -39,6 +38,7 @@ from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
 from millpond.tasks.session import AppSession, Work
 from millpond.wire.companions import Priority
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownJob
 
 if TYPE_CHECKING:

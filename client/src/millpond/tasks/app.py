@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 from weakref import WeakSet
 
-from millpond._core.durations import Duration
 from millpond._core.tasks.call import TaskInfo, checked_ms
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.listing import list_jobs
@@ -35,6 +34,7 @@ from millpond.tasks.job import Batch, Job, job_of, look_up_batch
 from millpond.tasks.options import BulkOptions, TaskOptions
 from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import AsyncTask, Prepared, Task, default_name
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig
 
 if TYPE_CHECKING:

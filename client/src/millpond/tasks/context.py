@@ -19,7 +19,6 @@ from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
-from millpond._core.durations import is_number
 from millpond._core.tasks.attempts import NextRun
 from millpond._core.tasks.call import VALUE_BYTES_MAX, TaskCall, encode
 from millpond._core.tasks.describing import member_ids
@@ -42,6 +41,7 @@ from millpond.tasks._steps.waits import Until
 from millpond.tasks.job import Batch, Job
 from millpond.tasks.session import new_id
 from millpond.tasks.task import Prepared
+from millpond.wire.durations import is_number
 from millpond.wire.errors import InvalidRecord, InvalidRequest, RecordTooLarge
 
 if TYPE_CHECKING:

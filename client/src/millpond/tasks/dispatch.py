@@ -28,6 +28,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from millpond._background import Tasks
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
 from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.describing import progress_key, start_key
@@ -39,7 +40,6 @@ from millpond._core.worker.lease import Lease
 from millpond._core.worker.messages import Message
 from millpond._runner.failures import DescribedError, Failures
 from millpond._runner.job import JOBS_LOG
-from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks import body
 from millpond.tasks._bulk import BulkTask

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from msgspec import json
 
-from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Record, cancel_batch, count_states, find_batch, jobs_in
 from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.jobs import Enqueued, Jobs
@@ -24,6 +23,7 @@ from millpond._core.tasks.waiting import job_of_edit, view_if_done, wait, wait_f
 from millpond.tasks._output import JobOutput
 from millpond.tasks._steps.values import converter_of
 from millpond.tasks.session import Work, new_id
+from millpond.wire.durations import Duration
 from millpond.wire.errors import OperationTimeout
 
 if TYPE_CHECKING:

@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from datetime import tzinfo
 from typing import Any, Final, Literal, NamedTuple, TypedDict
 
-from millpond._core.durations import RETRIES_MAX, Duration, Retries, in_seconds, is_number, waits_of
 from millpond._core.schedule_times import when_of
 from millpond._core.tasks.call import (
     ALL_ARGUMENTS,
@@ -25,6 +24,7 @@ from millpond._core.tasks.call import (
 from millpond._core.tasks.port import Repeated
 from millpond._core.tasks.schedules import Schedule
 from millpond.wire.companions import Priority, companion
+from millpond.wire.durations import RETRIES_MAX, Duration, Retries, in_seconds, is_number, waits_of
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.key_rates import RATE_MAX, RATE_MIN
 from millpond.wire.schedules import AHEAD_MS_MAX

@@ -22,9 +22,9 @@ from functools import partial
 from operator import call
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
+from millpond._background import Tasks
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.worker.messages import reason_of
-from millpond._runtime.tasks import Tasks
 from millpond.tasks._duplicates import note_original
 from millpond.tasks.session import now_ms
 from millpond.tasks.task import Prepared

@@ -17,10 +17,10 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from millpond._core.durations import Duration
 from millpond._core.tasks.ids import STATE_PARTITIONS, placed
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.timestamps import seconds
+from millpond.wire.durations import Duration
+from millpond.wire.timestamps import seconds
 
 if TYPE_CHECKING:
     from millpond._core.tasks.call import TaskCall

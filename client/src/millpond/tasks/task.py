@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeV
 
 from msgspec import Raw, Struct, json, structs
 
-from millpond._core.durations import Duration
 from millpond._core.tasks.batches import Planned, Record, enqueue_batch, plan
 from millpond._core.tasks.call import Options, TaskCall, TaskInfo, call_of, encode, key_of
 from millpond._core.tasks.ids import beside_key
@@ -34,6 +33,7 @@ from millpond.tasks.options import KeyLimit, TaskOptions, settings_of
 from millpond.tasks.session import Work, new_id
 from millpond.tasks.signature import Signature
 from millpond.wire.companions import Priority
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidArguments, InvalidConfig, InvalidRequest
 
 if TYPE_CHECKING:

@@ -33,14 +33,12 @@ from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
-from millpond._core.durations import Duration
+from millpond._background import Tasks, end
 from millpond._core.tasks.call import TaskInfo, check_queue_name, encode, lane_of, queue_of
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.releases import DECLARE_INTERVAL_MS, Declarer
-from millpond._core.timestamps import seconds
 from millpond._runner import running as runner
 from millpond._runner.termination import has_signal, on_sigterm
-from millpond._runtime.tasks import Tasks, end
 from millpond._system import usable_cores
 from millpond.tasks._working.budgets import Budget, Gate
 from millpond.tasks._working.executors import watch_executors
@@ -52,8 +50,10 @@ from millpond.tasks.backends.thread import ThreadSession
 from millpond.tasks.dispatch import Dispatch, PoolOptions
 from millpond.tasks.hooks import manager_of
 from millpond.tasks.task import declaration_of
+from millpond.wire.durations import Duration
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond.wire.fair import BY_HEADER, FAIR
+from millpond.wire.timestamps import seconds
 
 CONCURRENCY: Final = 16
 CONNECT_SECONDS: Final = 2.0

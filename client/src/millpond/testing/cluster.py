@@ -14,7 +14,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from millpond import _system
-from millpond._core.durations import Duration, in_seconds
 from millpond._local.broker_config import check_broker_count, write_configs
 from millpond._local.encryption import ca_certificate_path, set_up_tls
 from millpond._local.process import BrokerProcess
@@ -22,6 +21,7 @@ from millpond._local.start import START_SECONDS_MAX, start_all, start_on_free_po
 from millpond._local.up.cluster_file import BROKERS_MAX
 from millpond._local.wait import Steps, Wait, run_async, run_blocking
 from millpond.wire.credentials import is_principal_name
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     BrokerNotReady,
     ClusterUnavailable,

@@ -18,7 +18,6 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
 
-from millpond._core.durations import Duration, delay_ms, in_seconds
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
 from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.describing import progress_key
@@ -48,6 +47,7 @@ from millpond.tasks.hooks import LoopUser, enter_lifespans, manager_of
 from millpond.tasks.outbox import ROWS_MAX, Outbox, send_rows, settle_rows
 from millpond.tasks.session import AppSession, Work
 from millpond.tasks.task import Task, declaration_of
+from millpond.wire.durations import Duration, delay_ms, in_seconds
 from millpond.wire.errors import InvalidRequest, OperationTimeout
 
 T = TypeVar("T")

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from millpond import Headers, RecordBatch, TopicPartition
-from millpond._core.timestamps import milliseconds
 from millpond.cli.columns import Columns
 from millpond.cli.records import FIELDS, Parsed, json_lines, parse_json, plain_lines
+from millpond.wire.timestamps import milliseconds
 
 Batch = RecordBatch[bytes | None, bytes | None]
 

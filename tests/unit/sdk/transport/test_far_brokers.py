@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import Unreached
-from millpond._runtime.tasks import Tasks
 from millpond._transport.admin.metadata import wait_for_all_leaders
 from millpond._transport.admin.topics import ADMIN
 from millpond._transport.channel import Link

@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from millpond._runtime.tasks import Tasks
+from millpond._background import Tasks
 from millpond._streams.message_writer import MessageWriter
 from millpond._transport.consumer.stream import FETCH
 from millpond._transport.stream_pump import StreamPump

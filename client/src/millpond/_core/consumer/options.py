@@ -8,10 +8,10 @@ from datetime import datetime
 from typing import Final
 
 from millpond._core.consumer.subscription import Start, Stop, Subscription
-from millpond._core.durations import Duration, in_seconds
-from millpond._core.timestamps import check_number, milliseconds
+from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_consumer_group_name
+from millpond.wire.timestamps import check_number, milliseconds
 
 ASSIGNORS: Final = ("balanced", "range", "round-robin")
 SESSION_SECONDS_MIN: Final = 1.0

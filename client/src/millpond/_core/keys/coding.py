@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
-from millpond._core.durations import ttl_ms
 from millpond._core.keys.entries import Entry, Write, checked_version
 from millpond._core.serdes import Deserializer, Encode, SerdeContext, Serializer, decode_with, encode_with
+from millpond.wire.durations import ttl_ms
 from millpond.wire.errors import DeserializationError, MillpondError, RecordTooLarge, VersionConflict
 from millpond.wire.keys import ABSENT, KeyOutcome, KeyResult, KeyWrite
 from millpond.wire.record import Record

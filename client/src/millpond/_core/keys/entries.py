@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from millpond._core.durations import Duration
+from millpond.wire.durations import Duration
 from millpond.wire.errors import MillpondError, Outcome, PartialDelivery, VersionConflict
 from millpond.wire.keys import ABSENT
 

@@ -19,13 +19,13 @@ from typing import Any, Final, Literal
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
-from millpond._core.durations import Duration, delay_ms, ttl_ms
-from millpond._core.timestamps import milliseconds
 from millpond.wire.companions import Priority, companion
+from millpond.wire.durations import Duration, delay_ms, ttl_ms
 from millpond.wire.errors import InvalidArguments, InvalidConfig, InvalidRequest
 from millpond.wire.fair import FAIR
 from millpond.wire.jobs import OWNED_VERSION
 from millpond.wire.schedules import AHEAD_MS_MAX
+from millpond.wire.timestamps import milliseconds
 
 VALUE_BYTES_MAX: Final = 900_000
 """The most JSON of a job's arguments, or of its result. The rest of a record's 1 MiB is for its errors."""

@@ -21,7 +21,6 @@ from typing import Any, Final, Literal
 from msgspec import Struct, json
 from msgspec.structs import replace
 
-from millpond._core.as_dict import AsDict
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Options, TaskCall, TaskInfo, call_of, encode, is_id
 from millpond._core.tasks.control_messages import schedule_tick
 from millpond._core.tasks.jobs import Jobs
@@ -37,6 +36,7 @@ from millpond._core.tasks.port import (
 )
 from millpond._core.tasks.status import FAILED_MS, time_of
 from millpond._core.tasks.ticks import enqueue_run, next_run
+from millpond.wire.as_dict import AsDict
 from millpond.wire.clocks import is_ahead
 from millpond.wire.companions import Priority
 from millpond.wire.errors import Forbidden, InvalidArguments, InvalidConfig, InvalidRequest

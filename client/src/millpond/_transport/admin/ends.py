@@ -14,12 +14,12 @@ from typing import Final
 
 from millpond._core.consumer.subscription import Stop
 from millpond._core.retry import Deadline
-from millpond._core.timestamps import milliseconds
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.retry import ATTEMPT_SECONDS
 from millpond.wire.errors import OperationTimeout
 from millpond.wire.record import TopicPartition
+from millpond.wire.timestamps import milliseconds
 
 OPEN_SECONDS: Final = 5.0
 """How long to wait for an open transaction that blocks only its own records. The wait is short, because the

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from millpond._background import Tasks
 from millpond._core.backup.snapshot import QueueProgress
 from millpond._core.retry import Deadline
-from millpond._runtime.tasks import Tasks
 from millpond._transport.backup import calls
 from millpond._transport.connection import Connection
 from millpond.wire import known_lines

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple, Self
 
 import grpc.aio
 
-from millpond._core.backup.batches import batch_from_offset
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.whole import lacks_records
 from millpond._transport.channel import WRITE_ERRORS
@@ -21,6 +20,7 @@ from millpond._transport.silence import WholeMessages
 from millpond._transport.stream_pump import half_close, status_of
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.batch import parse_batch
+from millpond.wire.copied_batches import batch_from_offset
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
 from millpond.wire.header import BatchHeader, parse_header
 

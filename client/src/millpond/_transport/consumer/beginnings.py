@@ -17,11 +17,11 @@ from typing import Final, NamedTuple
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.member import Partition, Position
 from millpond._core.consumer.subscription import Start
-from millpond._core.timestamps import milliseconds
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders, list_offsets
 from millpond._transport.connection import Connection
 from millpond.wire.errors import MillpondError, UnknownTopic
 from millpond.wire.record import TopicPartition
+from millpond.wire.timestamps import milliseconds
 
 ATTEMPT_SECONDS: Final = 5.0
 """How long leaders are asked before the failure is logged."""

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from millpond._background import Tasks
 from millpond._core.consumer.member import CommitCallback, Partition
 from millpond._core.consumer.share import Share
-from millpond._runtime.tasks import Tasks
 from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.callbacks import Callbacks
 from millpond.wire.record import TopicPartition

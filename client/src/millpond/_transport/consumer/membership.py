@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView, is_turned_away
 from millpond._core.consumer import member as core
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.refusals import stays_read_only
 from millpond._core.retry import Backoff, Deadline
-from millpond._runtime.tasks import Tasks
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of

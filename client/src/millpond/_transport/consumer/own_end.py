@@ -12,10 +12,10 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from millpond._background import Tasks
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.retry import Deadline
-from millpond._runtime.tasks import Tasks
 from millpond._transport.admin.ends import Logs
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.whole_ends import Ask, Questions, WholeEnds, find_whole_ends

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.cursor import FetchAsk, FetchedPart, FetcherSession
 from millpond._core.consumer.fetcher import Fetcher
-from millpond._runtime.tasks import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection

@@ -13,8 +13,8 @@ from collections import deque
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._runtime.tasks import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection

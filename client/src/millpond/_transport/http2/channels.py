@@ -8,8 +8,8 @@ from concurrent.futures import Future
 from threading import Thread
 from typing import Any, Self
 
+from millpond._background import Tasks
 from millpond._runtime.own_loop import run_to_end
-from millpond._runtime.tasks import Tasks
 from millpond._transport.http2.call import Http2Call, as_headers
 from millpond._transport.http2.session import CLOSED, Http2Session
 from millpond._transport.tls import ClientTls

@@ -21,9 +21,9 @@ from h2.errors import ErrorCodes
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes
 
+from millpond._background import Tasks
 from millpond._runner import forks
 from millpond._runtime import process
-from millpond._runtime.tasks import Tasks
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX
 from millpond.wire.frame_buffer import BUFFER_BYTES, FrameBuffer

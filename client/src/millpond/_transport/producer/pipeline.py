@@ -22,7 +22,6 @@ from typing import Any, Final
 
 from millpond import _system
 from millpond._core.cluster_view import ClusterView
-from millpond._core.durations import Duration
 from millpond._core.producer.accumulator import Accumulator, AccumulatorOptions
 from millpond._core.producer.batch import PendingBatch, UnawaitedFailures
 from millpond._core.producer.sender import Sender, SenderOptions
@@ -35,6 +34,7 @@ from millpond._transport.producer import fast_path
 from millpond._transport.producer.delivery import resolve
 from millpond._transport.producer.stream import ACKS, ProduceStreams
 from millpond._transport.socket_pool import SocketPool
+from millpond.wire.durations import Duration
 from millpond.wire.errors import (
     ClientClosed,
     DeliveryFailed,

@@ -17,10 +17,10 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.sender import UNCONNECTED_SECONDS, Attempt, Sender, SenderSession
 from millpond._runtime.own_loop import clock_of
-from millpond._runtime.tasks import Tasks
 from millpond._streams.frame_socket import Part
 from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import WRITE_ERRORS, Link

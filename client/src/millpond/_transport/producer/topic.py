@@ -13,7 +13,6 @@ from datetime import datetime
 from typing import Any, Final, Generic, Literal, TypeVar
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.durations import Duration
 from millpond._core.producer.accumulator import (
     VALUE_OVERHEAD_BYTES,
     Partitioner,
@@ -25,7 +24,6 @@ from millpond._core.producer.keyed import IdempotencyKey
 from millpond._core.queue_topics import check_priority_topic
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, SerdeContext
-from millpond._core.timestamps import milliseconds
 from millpond._runtime.process import check_clock
 from millpond._transport.admin.topics import create_companion
 from millpond._transport.producer.delivery import Delivery, SendResult, claim
@@ -33,6 +31,7 @@ from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.send_many import SendMany, columns_of
 from millpond._transport.socket_pool import WAIT_SECONDS
 from millpond.wire.batch import TIMESTAMP_MAX_MS
+from millpond.wire.durations import Duration
 from millpond.wire.errors import (
     BufferFull,
     ClusterUnavailable,
@@ -44,6 +43,7 @@ from millpond.wire.errors import (
     caused,
 )
 from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.timestamps import milliseconds
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any, TypeVar
 
 from millpond._core.cluster_view import ClusterView
-from millpond._core.durations import Duration
 from millpond._core.producer.accumulator import Partitioner, headers_of
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.serdes import Encode
@@ -19,6 +18,7 @@ from millpond._core.tracing import OpenSpan, Tracer, reason_of
 from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.topic import BoundTopic, HeadersLike, Where
+from millpond.wire.durations import Duration
 from millpond.wire.errors import MillpondError, PartialDelivery
 from millpond.wire.record import NO_HEADERS, Headers
 

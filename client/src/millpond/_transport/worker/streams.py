@@ -19,6 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView
 from millpond._core.queue_topics import dead_letters_of, topics_of
 from millpond._core.refusals import stays_read_only
@@ -26,7 +27,6 @@ from millpond._core.worker.messages import Verdict
 from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
 from millpond._core.worker.tier import HUNGRY_SECONDS, Leased, Partition, Request, Settled, Stream, Tier
-from millpond._runtime.tasks import Tasks
 from millpond._streams.message_writer import Messages, MessageWriter
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection

@@ -27,7 +27,6 @@ from typing import (
 
 from msgspec.structs import replace
 
-from millpond._core.durations import Duration, Retries
 from millpond._core.tasks.call import checked_ms
 from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Function, StepCall
@@ -37,6 +36,7 @@ from millpond.tasks._steps.threads import blocking
 from millpond.tasks._steps.values import result_converter
 from millpond.tasks.options import checked_waits
 from millpond.tasks.task import Prepared
+from millpond.wire.durations import Duration, Retries
 from millpond.wire.errors import InvalidConfig, InvalidRequest
 
 if TYPE_CHECKING:

@@ -18,9 +18,9 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from millpond._background import Tasks
 from millpond._core.tasks.history import Cancellation, Entry
 from millpond._core.tasks.jobs import Jobs
-from millpond._runtime.tasks import Tasks
 from millpond.tasks._raised import RunningStep, running_step
 from millpond.tasks._steps import branches, timers
 from millpond.tasks._steps.call import Function, Ran, step_timeout

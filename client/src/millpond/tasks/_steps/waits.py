@@ -12,15 +12,15 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from millpond._core.durations import Duration, delay_ms, in_seconds, is_number
 from millpond._core.tasks.call import check_name
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.timestamps import milliseconds
 from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.stepper import Stop
+from millpond.wire.durations import Duration, delay_ms, in_seconds, is_number
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.timestamps import milliseconds
 
 Until = Duration | datetime
 

@@ -20,9 +20,9 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from typing import Any, Final
 
+from millpond._background import Tasks
 from millpond._core.tasks.attempts import AttemptOutcome
 from millpond._core.tasks.gathering import SIZE_MAX, Gathering, Halving, further_jobs
-from millpond._runtime.tasks import Tasks
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._working.budgets import Budget

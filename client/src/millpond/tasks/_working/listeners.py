@@ -15,8 +15,8 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Final
 
+from millpond._background import Tasks
 from millpond._runner.job import is_asynchronous
-from millpond._runtime.tasks import Tasks
 from millpond.runner import Runner
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._working.failures import Hook, call_async, call_plain, log_failure, name_of

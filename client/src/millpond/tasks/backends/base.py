@@ -11,7 +11,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Protocol, TypeVar
 
-from millpond._core.durations import RETRIES_MAX
 from millpond._core.keys.entries import Write
 from millpond._core.tasks.call import headers_of
 from millpond._core.tasks.port import (
@@ -25,6 +24,7 @@ from millpond._core.tasks.port import (
 )
 from millpond._core.worker.messages import Message
 from millpond.tasks import session
+from millpond.wire.durations import RETRIES_MAX
 from millpond.wire.errors import VersionConflict
 from millpond.wire.trace_context import BAGGAGE, TRACEPARENT, TRACESTATE, TraceContext
 

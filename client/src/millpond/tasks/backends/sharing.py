@@ -34,8 +34,8 @@ from typing import Any, Final, get_type_hints
 from msgspec import Raw, msgpack
 
 from millpond import _system
+from millpond._background import Tasks
 from millpond._core.tasks.port import Page, Place, Port, page_of
-from millpond._runtime.tasks import Tasks
 from millpond.tasks.backends.base import LaneWorker, RealPort
 from millpond.tasks.backends.directory import DirectoryPort, Offsets
 from millpond.wire.errors import (

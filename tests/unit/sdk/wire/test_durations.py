@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 import millpond
-from millpond._core.durations import waits_of
 from millpond.errors import InvalidConfig
+from millpond.wire.durations import waits_of
 from millpond_broker.core.queues.leases import RETRIES_SECONDS
 from millpond_gateway.mqtt.queues.settings import Settings
 

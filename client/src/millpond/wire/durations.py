@@ -8,8 +8,8 @@ from datetime import timedelta
 from numbers import Real
 from typing import Final, Self, TypeAlias, overload
 
-from millpond._core.timestamps import check_number
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.timestamps import check_number
 
 Duration: TypeAlias = float | timedelta
 """Seconds, or a timedelta."""

@@ -1,8 +1,4 @@
-"""Prepares the record batches of a backup for restoring into another cluster.
-
-`backup/restoring.py` sends the batches. `_transport/backup/records.py` uses `batch_from_offset` when it
-reads.
-"""
+"""Prepares the record batches of a backup or a mirror for another cluster."""
 
 from __future__ import annotations
 

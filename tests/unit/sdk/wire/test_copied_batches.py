@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from millpond._core.backup.batches import nothing_in, parts_of
 from millpond._core.backup.planning import durable, usable
 from millpond._core.backup.snapshot import PartitionCopy, Piece, Snapshot, decode, encode
 from millpond.wire.batch import Producer, decode_batch, encode_batch, parse_batch, seal
+from millpond.wire.copied_batches import nothing_in, parts_of
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.header import HEADER_BYTES, Attributes, parse_header
 
