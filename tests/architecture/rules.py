@@ -199,12 +199,6 @@ CROSSINGS: Final = (
         reason="a broker and a directory run the owner of jobs with the same code",
     ),
     Crossing(
-        "millpond_broker.jobs.service",
-        "millpond._core.queue_topics",
-        lazy=False,
-        reason="an owner reads the headers of a dead letter as a client does",
-    ),
-    Crossing(
         "millpond_broker.schedules.delays_ahead",
         "millpond._core.tasks.delays",
         lazy=False,

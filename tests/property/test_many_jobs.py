@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.call import NULL, TaskCall
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import Status, put_of
 from millpond.errors import QueueFull
 from millpond.receipts import Outcome

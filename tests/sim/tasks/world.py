@@ -10,10 +10,11 @@ from heapq import heappop, heappush
 from itertools import count
 from unittest.mock import patch
 
+from millpond._core.tasks.backend_types import ABSENT, Stored
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.owner import steps
 from millpond._core.tasks.owner.commands import Done, Overwrite, Refused, decode_client_command
-from millpond._core.tasks.port import ABSENT, Port, Stored, page_of
+from millpond._core.tasks.port import Port, page_of
 from millpond._core.tasks.status import JOB
 from millpond.errors import Forbidden, LeaseLost, OperationTimeout
 from millpond.tasks.backends.memory import Clock, MemoryPort

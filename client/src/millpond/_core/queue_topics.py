@@ -7,10 +7,11 @@ reads the headers of dead letters.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from millpond._core.cluster_view import TopicView
 from millpond.wire.companions import (
+    DEAD,
     DEAD_LETTERS,
     EXPIRES,
     PRIORITIES,
@@ -24,9 +25,6 @@ from millpond.wire.record import Headers, Record, TopicPartition, mark_steering
 
 K = TypeVar("K")
 V = TypeVar("V")
-
-DEAD: Final = "millpond-dead-"
-"""The prefix of the names of a dead letter's headers."""
 
 
 class DeadLetter(NamedTuple):

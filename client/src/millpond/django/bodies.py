@@ -17,9 +17,9 @@ from msgspec import json
 from msgspec.structs import replace
 
 from millpond import _system
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import Status
 from millpond.django._arguments import as_given, plain, signature_of
 from millpond.django.framework import (

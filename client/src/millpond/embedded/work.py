@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 from weakref import WeakValueDictionary
 
-from millpond._core.queue_topics import DEAD, revived
+from millpond._core.queue_topics import revived
 from millpond._core.worker.messages import Message
 from millpond._core.worker.prefetcher import FAIR_AHEAD_MAX, READY_BYTES_MAX
 from millpond.embedded._letters import DeadLetters, new_producer_id
@@ -37,7 +37,7 @@ from millpond.embedded.running import Begun, Running
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS, Intake
 from millpond.embedded.work_log import WorkLog
-from millpond.wire.companions import WEIGHTS
+from millpond.wire.companions import DEAD, WEIGHTS
 from millpond.wire.errors import (
     CorruptBatch,
     InvalidRequest,

@@ -30,11 +30,11 @@ from typing import Any, Final, NamedTuple
 
 from millpond._background import Tasks
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.describing import progress_key, start_key
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.passes import Admission
-from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import FAILED_MS, Progress, Status, first_wait
 from millpond._core.worker.lease import Lease
 from millpond._core.worker.messages import Message

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from msgspec import json
 
+from millpond._core.tasks.backend_types import Stored
 from millpond._core.tasks.batches import Record, cancel_batch, count_states, find_batch, jobs_in
 from millpond._core.tasks.call import TaskCall
 from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.port import Stored
 from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
 from millpond._core.tasks.waiting import job_of_edit, view_if_done, wait, wait_for_all
 from millpond.tasks._output import JobOutput

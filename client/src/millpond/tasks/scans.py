@@ -16,6 +16,7 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.scans import Cursor, Scan, foreign_cursor, in_turn
+from millpond._core.tasks.backend_types import Found
 from millpond._core.tasks.call import TaskCall, queue_of
 from millpond._core.tasks.describing import described
 from millpond._core.tasks.ids import STATE_PARTITIONS
@@ -28,7 +29,7 @@ from millpond._core.tasks.listing import (
     views_of,
 )
 from millpond._core.tasks.owner_client import TOGETHER, call_in
-from millpond._core.tasks.port import Found, Port
+from millpond._core.tasks.port import Port
 from millpond._core.tasks.selection import Position, Selection, is_listed
 from millpond._core.tasks.status import (
     STATES,

@@ -19,12 +19,12 @@ from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
 
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.describing import progress_key
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner_client import call_in
 from millpond._core.tasks.passes import Admission
-from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import declare_alone
 from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, status_in, time_of
 from millpond.tasks import body, session

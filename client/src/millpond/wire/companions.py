@@ -24,6 +24,9 @@ WEIGHTS: Final[Mapping[str, int]] = MappingProxyType(
 DEAD_LETTERS: Final = ".dlq"
 """The suffix of the name of a topic's dead letter topic."""
 
+DEAD: Final = "millpond-dead-"
+"""The prefix of the names of a dead letter's headers."""
+
 EXPIRES: Final = "millpond-expires"
 """Header: when the message expires, as text, in ms since 1970. Workers do not handle it after that."""
 

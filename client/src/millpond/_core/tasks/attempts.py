@@ -20,6 +20,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.batches import keep_batch
 from millpond._core.tasks.call import NULL, Pause, TaskCall, TaskInfo
 from millpond._core.tasks.control_messages import purpose_of
@@ -43,7 +44,7 @@ from millpond._core.tasks.owner.commands import (
 from millpond._core.tasks.owner_client import ask, ask_each
 from millpond._core.tasks.ownership import trace_fields
 from millpond._core.tasks.passes import Admission, TimedPage
-from millpond._core.tasks.port import Lease, Put
+from millpond._core.tasks.port import Lease
 from millpond._core.tasks.released import claims, repair_messages
 from millpond._core.tasks.released.guards import Guards
 from millpond._core.tasks.released.members import count_released_members

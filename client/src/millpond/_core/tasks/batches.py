@@ -20,13 +20,14 @@ from typing import Final, NamedTuple
 from msgspec import Struct, json
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import ABSENT, Put, Stored
 from millpond._core.tasks.call import Member, TaskCall, encode, is_id
 from millpond._core.tasks.describing import member_ids
 from millpond._core.tasks.ids import id_of_member, id_of_named_batch
 from millpond._core.tasks.jobs import Enqueued, Jobs
 from millpond._core.tasks.owner.commands import Accepted, Hold, Keep, Recall
 from millpond._core.tasks.owner_client import TOGETHER, ask, ask_all, call_in, read_status
-from millpond._core.tasks.port import ABSENT, Port, Put, Stored, update
+from millpond._core.tasks.port import Port, update
 from millpond._core.tasks.released.notes import found_key
 from millpond._core.tasks.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, status_in
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, UnknownJob

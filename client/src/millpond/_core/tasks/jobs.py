@@ -18,6 +18,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from millpond._core.tasks import describing
+from millpond._core.tasks.backend_types import Found, Outgoing
 from millpond._core.tasks.call import VALUE_BYTES_MAX, TaskCall, check_name, encode, is_id
 from millpond._core.tasks.history import Entry, late_signal
 from millpond._core.tasks.owner.commands import (
@@ -40,7 +41,7 @@ from millpond._core.tasks.owner.commands import (
 from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.owner_client import TOGETHER, ask, ask_all, ask_each, call_in, read_status
 from millpond._core.tasks.ownership import Request, Watcher, trace_fields
-from millpond._core.tasks.port import ROUNDS_MAX, Found, Outgoing, Port, too_many_conflicts
+from millpond._core.tasks.port import ROUNDS_MAX, Port, too_many_conflicts
 from millpond._core.tasks.released.histories import close_signal, copy_signal, import_history
 from millpond._core.tasks.released.notes import after_released_edit, found_by_released, note_waiting_edit
 from millpond._core.tasks.released.workers import running_workers

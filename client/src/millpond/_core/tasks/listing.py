@@ -14,12 +14,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import Found, Place
 from millpond._core.tasks.call import TaskCall, queue_of
 from millpond._core.tasks.describing import described
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner.commands import Counted, CountJobs, Listing, ListJobs
 from millpond._core.tasks.owner_client import TOGETHER, ask_all, call_in
-from millpond._core.tasks.port import Found, Place, Port
+from millpond._core.tasks.port import Port
 from millpond._core.tasks.selection import Position, Selection, catalog_state, is_listed
 from millpond._core.tasks.status import JOB, STATES, JobInfo, State, Status, View, concluded, status_in
 from millpond.wire.errors import InvalidConfig

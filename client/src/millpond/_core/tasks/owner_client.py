@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from millpond._core.tasks.backend_types import Found
 from millpond._core.tasks.call import TaskCall, decode_call, encode
 from millpond._core.tasks.history import JobHistory
 from millpond._core.tasks.owner.commands import Answer, OfClient, Page, ReadSteps, Refused, decode_answer
-from millpond._core.tasks.port import Found, Port
+from millpond._core.tasks.port import Port
 from millpond._core.tasks.status import JOB, Status, status_in
 
 TOGETHER: Final = 1000

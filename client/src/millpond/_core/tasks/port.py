@@ -7,10 +7,10 @@ directory and memory, and `tests/sim/tasks` implements it with faults.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from millpond._core.tasks.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._core.tasks.call import queue_of
-from millpond.wire.companions import Priority
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.trace_context import TraceContext
 
@@ -23,21 +23,6 @@ AHEAD_MAX: Final = 100
 programs poll for that position.
 """
 
-Place: TypeAlias = Literal["scheduled", "ready", "leased", "waiting", "dead", "settled"]
-"""Where a message is. A `scheduled` message has not entered its queue yet. A `waiting` one has, and waits
-there for a retry, the end of a snooze or a slot of its limit. A `settled` one will not be delivered again.
-"""
-
-
-class Outgoing(NamedTuple):
-    """A message to send. With a delay it is scheduled, under the id `key`."""
-
-    lane: str
-    key: str
-    value: bytes
-    priority: Priority = "normal"
-    delay_ms: int = 0
-
 
 class Repeated(NamedTuple):
     """When a message is sent again and again: by `cron`, or `every` so many seconds."""
@@ -45,27 +30,6 @@ class Repeated(NamedTuple):
     cron: str | None
     every: float | None
     timezone: str
-
-
-class Found(NamedTuple):
-    """A message, and where it is. A message that is `waiting` without `due_ms` waits for a slot
-    of its limit.
-    """
-
-    place: Place
-    value: bytes
-    failures: int = 0
-    """How many of the message's attempts the queue has counted as failed."""
-    reason: str = ""
-    due_ms: int | None = None
-    worker: str = ""
-    has_begun: bool = False
-    """False for a leased message that its worker has only prefetched."""
-
-    @property
-    def is_put_off(self) -> bool:
-        """Whether the message waits in its queue until `due_ms`, as for a retry."""
-        return self.place == "waiting" and bool(self.due_ms)
 
 
 class QueueConditions(NamedTuple):
@@ -84,14 +48,6 @@ class QueueConditions(NamedTuple):
     """Whether a message that waits at its limit looks ready, as with earlier brokers."""
 
 
-class Withdrawal(NamedTuple):
-    """What became of a message that was to be cancelled."""
-
-    is_cancelled: bool
-    """False if it was too late, or if the handler has not stopped yet."""
-    may_have_run: bool
-
-
 class Page(NamedTuple):
     """Messages that were in one place of a queue, and a cheap way to cancel some of them."""
 
@@ -102,25 +58,6 @@ class Page(NamedTuple):
     """
     cursor: Any = None
     """Where the next page begins. None after the last."""
-
-
-class Stored(NamedTuple):
-    """The value of a key. An absent key has None, and the version 0."""
-
-    value: bytes | None
-    version: int
-
-
-class Put(NamedTuple):
-    """A write of a key, which happens only if the key has the version `if_version`, unless that is None."""
-
-    key: str
-    value: bytes
-    if_version: int | None
-    ttl_ms: int | None = None
-
-
-ABSENT: Final = Stored(None, 0)
 
 
 class Port(Protocol):

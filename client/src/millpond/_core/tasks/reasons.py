@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from millpond._core.tasks.backend_types import Found
 from millpond._core.tasks.call import Pause, TaskCall, queue_of
-from millpond._core.tasks.port import Found, QueueConditions
+from millpond._core.tasks.port import QueueConditions
 from millpond._core.tasks.status import UNRUNNABLE_MS, JobInfo, View, WaitsFor
 from millpond._core.wording import counted, duration
 

@@ -12,10 +12,11 @@ from typing import Final
 
 from msgspec import Struct, json, structs
 
+from millpond._core.tasks.backend_types import Put, Stored
 from millpond._core.tasks.call import TaskInfo, encode
 from millpond._core.tasks.deploys import BEAT_MS, Deploys, first_name
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts, update
+from millpond._core.tasks.port import ROUNDS_MAX, Port, too_many_conflicts, update
 from millpond._core.tasks.released.workers import DEPLOYS_KEY, GONE_MS, LEVEL_10_KEY, STORES_STARTS
 from millpond._core.tasks.schemas import Declaration, too_large_schemas, with_earlier_schemas
 from millpond._core.tasks.ticks import MISSED_MS, key_of_ticks, make_up, repeat

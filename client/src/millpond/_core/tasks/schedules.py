@@ -21,19 +21,11 @@ from typing import Any, Final, Literal
 from msgspec import Struct, json
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import Outgoing, Put, Stored
 from millpond._core.tasks.call import VALUE_BYTES_MAX, Options, TaskCall, TaskInfo, call_of, encode, is_id
 from millpond._core.tasks.control_messages import schedule_tick
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.port import (
-    ROUNDS_MAX,
-    Outgoing,
-    Port,
-    Put,
-    Repeated,
-    Stored,
-    too_many_conflicts,
-    update,
-)
+from millpond._core.tasks.port import ROUNDS_MAX, Port, Repeated, too_many_conflicts, update
 from millpond._core.tasks.status import FAILED_MS, time_of
 from millpond._core.tasks.ticks import enqueue_run, next_run
 from millpond.wire.as_dict import AsDict

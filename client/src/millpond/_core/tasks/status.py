@@ -19,10 +19,10 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import Found, Put, Stored
 from millpond._core.tasks.call import NULL, TaskCall, encode
 from millpond._core.tasks.output.stored import Output
 from millpond._core.tasks.ownership import Owned
-from millpond._core.tasks.port import Found, Put, Stored
 from millpond.wire.as_dict import AsDict, dict_of
 from millpond.wire.errors import JobFailed
 from millpond.wire.jobs import FAILED_MS as FAILED_MS  # noqa: PLC0414 - it is about statuses

@@ -11,9 +11,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from millpond._core.schedule_times import when_of
+from millpond._core.tasks.backend_types import Outgoing
 from millpond._core.tasks.call import Options, TaskCall, TaskInfo, call_of, encode
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.port import Outgoing, Port, Repeated
+from millpond._core.tasks.port import Port, Repeated
 from millpond._core.tasks.status import DONE_MS_MIN
 from millpond.wire.clocks import is_ahead
 

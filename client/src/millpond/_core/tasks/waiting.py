@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from millpond._core.tasks.backend_types import Stored
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.owner_client import TOGETHER
-from millpond._core.tasks.port import Stored
 from millpond._core.tasks.status import JOB, Status, View, status_in
 from millpond.wire.errors import MillpondError, UnknownJob
 

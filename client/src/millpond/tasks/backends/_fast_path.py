@@ -11,9 +11,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.producer.accumulator import Preferred, headers_of
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.port import Put
 from millpond._core.tasks.status import JOB
 from millpond._tracing.current import current_trace
 from millpond._transport.connection import Connection

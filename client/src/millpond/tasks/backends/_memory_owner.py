@@ -10,13 +10,13 @@ from collections.abc import Coroutine, Iterator, Sequence
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from millpond._core.tasks.backend_types import ABSENT, Put, Stored, Withdrawal
 from millpond._core.tasks.owner.change import Change, KeyValue, LogSlice, Write
 from millpond._core.tasks.owner.commands import Answer, Command, CountJobs, Later, ListJobs, Sighting
 from millpond._core.tasks.owner.effects import Effect, Produce
 from millpond._core.tasks.owner.machine import Input, Performed, Tick, checks_for, decide, effects_for
 from millpond._core.tasks.owner.performing import perform, sighting_of
 from millpond._core.tasks.ownership import MessageName
-from millpond._core.tasks.port import ABSENT, Put, Stored, Withdrawal
 from millpond._core.tasks.status import JOB
 from millpond.wire.errors import OperationTimeout
 from millpond.wire.job_index import JobIndex

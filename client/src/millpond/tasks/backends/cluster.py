@@ -20,21 +20,10 @@ from typing import Any, Final, TypeVar
 
 from millpond._core.producer.accumulator import Preferred
 from millpond._core.scans import Cursor, Scan
+from millpond._core.tasks.backend_types import ABSENT, Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._core.tasks.ids import STATE_PARTITIONS
 from millpond._core.tasks.owner.commands import Refused, decode_answer
-from millpond._core.tasks.port import (
-    ABSENT,
-    Found,
-    Outgoing,
-    Page,
-    Place,
-    Put,
-    QueueConditions,
-    Repeated,
-    Stored,
-    Withdrawal,
-    page_of,
-)
+from millpond._core.tasks.port import Page, QueueConditions, Repeated, page_of
 from millpond._core.tasks.status import JOB
 from millpond._tracing.current import current_trace
 from millpond._transport.admin.metadata import catch_up

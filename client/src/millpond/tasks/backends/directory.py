@@ -18,6 +18,7 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
+from millpond._core.tasks.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._core.tasks.call import encode, headers_of
 from millpond._core.tasks.owner.change import Partition, Write
 from millpond._core.tasks.owner.commands import (
@@ -32,7 +33,7 @@ from millpond._core.tasks.owner.commands import (
 from millpond._core.tasks.owner.effects import Produce
 from millpond._core.tasks.owner.performing import sighting_of
 from millpond._core.tasks.ownership import MessageName
-from millpond._core.tasks.port import Found, Outgoing, Place, Put, Repeated, Stored, Withdrawal
+from millpond._core.tasks.port import Repeated
 from millpond._core.tasks.status import JOB, decode_status
 from millpond._runtime.job_owner import JobOwner
 from millpond.runner import Runner

@@ -14,21 +14,10 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 
+from millpond._core.tasks.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.owner.commands import decode_client_command
-from millpond._core.tasks.port import (
-    Found,
-    Outgoing,
-    Page,
-    Place,
-    Put,
-    QueueConditions,
-    Repeated,
-    Stored,
-    Withdrawal,
-    page_of,
-    peeked_queue_conditions,
-)
+from millpond._core.tasks.port import Page, QueueConditions, Repeated, page_of, peeked_queue_conditions
 from millpond._core.tasks.status import JOB, Status, status_in
 from millpond._core.tasks.ticks import next_run
 from millpond.tasks import session

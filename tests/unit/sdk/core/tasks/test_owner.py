@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.batches import change_record, enqueue_batch, plan, read_record
 from millpond._core.tasks.call import Member, Options, TaskInfo, call_of, encode
 from millpond._core.tasks.history import Entry
@@ -17,7 +18,6 @@ from millpond._core.tasks.owner.machine import Performed, Searched
 from millpond._core.tasks.owner.unique import UniqueKey
 from millpond._core.tasks.owner_client import ask, read_history
 from millpond._core.tasks.ownership import Watcher
-from millpond._core.tasks.port import Put
 from millpond._core.tasks.released import histories
 from millpond._core.tasks.released.guards import Guards
 from millpond._core.tasks.status import JOB, Status, put_of

@@ -8,10 +8,10 @@ from itertools import count
 import pytest
 from msgspec import Raw
 
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.call import decode_call, encode
 from millpond._core.tasks.deploys import GONE_MS, SPEAKERS
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import DECLARE_INTERVAL_MS, Declarer, declared_task, declared_tasks
 from millpond._core.tasks.schemas import LIST_BYTES_MAX, Declaration, Schema, check_types
 from millpond._core.tasks.ticks import enqueue_run

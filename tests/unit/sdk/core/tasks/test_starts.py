@@ -8,10 +8,10 @@ import pytest
 from msgspec import json
 
 from millpond._core.tasks.attempts import AttemptOutcome, Attempts
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.call import Options, call_of, decode_call
 from millpond._core.tasks.deploys import UNHEARD_MS, Deploys
 from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.port import Put
 from millpond._core.tasks.releases import Declarer
 from millpond._core.tasks.status import JOB, remembered_ms
 from millpond.tasks import App

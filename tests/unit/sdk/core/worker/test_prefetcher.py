@@ -9,12 +9,11 @@ from itertools import count, islice
 import pytest
 
 from millpond._core.consumer import record_batch
-from millpond._core.queue_topics import DEAD
 from millpond._core.worker.ready import Now
 from millpond._core.worker.tier import Leased, Partition, Settled, Stream
 from millpond.errors import LeaseLost, UnsupportedFormat
 from millpond.wire.batch import encode_batch
-from millpond.wire.companions import DEAD_LETTERS, EXPIRES
+from millpond.wire.companions import DEAD, DEAD_LETTERS, EXPIRES
 from millpond.wire.record import Headers, TopicPartition
 from tests.unit.sdk.core.worker.workers import NOW, Worker
 

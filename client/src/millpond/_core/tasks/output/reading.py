@@ -18,11 +18,12 @@ from typing import Any, Final, TypeVar
 
 from msgspec import Raw, json
 
+from millpond._core.tasks.backend_types import Stored
 from millpond._core.tasks.jobs import Jobs
 from millpond._core.tasks.output.lines import CURSOR_TEXT, Cursor, Line, Note, decode_line, first_cursor
 from millpond._core.tasks.output.stored import Output, decode_lines, decode_output
 from millpond._core.tasks.owner_client import read_status
-from millpond._core.tasks.port import ROUNDS_MAX, Port, Stored, too_many_conflicts
+from millpond._core.tasks.port import ROUNDS_MAX, Port, too_many_conflicts
 from millpond._core.tasks.status import FINAL, State, Status
 from millpond._core.tasks.waiting import OUTAGE_MS, wait
 from millpond.wire.as_dict import AsDict

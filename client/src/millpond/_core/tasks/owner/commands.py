@@ -15,12 +15,12 @@ from typing import Any, Final, Literal, TypeAlias
 
 from msgspec import Raw, Struct, json
 
+from millpond._core.tasks.backend_types import Place
 from millpond._core.tasks.call import Pause, TaskCall
 from millpond._core.tasks.history import Entry
 from millpond._core.tasks.ids import UNIQUE
 from millpond._core.tasks.outcomes import ReportedOutcome
 from millpond._core.tasks.ownership import MessageName, Request, Watcher
-from millpond._core.tasks.port import Place
 from millpond._core.tasks.selection import Position, Selection
 from millpond._core.tasks.status import JOB, Rank, State, Status
 from millpond.wire.errors import ERRORS, ErrorCode, MillpondError

@@ -13,13 +13,13 @@ from typing import Final, NamedTuple, TypeAlias
 
 from msgspec import Raw, Struct, json
 
+from millpond._core.tasks.backend_types import Outgoing
 from millpond._core.tasks.call import TaskCall, encode, message_of
 from millpond._core.tasks.history import Entry, Raised
 from millpond._core.tasks.ids import id_of_member
 from millpond._core.tasks.owner.change import Change
 from millpond._core.tasks.owner.commands import Cancel, Command, Enqueue, Free, MemberEnded, Offer, Take
 from millpond._core.tasks.ownership import Application, MessageName, Owned, Request, Watcher
-from millpond._core.tasks.port import Outgoing
 from millpond._core.tasks.status import Status
 from millpond.wire.jobs import NEVER_MS
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import Found
 from millpond._core.tasks.call import encode
 from millpond._core.tasks.owner import output
 from millpond._core.tasks.owner.change import Change
@@ -39,7 +40,6 @@ from millpond._core.tasks.owner.records import (
 )
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.ownership import Children, Watcher
-from millpond._core.tasks.port import Found
 from millpond._core.tasks.status import FAILED_MS, Status, cancelled, concluded, kept_ms, stamp_of
 
 BULK_MS: Final = 60_000

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import Withdrawal
 from millpond._core.tasks.call import check_call, is_id
 from millpond._core.tasks.delays import is_delayed_by_clock_ahead
 from millpond._core.tasks.output.stored import OUTPUT
@@ -59,7 +60,6 @@ from millpond._core.tasks.owner.records import (
 )
 from millpond._core.tasks.owner.steps import Steps
 from millpond._core.tasks.ownership import Request
-from millpond._core.tasks.port import Withdrawal
 from millpond._core.tasks.status import JOB, Status, remembered_ms
 from millpond.wire.clocks import is_ahead
 from millpond.wire.errors import InvalidRequest, MillpondError

@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import Found, Withdrawal
 from millpond._core.tasks.owner.commands import (
     Accepted,
     Answer,
@@ -29,7 +30,6 @@ from millpond._core.tasks.owner.commands import (
 from millpond._core.tasks.owner.effects import Discard, Effect, Find, Produce, Send, Withdraw
 from millpond._core.tasks.owner.machine import Outcome, Produced, Searched
 from millpond._core.tasks.ownership import MessageName
-from millpond._core.tasks.port import Found, Withdrawal
 
 OFFERS_MAX: Final = 4
 """How often the holder of a key is asked in a row while a worker keeps changing it."""

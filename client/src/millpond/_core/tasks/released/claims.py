@@ -8,6 +8,7 @@ worker reach the same verdict. `attempts` calls `counts` before it admits such a
 
 from __future__ import annotations
 
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.batches import read_record
 from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.ids import UNIQUE
@@ -16,7 +17,7 @@ from millpond._core.tasks.owner.commands import Cancel
 from millpond._core.tasks.owner.records import is_closed
 from millpond._core.tasks.owner.unique import UniqueKey, decode_key
 from millpond._core.tasks.owner_client import ask
-from millpond._core.tasks.port import Lease, Port, Put
+from millpond._core.tasks.port import Lease, Port
 from millpond._core.tasks.status import JOB, Status, put_of, status_in
 
 

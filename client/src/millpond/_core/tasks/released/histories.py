@@ -15,12 +15,13 @@ from typing import Final
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
+from millpond._core.tasks.backend_types import Put
 from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.history import Entry, JobHistory, first_chunk_of, run_of
 from millpond._core.tasks.ids import STATE_PARTITIONS, placed
 from millpond._core.tasks.owner.commands import Import
 from millpond._core.tasks.owner_client import ask, read_history
-from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, too_many_conflicts
+from millpond._core.tasks.port import ROUNDS_MAX, Port, too_many_conflicts
 from millpond._core.tasks.status import FAILED_MS
 
 READ_CHUNKS: Final = (4, 1000)

@@ -16,10 +16,11 @@ from typing import Final, NamedTuple
 
 from msgspec import json
 
+from millpond._core.tasks.backend_types import Put, Stored
 from millpond._core.tasks.call import TaskCall, encode
 from millpond._core.tasks.owner.commands import Wake
 from millpond._core.tasks.owner_client import ask_all
-from millpond._core.tasks.port import ROUNDS_MAX, Port, Put, Stored, too_many_conflicts
+from millpond._core.tasks.port import ROUNDS_MAX, Port, too_many_conflicts
 from millpond._core.tasks.status import Status
 
 CHUNK: Final = 128
