@@ -19,14 +19,14 @@ from msgspec import Raw
 
 from bench.mqtt import memory_kb
 from bench.steps import seconds_of
-from millpond._core.tasks.call import Pause, TaskCall
-from millpond._core.tasks.history import Entry
-from millpond._core.tasks.outcomes import ReportedOutcome
-from millpond._core.tasks.owner.commands import Delivery, Suspend
-from millpond._core.tasks.owner_client import ask_all
-from millpond._core.tasks.port import Port
-from millpond._core.tasks.status import State, Status, put_of
+from millpond._jobs.call import Pause, TaskCall
+from millpond._jobs.history import Entry
+from millpond._jobs.outcomes import ReportedOutcome
+from millpond._jobs.owner.commands import Delivery, Suspend
+from millpond._jobs.status import State, Status, put_of
 from millpond.tasks import App
+from millpond.tasks._rules.owner_client import ask_all
+from millpond.tasks._rules.port import Port
 from millpond.testing import LocalCluster
 
 TOGETHER: Final = 1000

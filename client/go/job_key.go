@@ -14,7 +14,7 @@ import (
 )
 
 // A job is unique, is debounced or takes turns by a digest of some of its arguments. The digest is that of
-// their JSON as the SDK spells it, in key_of of _core/tasks/call.py. So this file must spell the same bytes.
+// their JSON as the SDK spells it, in key_of of _jobs/call.py. So this file must spell the same bytes.
 
 const allArguments = "*" // the template that stands for all arguments of a call
 

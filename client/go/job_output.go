@@ -15,7 +15,7 @@ import (
 
 // This file follows the output of a job (rule J15). A reader waits for a change of the output's head while
 // that has a key, and otherwise for a change of the job's status. The SDK has the same rules in
-// _core/tasks/output/reading.py.
+// tasks/_rules/output_reading.py.
 
 // outputMissesMax is how often in a row a reader may find no head. That takes a job that ends and is retried
 // each time.

@@ -7,7 +7,7 @@ import (
 )
 
 // This file says how a job's state follows from its stored status and from where its message is. The SDK has
-// the same rules in _core/tasks/status.py.
+// the same rules in _jobs/status.py.
 
 const (
 	noMessage    = "millpond-no-message" // the token of a job without a message; brokers refuse to search it

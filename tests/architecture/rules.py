@@ -78,6 +78,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond._streams": Unit("_streams", 1),
         "millpond.errors": Unit("errors", 1),  # public names for the table in wire
         "millpond._core": Unit("_core", 1),
+        "millpond._jobs": Unit("_jobs", 2),
         "millpond._runtime": Unit("_runtime", 2),
         "millpond._tracing": Unit("_tracing", 2),
         "millpond._runner": Unit("_runner", 3),
@@ -168,6 +169,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
 SHARED: Final = (
     "millpond.wire",
     "millpond.v1",
+    "millpond._jobs",
     "millpond._background",
     "millpond._streams",
     "millpond._systemd",
@@ -186,30 +188,6 @@ class Crossing(NamedTuple):
 
 CROSSINGS: Final = (
     Crossing("millpond_broker.app", "millpond.__version__", lazy=False, reason="one build has one version"),
-    Crossing(
-        "millpond_broker.jobs",
-        "millpond._core.tasks",
-        lazy=False,
-        reason="the rules of jobs are the SDK's, since the test fixture runs them without the server",
-    ),
-    Crossing(
-        "millpond_broker.jobs",
-        "millpond._runtime",
-        lazy=False,
-        reason="a broker and a directory run the owner of jobs with the same code",
-    ),
-    Crossing(
-        "millpond_broker.schedules.delays_ahead",
-        "millpond._core.tasks.delays",
-        lazy=False,
-        reason="only the message of a job shows by which clock it was delayed",
-    ),
-    Crossing(
-        "millpond_broker.storage.job_records",
-        "millpond._core.tasks.owner.change",
-        lazy=False,
-        reason="it is the partition that the owner of jobs reads and writes",
-    ),
     Crossing(
         "millpond.embedded",
         "millpond_broker.core",
@@ -272,7 +250,16 @@ BY_USERS_ONLY: Final = ("millpond.embedded",)
 PUBLIC: Final = (_SDK, UNITS["millpond.errors"])
 """What gateways may import: they are built on the public SDK, and use nothing else of ours."""
 
-SANS_IO: Final = ("millpond.wire", "millpond._core", "millpond_broker.core")
+SANS_IO: Final = (
+    "millpond.wire",
+    "millpond._core",
+    "millpond._jobs",
+    "millpond.tasks._rules",
+    "millpond.tasks._legacy",
+    "millpond_broker.core",
+)
+WITH_IO: Final = ("millpond._jobs.host",)
+"""The modules of those packages that carry out their decisions."""
 
 IMPURE_MODULES: Final = frozenset(
     "_thread aiofiles asyncio concurrent ctypes fcntl fileinput ftplib glob http io logging mmap"
@@ -343,7 +330,7 @@ FENCES: Final = (
         "msgspec",
         (
             "millpond._core.typed_json",
-            "millpond._core.tasks",
+            "millpond._jobs",
             "millpond.tasks",
             "millpond.django",
             "millpond_broker.jobs",
@@ -607,7 +594,7 @@ def check_fences(module: Module) -> list[str]:
 
 def check_sans_io(module: Module) -> list[str]:
     """No file, socket, clock, randomness, thread or logger where decisions are made."""
-    if not within(module.name, SANS_IO):
+    if not within(module.name, SANS_IO) or module.name in WITH_IO:
         return []
     findings = [
         module.at(found.line, f"{found.target} has no place in a sans-IO package")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from millpond._core.tasks import children
-from millpond._core.tasks.output.writing import OutputWriter
-from millpond._core.tasks.passes import Pass
+from millpond.tasks._rules import children
+from millpond.tasks._rules.output_writing import OutputWriter
+from millpond.tasks._rules.passes import Pass
 from millpond.tasks._steps import children as matching
 from millpond.tasks._steps import coroutines, failures, values
 from millpond.tasks._steps.call import StepCall

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond._core.tasks.gathering import Gathering, Halving
+from millpond.tasks._rules.gathering import Gathering, Halving
 from tests.sim import bulk
 
 SEEDS = range(60)

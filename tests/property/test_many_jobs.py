@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from millpond._core.tasks.backend_types import Put
-from millpond._core.tasks.call import NULL, TaskCall
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.status import Status, put_of
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import NULL, TaskCall
+from millpond._jobs.status import Status, put_of
 from millpond.errors import QueueFull
 from millpond.receipts import Outcome
 from millpond.tasks import TaskAdmin
+from millpond.tasks._rules.jobs import Jobs
 from millpond_broker.queues import flush_timer
 from tests.sim.cluster.script import play
 
@@ -147,7 +147,7 @@ def test_no_reader_sees_a_job_that_its_full_queue_then_refuses():
 def test_lists_and_counts_of_ended_jobs_go_on_after_a_restart(monkeypatch):
     """Rule J10."""
     monkeypatch.setattr("millpond_broker.storage.job_records.SLICE_BYTES", 2000)
-    monkeypatch.setattr("millpond._core.tasks.owner.catalog.LISTED_MAX", 3)
+    monkeypatch.setattr("millpond._jobs.owner.catalog.LISTED_MAX", 3)
     names = [f"a-long-common-prefix-{number:03}" for number in range(300)]
 
     async def story(world, client):

@@ -16,7 +16,7 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import Options
+from millpond._jobs.call import Options
 from millpond.backup import back_up, restore
 from tests.sim.cluster.days import DAY, Shop, hurry_chores, make_queue, run_for, switch_off
 from tests.sim.cluster.process import DATA_DIR

@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from millpond._core.tasks.call import NULL, TaskCall
+from millpond._jobs.call import NULL, TaskCall
 from millpond._transport.backup.calls import ask_leader
 from millpond.backup import back_up
 from millpond.errors import ClusterReadOnly, InvalidRequest, TransactionAborted

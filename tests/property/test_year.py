@@ -7,8 +7,8 @@ from collections import deque
 import pytest
 from msgspec.structs import replace
 
-from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.ticks import enqueue_run
+from millpond.tasks._rules.attempts import AttemptOutcome
+from millpond.tasks._rules.ticks import enqueue_run
 from millpond_broker.groups import lag
 from tests.sim.cluster.days import DAY, LOOK_SECONDS, Shop, hurry_chores, make_queue, run_for, switch_off
 from tests.sim.cluster.process import DATA_DIR

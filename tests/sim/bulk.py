@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from msgspec import Raw
 
 from millpond._background import Tasks
-from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.call import TaskCall
+from millpond._jobs.call import TaskCall
 from millpond.tasks import App, Current
+from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._working.budgets import Budget
 from millpond.tasks._working.bulk import BulkLane, Seat
 from tests.sim.loop import SimLoop, simulated

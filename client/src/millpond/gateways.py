@@ -19,9 +19,7 @@ from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.exposition import family, sample
 from millpond._core.gateways.partition_fetcher import is_hole
 from millpond._core.queue_settings import QUEUE_SETTINGS
-from millpond._core.tasks.batches import find_batch, jobs_in
-from millpond._core.tasks.describing import described
-from millpond._core.tasks.status import JobInfo, View
+from millpond._jobs.status import JobInfo, View
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
@@ -48,6 +46,8 @@ from millpond._transport.tls import ClientTls, tls_files
 from millpond.client import BOOTSTRAP_VARIABLE, Client
 from millpond.consumer import Consumer
 from millpond.table import Table
+from millpond.tasks._rules.batches import find_batch, jobs_in
+from millpond.tasks._rules.describing import described
 from millpond.wire.batch import (
     Batch,
     DecodedBatch,

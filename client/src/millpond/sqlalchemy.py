@@ -17,7 +17,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, class_mapper
 from sqlalchemy.util import greenlet_spawn
 
-from millpond._core.tasks.call import ID_CHARACTERS_MAX
+from millpond._jobs.call import ID_CHARACTERS_MAX
 from millpond.tasks.outbox import TABLE, Outbox, Postponed, Row, for_statements
 from millpond.wire.errors import InvalidConfig
 

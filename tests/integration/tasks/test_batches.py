@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from millpond._core.tasks import batches
-from millpond._core.tasks.call import Options
-from millpond._core.tasks.jobs import Jobs
+from millpond._jobs.call import Options
 from millpond.errors import InvalidRequest, OperationTimeout
 from millpond.tasks import Bound, JobFailed, Prepared, UnknownJob, current
+from millpond.tasks._rules import batches
+from millpond.tasks._rules.jobs import Jobs
 
 in_memory = pytest.mark.parametrize("world", ["memory"], indirect=True)
 FIVE = [(number,) for number in range(5)]

@@ -7,9 +7,9 @@ import threading
 
 import pytest
 
-from millpond._core.tasks.passes import Pass
 from millpond.errors import StorageFull
 from millpond.tasks import current
+from millpond.tasks._rules.passes import Pass
 from millpond.tasks._steps import emitting
 from millpond.tasks._steps.emitting import UNSTORED_BYTES_MAX
 from tests.support.output import RESTART, shown, stream_of

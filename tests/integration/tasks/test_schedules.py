@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from millpond._core.tasks import schedules
 from millpond.errors import InvalidConfig, InvalidRequest
 from millpond.tasks import App, current
+from millpond.tasks._rules import schedules
 
 
 def reporter(app):

@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from millpond._core.tasks.port import QueueConditions
 from millpond.tasks import App, JobFilter, TaskAdmin
+from millpond.tasks._rules.port import QueueConditions
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.backends.cluster import ClusterPort
 from tests.integration.tasks.conftest import working

@@ -14,9 +14,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client.parser import text_string_to_metric_families
 
-from millpond._core.tasks.attempts import Attempts
 from millpond.errors import OperationTimeout
 from millpond.tasks import App, Snooze, current
+from millpond.tasks._rules.attempts import Attempts
 from millpond.tasks._working import listeners, unreported
 from millpond.tasks._working.abandoned import detached_lease
 from tests.integration.tasks import bodies

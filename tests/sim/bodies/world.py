@@ -10,9 +10,9 @@ from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from unittest.mock import patch
 
-from millpond._core.tasks import attempts
 from millpond.errors import InvalidRequest
 from millpond.tasks import App, current
+from millpond.tasks._rules import attempts
 from millpond.tasks.app import apps
 from millpond.testing import tasks as in_memory
 from tests.sim.bodies.generate import forward_steps, nodes_in

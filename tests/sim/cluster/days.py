@@ -5,9 +5,9 @@ around, so a day takes a few virtual seconds.
 import asyncio
 from functools import partial
 
-from millpond._core.tasks.attempts import AttemptOutcome, Attempts
-from millpond._core.tasks.call import Options, call_of, decode_call
-from millpond._core.tasks.jobs import Jobs
+from millpond._jobs.call import Options, call_of, decode_call
+from millpond.tasks._rules.attempts import AttemptOutcome, Attempts
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.tasks.handling import attempt
 from millpond_broker.groups import coordinator as groups

@@ -23,18 +23,18 @@ from typing import Any, Final
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.attempts import AttemptOutcome, Attempts
-from millpond._core.tasks.call import Options, TaskCall, call_of, decode_call
-from millpond._core.tasks.history import Entry
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.listing import newest_in_catalogs
-from millpond._core.tasks.output.lines import parse_cursor
-from millpond._core.tasks.output.reading import OutputItem, OutputReader
-from millpond._core.tasks.output.writing import Called, Emitted, Tried
-from millpond._core.tasks.passes import Admission, Overtaken, Pass
-from millpond._core.tasks.selection import Position, Selection
+from millpond._jobs.call import Options, TaskCall, call_of, decode_call
+from millpond._jobs.history import Entry
+from millpond._jobs.output.lines import parse_cursor
+from millpond._jobs.selection import Position, Selection
 from millpond.backup import back_up, restore
 from millpond.client import Client
+from millpond.tasks._rules.attempts import AttemptOutcome, Attempts
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.listing import newest_in_catalogs
+from millpond.tasks._rules.output_reading import OutputItem, OutputReader
+from millpond.tasks._rules.output_writing import Called, Emitted, Tried
+from millpond.tasks._rules.passes import Admission, Overtaken, Pass
 from millpond.tasks.backends.base import LOST_WAITS
 from millpond.tasks.backends.cluster import ClusterPort
 from millpond.tasks.context import Current

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from millpond._core.tasks import batches as todays_batches
-from millpond._core.tasks import schedules
-from millpond._core.tasks.port import Repeated
 from millpond.errors import Forbidden, InvalidRequest, OperationTimeout, UnknownJob
+from millpond.tasks._rules import batches as todays_batches
+from millpond.tasks._rules import schedules
+from millpond.tasks._rules.port import Repeated
 from millpond.tasks.task import declaration_of
 from tests.sim.tasks.judge import storing_outcome
 from tests.sim.tasks.programs import LEVEL_10, app_of, rules_of

@@ -8,10 +8,10 @@ from contextlib import closing, suppress
 
 from msgspec import Raw
 
-from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.history import Entry, Raised
-from millpond._core.tasks.ids import id_of_named_batch
+from millpond._jobs.history import Entry, Raised
+from millpond._jobs.ids import id_of_named_batch
 from millpond.errors import InvalidRequest, OperationTimeout, UnknownJob
+from millpond.tasks._rules.attempts import AttemptOutcome
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken
 from tests.sim.tasks.run import Report

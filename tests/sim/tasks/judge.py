@@ -7,15 +7,15 @@ from contextlib import contextmanager, suppress
 
 from msgspec import json
 
-from millpond._core.tasks.deploys import GONE_MS
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.listing import count_jobs, list_jobs
-from millpond._core.tasks.releases import declared_task
-from millpond._core.tasks.schedules import list_schedules
-from millpond._core.tasks.schemas import check_types
-from millpond._core.tasks.status import JOB, decode_status
-from millpond._core.tasks.ticks import RECENT_MS
+from millpond._jobs.status import JOB, decode_status
 from millpond.errors import Forbidden, InvalidArguments, UnknownJob, UnknownTask
+from millpond.tasks._rules.deploys import GONE_MS
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.listing import count_jobs, list_jobs
+from millpond.tasks._rules.releases import declared_task
+from millpond.tasks._rules.schedules import list_schedules
+from millpond.tasks._rules.schemas import check_types
+from millpond.tasks._rules.ticks import RECENT_MS
 from tests.sim.tasks.programs import EVERY, LIMIT, NOTES
 from tests.sim.tasks.world import Process, Sleep
 

@@ -7,23 +7,23 @@ import textwrap
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from millpond._core.tasks import children, schedules, schemas, ticks
-from millpond._core.tasks.output import reading
-from millpond._core.tasks.output.writing import OutputWriter
-from millpond._core.tasks.owner import (
+from millpond._jobs.owner import (
     batches,
     finalizing,
+    legacy_writes,
     output,
-    overwriting,
     records,
     running,
     starting,
     unique,
 )
-from millpond._core.tasks.owner.channels import Channels
-from millpond._core.tasks.owner.steps import Steps
-from millpond._core.tasks.passes import Pass
+from millpond._jobs.owner.channels import Channels
+from millpond._jobs.owner.steps import Steps
 from millpond.tasks import Task
+from millpond.tasks._rules import children, schedules, schemas, ticks
+from millpond.tasks._rules import output_reading as reading
+from millpond.tasks._rules.output_writing import OutputWriter
+from millpond.tasks._rules.passes import Pass
 from millpond.wire.job_index import JobIndex
 from tests.sim.tasks import failing_steps, judge, outputs, steps, workflows
 
@@ -97,7 +97,7 @@ STEP_MUTANTS = {
         steps.SIGNALS, running.signal, "known.digest == digest_of(value)", "True"
     ),
     "an owner refuses every released write": Mutant(
-        judge.STORED, overwriting._is_about_released_message, "return written.has_message", "return False"
+        judge.STORED, legacy_writes._is_about_released_message, "return written.has_message", "return False"
     ),
     "a timeout ignores the signal of a released caller": Mutant(
         steps.SIGNALS, Pass.time_out, "if earlier is not None and", "if False and"

@@ -13,16 +13,16 @@ from unittest.mock import patch
 
 from msgspec import Raw, json
 
-from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.history import Entry
-from millpond._core.tasks.output import writing
-from millpond._core.tasks.output.lines import Note, parse_cursor
-from millpond._core.tasks.output.reading import OutputReader, all_lines
-from millpond._core.tasks.output.stored import CHUNK, OUTPUT
-from millpond._core.tasks.output.writing import Called, Emitted, Tried
-from millpond._core.tasks.owner import output
-from millpond._core.tasks.passes import Overtaken, Pass
+from millpond._jobs.history import Entry
+from millpond._jobs.output.lines import Note, parse_cursor
+from millpond._jobs.output.stored import CHUNK, OUTPUT
+from millpond._jobs.owner import output
 from millpond.errors import InvalidRequest, MillpondError, OperationTimeout
+from millpond.tasks._rules import output_writing as writing
+from millpond.tasks._rules.attempts import AttemptOutcome
+from millpond.tasks._rules.output_reading import OutputReader, all_lines
+from millpond.tasks._rules.output_writing import Called, Emitted, Tried
+from millpond.tasks._rules.passes import Overtaken, Pass
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken, require
 from tests.sim.tasks.run import Report

@@ -9,12 +9,12 @@ from __future__ import annotations
 import re
 import zlib
 
-from millpond._core.tasks.owner.commands import CountJobs, Later
-from millpond._core.tasks.owner.effects import Produce
-from millpond._core.tasks.owner.machine import Performed, Tick, Unsure, checks_for, decide, effects_for
-from millpond._core.tasks.owner.performing import perform
-from millpond._core.tasks.selection import Selection
-from millpond._core.tasks.status import JOB, decode_status
+from millpond._jobs.owner.commands import CountJobs, Later
+from millpond._jobs.owner.effects import Produce
+from millpond._jobs.owner.machine import Performed, Tick, Unsure, checks_for, decide, effects_for
+from millpond._jobs.owner.performing import perform
+from millpond._jobs.selection import Selection
+from millpond._jobs.status import JOB, decode_status
 from millpond.errors import OperationTimeout
 from millpond.tasks.backends._memory_owner import MemoryOwner
 

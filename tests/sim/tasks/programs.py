@@ -56,8 +56,8 @@ def rules_of(earlier):
     """Today's modules, or those of an `earlier` commit, loaded from git. Raises NoHistory."""
     names = ["attempts", "call", "jobs", "releases", *(["batches", "passes"] if earlier != LEVEL_10 else [])]
     if not earlier:
-        modules = {name: import_module(f"millpond._core.tasks.{name}") for name in names}
-        members = import_module("millpond._core.tasks.released.members")
+        modules = {name: import_module(f"millpond.tasks._rules.{name}") for name in names}
+        members = import_module("millpond.tasks._legacy.members")
         modules |= {"members": members, "handling": import_module("millpond.tasks.handling")}
         return SimpleNamespace(AttemptOutcome=modules["attempts"].AttemptOutcome, **modules)
     with tempfile.TemporaryDirectory() as directory:

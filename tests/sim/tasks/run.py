@@ -7,8 +7,8 @@ from contextlib import closing
 from typing import NamedTuple
 from unittest.mock import patch
 
-from millpond._core.tasks import batches, describing, listing, releases, schedules
-from millpond._core.tasks.owner import steps
+from millpond._jobs.owner import steps
+from millpond.tasks._rules import batches, describing, listing, releases, schedules
 from millpond.wire import job_catalog
 from tests.sim.tasks.actors import Caller, Worker
 from tests.sim.tasks.judge import Broken, Judge

@@ -11,14 +11,14 @@ from functools import cache, partial
 
 from msgspec import Raw, json
 
-from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.history import Entry, JobHistory, run_of
-from millpond._core.tasks.owner import steps as owner_steps
-from millpond._core.tasks.owner.records import load
-from millpond._core.tasks.passes import Overtaken, Pass
-from millpond._core.tasks.status import JOB, decode_status
+from millpond._jobs.history import Entry, JobHistory, run_of
+from millpond._jobs.owner import steps as owner_steps
+from millpond._jobs.owner.records import load
+from millpond._jobs.status import JOB, decode_status
 from millpond.errors import Forbidden, InvalidRequest, OperationTimeout
 from millpond.tasks import App
+from millpond.tasks._rules.attempts import AttemptOutcome
+from millpond.tasks._rules.passes import Overtaken, Pass
 from millpond.tasks.app import apps
 from tests.sim.tasks.judge import Broken, storing_outcome
 from tests.sim.tasks.programs import LEVEL_11, rules_of

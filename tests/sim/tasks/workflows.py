@@ -12,11 +12,11 @@ from contextlib import closing, suppress
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.attempts import AttemptOutcome, NextRun
-from millpond._core.tasks.call import encode
-from millpond._core.tasks.history import Entry, Raised
-from millpond._core.tasks.owner_client import read_history
+from millpond._jobs.call import encode
+from millpond._jobs.history import Entry, Raised
 from millpond.errors import InvalidRequest, OperationTimeout
+from millpond.tasks._rules.attempts import AttemptOutcome, NextRun
+from millpond.tasks._rules.owner_client import read_history
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken, require
 from tests.sim.tasks.run import Report

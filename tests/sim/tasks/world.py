@@ -10,13 +10,13 @@ from heapq import heappop, heappush
 from itertools import count
 from unittest.mock import patch
 
-from millpond._core.tasks.backend_types import ABSENT, Stored
-from millpond._core.tasks.call import encode
-from millpond._core.tasks.owner import steps
-from millpond._core.tasks.owner.commands import Done, Overwrite, Refused, decode_client_command
-from millpond._core.tasks.port import Port, page_of
-from millpond._core.tasks.status import JOB
+from millpond._jobs.backend_types import ABSENT, Stored
+from millpond._jobs.call import encode
+from millpond._jobs.owner import steps
+from millpond._jobs.owner.commands import Done, Overwrite, Refused, decode_client_command
+from millpond._jobs.status import JOB
 from millpond.errors import Forbidden, LeaseLost, OperationTimeout
+from millpond.tasks._rules.port import Port, page_of
 from millpond.tasks.backends.memory import Clock, MemoryPort
 from tests.sim.tasks.owner import Owners, Sleep
 

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from millpond._core.tasks.call import TaskCall, encode
-from millpond._core.tasks.owner.change import Right as Right  # noqa: PLC0414 - `Caller` is implemented with it
-from millpond._core.tasks.owner.commands import (
+from millpond._jobs.call import TaskCall, encode
+from millpond._jobs.owner.change import Right as Right  # noqa: PLC0414 - `Caller` is implemented with it
+from millpond._jobs.owner.commands import (
     Answer,
     Done,
     Later,
@@ -21,7 +21,7 @@ from millpond._core.tasks.owner.commands import (
     Refused,
     decode_client_command,
 )
-from millpond._core.tasks.status import JOB
+from millpond._jobs.status import JOB
 from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond.wire.jobs import owned_job_error
 from millpond.wire.keys import KeyOutcome, KeyResult, KeyWrite

@@ -16,11 +16,11 @@ from typing import Final, Literal, NamedTuple
 from msgspec.structs import replace
 
 from millpond._background import Tasks
-from millpond._core.tasks.backend_types import Withdrawal
-from millpond._core.tasks.call import headers_of
-from millpond._core.tasks.owner.commands import Sighting
-from millpond._core.tasks.owner.effects import Produce
-from millpond._core.tasks.ownership import MessageName
+from millpond._jobs.backend_types import Withdrawal
+from millpond._jobs.call import headers_of
+from millpond._jobs.owner.commands import Sighting
+from millpond._jobs.owner.effects import Produce
+from millpond._jobs.ownership import MessageName
 from millpond.wire.batch import encode_batch
 from millpond.wire.companions import DEAD_LETTERS, Priority, companion, companion_id
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, QueueFull, UnknownTopic

@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from millpond._core.tasks.call import encode
-from millpond._core.tasks.owner.change import Partition as Records
-from millpond._core.tasks.owner.change import Write
-from millpond._core.tasks.owner.commands import Answer, Command, decode_answer
-from millpond._runtime.job_owner import JobOwner
+from millpond._jobs.call import encode
+from millpond._jobs.host import JobOwner
+from millpond._jobs.owner.change import Partition as Records
+from millpond._jobs.owner.change import Write
+from millpond._jobs.owner.commands import Answer, Command, decode_answer
 from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, TooManyKeys
 from millpond.wire.jobs import CATALOG_LEVEL
 from millpond.wire.partitioner import KEY_HASHES

@@ -9,7 +9,7 @@ from typing import Final, Literal, TypeAlias
 
 from msgspec import Struct, msgpack
 
-from millpond._core.tasks.owner.commands import Sighting
+from millpond._jobs.owner.commands import Sighting
 
 
 class _Request(Struct, frozen=True, tag=str.lower):

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-from millpond._core.tasks.backend_types import Place
-from millpond._core.tasks.call import encode as encode_json
-from millpond._core.tasks.owner.commands import Sighting, decode_command
+from millpond._jobs.backend_types import Place
+from millpond._jobs.call import encode as encode_json
+from millpond._jobs.owner.commands import Sighting, decode_command
 from millpond.wire.companions import DEAD, DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Outcome, UnsupportedFormat
 from millpond.wire.jobs import JOBS_LEVEL

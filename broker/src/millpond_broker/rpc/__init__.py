@@ -9,3 +9,5 @@ import os
 
 # grpc reads this once, on its first import. Its own messages are not JSON, and the log is on stderr.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+# A broker's child processes are new programs, so grpc need not stop its threads for a fork.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from millpond._core.tasks.delays import wait_left_ms
+from millpond._jobs.delays import wait_left_ms
 from millpond.wire.clocks import LastCorrection
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import CoordinatorCall

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
-from millpond._core.tasks.owner.change import Cold, KeyValue, LogSlice, Write
+from millpond._jobs.owner.change import Cold, KeyValue, LogSlice, Write
 from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import CorruptBatch, TooManyKeys, UnsupportedFormat

@@ -1,6 +1,6 @@
 """The client's decisions, without input or output: no clock, randomness, task or socket is used here.
 
-Each feature has a package, such as `producer`, `consumer`, `worker`, `keys`, `tasks` and `backup`.
+Each feature has a package, such as `producer`, `consumer`, `worker`, `keys` and `backup`.
 `_transport` does their I/O.
 
 The modules directly in this package are shared helpers and small features. For example, `cluster_view` is the

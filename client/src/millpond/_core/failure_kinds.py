@@ -1,6 +1,6 @@
 """Groups failures that are alike: those with the same task, exception and place that raised it.
 
-`admin/scans.py` uses it for the failures of queues, and `_core/tasks/filters.py` for those of jobs.
+`admin/scans.py` uses it for the failures of queues, and `tasks/_rules/filters.py` for those of jobs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decides whether a search matches a user's value, as a person would read it: ignoring case, Unicode forms
 and JSON's escapes.
 
-`admin/scans.py` searches messages with it, and `_core/tasks/filters.py` jobs.
+`admin/scans.py` searches messages with it, and `tasks/_rules/filters.py` jobs.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@
 - `loop_thread` runs the event loop of synchronous clients, with `own_loop`, `crossing` and `thread_logs`; and
   `green` under gevent.
 - `process` checks for forks and patched modules, and `at_exit` delivers records when the program ends.
-- `job_owner` runs the owner of tasks' jobs.
 
 Nothing here talks to a broker.
 """

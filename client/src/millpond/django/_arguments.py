@@ -21,7 +21,7 @@ from typing import Any, Final
 from msgspec import Raw
 
 from millpond import tasks
-from millpond._core.tasks.call import TaskCall, encode, fields_of
+from millpond._jobs.call import TaskCall, encode, fields_of
 from millpond.django.framework import Task, normalize_json
 from millpond.tasks.signature import Signature
 from millpond.wire.errors import InvalidArguments

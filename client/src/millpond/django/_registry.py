@@ -22,7 +22,7 @@ from django.core.exceptions import ImproperlyConfigured
 from msgspec.structs import replace
 
 from millpond import tasks
-from millpond._core.tasks.call import TaskCall, key_of, lane_of
+from millpond._jobs.call import TaskCall, key_of, lane_of
 from millpond.django._arguments import DjangoSignature
 from millpond.django.bodies import body_of
 from millpond.django.framework import BaseTaskBackend, InvalidTask, Task, task_backends

@@ -18,9 +18,8 @@ from django.db import transaction
 from django.utils import timezone
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import is_id
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.status import Status
+from millpond._jobs.call import is_id
+from millpond._jobs.status import Status
 from millpond.django._registry import TASK_OPTIONS, Registering, counted_together, django_task, priority_of
 from millpond.django.bodies import stored_start
 from millpond.django.framework import (
@@ -33,6 +32,7 @@ from millpond.django.project import app
 from millpond.django.results import Start, notes_of, result_of, running_attempt
 from millpond.django.transactions import AfterCommit, InOutbox
 from millpond.tasks._duplicates import note_original, original_of
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks.deferral import deferral_of
 from millpond.wire.errors import InvalidConfig, UnknownJob
 

@@ -17,10 +17,9 @@ from msgspec import json
 from msgspec.structs import replace
 
 from millpond import _system
-from millpond._core.tasks.backend_types import Put
-from millpond._core.tasks.call import encode
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.status import Status
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import encode
+from millpond._jobs.status import Status
 from millpond.django._arguments import as_given, plain, signature_of
 from millpond.django.framework import (
     Task,
@@ -34,6 +33,7 @@ from millpond.django.project import app
 from millpond.django.results import Start, changed, result_of
 from millpond.tasks import Fail, Snooze, current
 from millpond.tasks._raised import Suspended
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks.session import worker_name
 from millpond.wire.errors import MillpondError
 

@@ -12,8 +12,8 @@ from django.conf import settings
 from django.utils import timezone
 from msgspec import json
 
-from millpond._core.tasks.call import TaskCall
-from millpond._core.tasks.status import Status, View, failure_of, time_of
+from millpond._jobs.call import TaskCall
+from millpond._jobs.status import Status, View, failure_of, time_of
 from millpond.django._arguments import as_given
 from millpond.django.framework import Task, TaskError, TaskResult, TaskResultStatus
 from millpond.wire.errors import JobFailed

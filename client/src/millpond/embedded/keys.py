@@ -17,7 +17,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from millpond._core.retry import Deadline
-from millpond._core.tasks.owner.change import Write
+from millpond._jobs.owner.change import Write
 from millpond.embedded._open_days import OpenDays
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, PendingAppend

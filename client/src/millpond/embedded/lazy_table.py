@@ -10,8 +10,8 @@ from millpond._core.keys.coding import Coding
 from millpond._core.keys.entries import Entry, Write, checked_version, outcomes_of
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Key, Value
-from millpond._core.tasks.owner.change import Partition
-from millpond._core.tasks.owner.change import Write as JobWrite
+from millpond._jobs.owner.change import Partition
+from millpond._jobs.owner.change import Write as JobWrite
 from millpond.embedded.keys import Keys
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import POLL_SECONDS

@@ -229,7 +229,7 @@ class Scheduler:
         """Correct the next runs of recurring messages, and return the other messages whose stored due times
         are too late, as entries of `_due_ahead`.
         """
-        from millpond._core.tasks.delays import wait_left_ms  # noqa: PLC0415 - msgspec
+        from millpond._jobs.delays import wait_left_ms  # noqa: PLC0415 - msgspec
 
         delayed = list[tuple[int, int]]()
         corrected = list[Batch]()

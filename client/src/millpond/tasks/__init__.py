@@ -8,7 +8,8 @@
 
     add.enqueue(1, 2).result(timeout=30)  # while `millpond tasks run shop:app` runs
 
-The rules of tasks are in `_core.tasks`, and `backends` connects them to a cluster, a directory or memory.
+`_rules` has the rules of callers and workers, and `backends` connects them to a cluster, a directory or
+memory. The records of jobs and their owner are in `millpond._jobs`.
 Importing this package loads neither gRPC nor asyncio.
 
 Where to read on:
@@ -23,12 +24,8 @@ Where to read on:
 - Administering: `admin` and `scans`.
 """
 
-from millpond._core.tasks.call import Parameter, TaskInfo
-from millpond._core.tasks.filters import JobFilter, failure_kind
-from millpond._core.tasks.jobs import Enqueued
-from millpond._core.tasks.output.reading import OutputItem
-from millpond._core.tasks.schedules import ScheduleInfo
-from millpond._core.tasks.status import (
+from millpond._jobs.call import Parameter, TaskInfo
+from millpond._jobs.status import (
     STATES,
     JobError,
     JobEvent,
@@ -43,6 +40,10 @@ from millpond.tasks._demand import AppDemand
 from millpond.tasks._failure import FailedAttempt
 from millpond.tasks._output import JobOutput
 from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
+from millpond.tasks._rules.filters import JobFilter, failure_kind
+from millpond.tasks._rules.jobs import Enqueued
+from millpond.tasks._rules.output_reading import OutputItem
+from millpond.tasks._rules.schedules import ScheduleInfo
 from millpond.tasks._schedules import Schedules
 from millpond.tasks._steps.api import StepCalls
 from millpond.tasks.admin import TaskAdmin, list_apps

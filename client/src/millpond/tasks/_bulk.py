@@ -18,8 +18,8 @@ from string import Formatter
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, TypeVar, cast
 
-from millpond._core.tasks.call import TaskCall, fields_of, key_of
-from millpond._core.tasks.gathering import SIZE_MAX
+from millpond._jobs.call import TaskCall, fields_of, key_of
+from millpond.tasks._rules.gathering import SIZE_MAX
 from millpond.tasks.options import BulkOptions, KeyLimit, TaskOptions, check_template
 from millpond.tasks.signature import Signature
 from millpond.tasks.task import Task

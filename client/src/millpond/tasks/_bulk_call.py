@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.call import TaskCall
+from millpond._jobs.call import TaskCall
+from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks.context import Current, running
 from millpond.wire.errors import InvalidRequest
 

@@ -17,8 +17,8 @@ from typing import Any, Final
 from msgspec import inspect as types
 from msgspec.structs import replace
 
-from millpond._core.tasks.schemas import ANY, DEFINITIONS, Schema
 from millpond._core.typed_json import is_pydantic
+from millpond.tasks._rules.schemas import ANY, DEFINITIONS, Schema
 
 _NULL: Final = Schema(("null",))
 _STRING: Final = Schema(("string",))

@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from millpond._core.tasks.call import check_queue_name, lane_of, queue_of
-from millpond._core.tasks.port import Port
-from millpond._core.tasks.releases import declarations
+from millpond._jobs.call import check_queue_name, lane_of, queue_of
+from millpond.tasks._rules.port import Port
+from millpond.tasks._rules.releases import declarations
 from millpond.tasks.backends.names import lane_in, prefix_of
 from millpond.wire.demand import uncounted
 from millpond.wire.errors import Forbidden, InvalidConfig, UnknownTopic

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from millpond._core.tasks.backend_types import Put
-from millpond._core.tasks.call import TaskCall
-from millpond._core.tasks.jobs import Jobs
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import TaskCall
+from millpond.tasks._rules.jobs import Jobs
 
 _SAME: Final = "same:"
 _UNFINISHED_MS: Final = 86_400_000

@@ -1,6 +1,6 @@
 """The output of a job as an iterator, for threads and for coroutines.
 
-`_core.tasks.output.reading` has the rules. `job.Job.output` and `admin.JobCalls.output` make a `JobOutput`.
+`tasks._rules.output_reading` has the rules. `job.Job.output` and `admin.JobCalls.output` make a `JobOutput`.
 """
 
 from __future__ import annotations
@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Self
 
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.output.lines import parse_cursor
-from millpond._core.tasks.output.reading import OutputItem, OutputReader
-from millpond._core.tasks.status import State
+from millpond._jobs.output.lines import parse_cursor
+from millpond._jobs.status import State
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.output_reading import OutputItem, OutputReader
 from millpond.tasks.session import AppSession, Work
 from millpond.wire.durations import Duration
 from millpond.wire.errors import OperationTimeout

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Unpack
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.schedules import ScheduleInfo, set_schedule
+from millpond.tasks._rules.schedules import ScheduleInfo, set_schedule
 from millpond.tasks.admin import JobCalls
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.session import Work

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 
-from millpond._core.tasks.batches import Planned, enqueue_batch, read_record, relay_part
-from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.released.guards import enqueue_members
+from millpond.tasks._legacy.guards import enqueue_members
+from millpond.tasks._rules.batches import Planned, enqueue_batch, read_record, relay_part
+from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks.job import warn_if_other
 from millpond.tasks.task import Prepared
 

@@ -13,13 +13,16 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack
 
 from millpond._core.scans import Cursor, Scan
-from millpond._core.tasks.call import Options, TaskCall, TaskInfo, call_of, checked_arguments, queue_of
-from millpond._core.tasks.describing import with_steps
-from millpond._core.tasks.filters import JobFilter, is_chosen, states_for
-from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.listing import LIST_MAX, count_jobs, count_waiting, list_jobs
-from millpond._core.tasks.releases import declared_task, declared_tasks
-from millpond._core.tasks.schedules import (
+from millpond._jobs.call import Options, TaskCall, TaskInfo, call_of, checked_arguments, queue_of
+from millpond._jobs.status import JobInfo, State
+from millpond.tasks._demand import AppDemand, demand_of_app
+from millpond.tasks._output import JobOutput
+from millpond.tasks._rules.describing import with_steps
+from millpond.tasks._rules.filters import JobFilter, is_chosen, states_for
+from millpond.tasks._rules.jobs import Enqueued, Jobs
+from millpond.tasks._rules.listing import LIST_MAX, count_jobs, count_waiting, list_jobs
+from millpond.tasks._rules.releases import declared_task, declared_tasks
+from millpond.tasks._rules.schedules import (
     ScheduleInfo,
     find_schedules,
     list_schedules,
@@ -27,11 +30,8 @@ from millpond._core.tasks.schedules import (
     remove_schedule,
     set_schedule,
 )
-from millpond._core.tasks.schemas import check_types
-from millpond._core.tasks.status import JobInfo, State
-from millpond._core.tasks.waiting import wait
-from millpond.tasks._demand import AppDemand, demand_of_app
-from millpond.tasks._output import JobOutput
+from millpond.tasks._rules.schemas import check_types
+from millpond.tasks._rules.waiting import wait
 from millpond.tasks._steps.values import converter_of
 from millpond.tasks.backends.names import app_in, check_app_name, prefix_of
 from millpond.tasks.options import ScheduleOptions, schedule_of

@@ -18,14 +18,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, overload
 from weakref import WeakSet
 
-from millpond._core.tasks.call import TaskInfo, checked_ms
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.listing import list_jobs
-from millpond._core.tasks.status import JobInfo, State
+from millpond._jobs.call import TaskInfo, checked_ms
+from millpond._jobs.status import JobInfo, State
 from millpond._system import at_fork
 from millpond.tasks import session as sessions
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._failure import FailedAttempt
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.listing import list_jobs
 from millpond.tasks._schedules import Schedules
 from millpond.tasks._stored import send_prepared
 from millpond.tasks.admin import JobCalls

@@ -23,10 +23,8 @@ from typing import Any, Final, NamedTuple, cast
 
 from msgspec import Raw, json
 
-from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.call import VALUE_BYTES_MAX, TaskCall
-from millpond._core.tasks.owner.commands import Delivery
-from millpond._core.tasks.passes import Admission
+from millpond._jobs.call import VALUE_BYTES_MAX, TaskCall
+from millpond._jobs.owner.commands import Delivery
 from millpond._runner.job import (
     call_with_hooks,
     end_forked_child,
@@ -40,6 +38,8 @@ from millpond._runtime import process
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._raised import Snooze, Suspended, described
+from millpond.tasks._rules.attempts import AttemptOutcome
+from millpond.tasks._rules.passes import Admission
 from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps

@@ -19,16 +19,16 @@ from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
-from millpond._core.tasks.attempts import NextRun
-from millpond._core.tasks.call import VALUE_BYTES_MAX, TaskCall, encode
-from millpond._core.tasks.describing import member_ids
-from millpond._core.tasks.history import Kind
-from millpond._core.tasks.owner.commands import Delivery
-from millpond._core.tasks.passes import Admission
-from millpond._core.tasks.port import Lease
-from millpond._core.tasks.status import Progress, time_of
 from millpond._core.worker.messages import safe_text
+from millpond._jobs.call import VALUE_BYTES_MAX, TaskCall, encode
+from millpond._jobs.history import Kind
+from millpond._jobs.owner.commands import Delivery
+from millpond._jobs.status import Progress, time_of
 from millpond.tasks._raised import Snooze, Suspended, running_job, running_step
+from millpond.tasks._rules.attempts import NextRun
+from millpond.tasks._rules.describing import member_ids
+from millpond.tasks._rules.passes import Admission
+from millpond.tasks._rules.port import Lease
 from millpond.tasks._steps import results, waits
 from millpond.tasks._steps.api import NO_OPTIONS, StepCalls, is_call_of
 from millpond.tasks._steps.call import Branch, Outcome, StepCall

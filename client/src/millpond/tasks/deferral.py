@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Protocol
 
-from millpond._core.tasks.jobs import Enqueued
+from millpond.tasks._rules.jobs import Enqueued
 from millpond.tasks.job import job_of
 from millpond.wire.errors import InvalidConfig
 

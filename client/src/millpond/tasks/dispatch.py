@@ -29,15 +29,11 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from millpond._background import Tasks
-from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
-from millpond._core.tasks.backend_types import Put
-from millpond._core.tasks.call import TaskCall, decode_call, encode
-from millpond._core.tasks.describing import progress_key, start_key
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.passes import Admission
-from millpond._core.tasks.status import FAILED_MS, Progress, Status, first_wait
 from millpond._core.worker.lease import Lease
 from millpond._core.worker.messages import Message
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import TaskCall, decode_call, encode
+from millpond._jobs.status import FAILED_MS, Progress, Status, first_wait
 from millpond._runner.failures import DescribedError, Failures
 from millpond._runner.job import JOBS_LOG
 from millpond.runner import Runner
@@ -45,6 +41,10 @@ from millpond.tasks import body
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
 from millpond.tasks._failure import FailedAttempt
+from millpond.tasks._rules.attempts import AttemptOutcome, Attempts, Ended
+from millpond.tasks._rules.describing import progress_key, start_key
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.passes import Admission
 from millpond.tasks._steps import emitting
 from millpond.tasks._working.abandoned import REMARK, detached_lease, was_abandoned
 from millpond.tasks._working.budgets import Budget, Gate

@@ -1,7 +1,7 @@
 """Takes one message through an attempt: decides whether its job runs, runs the body, and returns the outcome.
 
-The rules before and after the body are in `_core.tasks.attempts`. This module adds what needs the app's code:
-the task's limit, its retries, and the `Current` that the body sees.
+The rules before and after the body are in `tasks._rules.attempts`. This module adds what needs the app's
+code: the task's limit, its retries, and the `Current` that the body sees.
 
 `dispatch` and the fixture in `millpond.testing.tasks` call `attempt`. Each has its own way to run a body, and
 stores the outcome itself.
@@ -15,7 +15,10 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.attempts import (
+from millpond._jobs.call import Pause, TaskCall
+from millpond._jobs.control_messages import purpose_of
+from millpond._jobs.status import Progress, Status
+from millpond.tasks._rules.attempts import (
     AttemptOutcome,
     Attempts,
     Ended,
@@ -23,11 +26,8 @@ from millpond._core.tasks.attempts import (
     needs_status,
     wait_after,
 )
-from millpond._core.tasks.call import Pause, TaskCall
-from millpond._core.tasks.control_messages import purpose_of
-from millpond._core.tasks.passes import Admission
-from millpond._core.tasks.port import Lease
-from millpond._core.tasks.status import Progress, Status
+from millpond.tasks._rules.passes import Admission
+from millpond.tasks._rules.port import Lease
 from millpond.tasks._working.abandoned import waits_for_retry
 from millpond.tasks.app import App
 from millpond.tasks.body import outcome_of_error

@@ -1,6 +1,6 @@
 """The handles of a job and of a batch. They hold only ids, and ask the backend at each call.
 
-Each method wraps a rule from `_core.tasks` in a `Work`, and has the app's session run it. Only `result` can
+Each method wraps a rule from `tasks._rules` in a `Work`, and has the app's session run it. Only `result` can
 also take the fast path (rule N6). `task`, `app`, `deferral` and `context` make the handles.
 """
 
@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from msgspec import json
 
-from millpond._core.tasks.backend_types import Stored
-from millpond._core.tasks.batches import Record, cancel_batch, count_states, find_batch, jobs_in
-from millpond._core.tasks.call import TaskCall
-from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.status import JobInfo, State, Status, View, failure_of
-from millpond._core.tasks.waiting import job_of_edit, view_if_done, wait, wait_for_all
+from millpond._jobs.backend_types import Stored
+from millpond._jobs.call import TaskCall
+from millpond._jobs.status import JobInfo, State, Status, View, failure_of
 from millpond.tasks._output import JobOutput
+from millpond.tasks._rules.batches import Record, cancel_batch, count_states, find_batch, jobs_in
+from millpond.tasks._rules.jobs import Enqueued, Jobs
+from millpond.tasks._rules.waiting import job_of_edit, view_if_done, wait, wait_for_all
 from millpond.tasks._steps.values import converter_of
 from millpond.tasks.session import Work, new_id
 from millpond.wire.durations import Duration

@@ -12,7 +12,7 @@ from datetime import tzinfo
 from typing import Any, Final, Literal, NamedTuple, TypedDict
 
 from millpond._core.schedule_times import when_of
-from millpond._core.tasks.call import (
+from millpond._jobs.call import (
     ALL_ARGUMENTS,
     NAME_CHARACTERS_MAX,
     TaskCall,
@@ -21,8 +21,8 @@ from millpond._core.tasks.call import (
     checked_ms,
     fields_of,
 )
-from millpond._core.tasks.port import Repeated
-from millpond._core.tasks.schedules import Schedule
+from millpond.tasks._rules.port import Repeated
+from millpond.tasks._rules.schedules import Schedule
 from millpond.wire.companions import Priority, companion
 from millpond.wire.durations import RETRIES_MAX, Duration, Retries, in_seconds, is_number, waits_of
 from millpond.wire.errors import InvalidConfig

@@ -23,9 +23,9 @@ from operator import call
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from millpond._background import Tasks
-from millpond._core.tasks.jobs import Jobs
 from millpond._core.worker.messages import reason_of
 from millpond.tasks._duplicates import note_original
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks.session import now_ms
 from millpond.tasks.task import Prepared
 from millpond.wire.errors import MillpondError

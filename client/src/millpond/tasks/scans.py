@@ -16,27 +16,27 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.scans import Cursor, Scan, foreign_cursor, in_turn
-from millpond._core.tasks.backend_types import Found
-from millpond._core.tasks.call import TaskCall, queue_of
-from millpond._core.tasks.describing import described
-from millpond._core.tasks.ids import STATE_PARTITIONS
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.listing import (
+from millpond._jobs.backend_types import Found
+from millpond._jobs.call import TaskCall, queue_of
+from millpond._jobs.ids import STATE_PARTITIONS
+from millpond._jobs.selection import Position, Selection, is_listed
+from millpond._jobs.status import (
+    STATES,
+    JobInfo,
+    State,
+    View,
+)
+from millpond.tasks._rules.describing import described
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.listing import (
     WITHOUT_MESSAGE,
     newest_in_catalogs,
     state_with,
     views_in_catalogs,
     views_of,
 )
-from millpond._core.tasks.owner_client import TOGETHER, call_in
-from millpond._core.tasks.port import Port
-from millpond._core.tasks.selection import Position, Selection, is_listed
-from millpond._core.tasks.status import (
-    STATES,
-    JobInfo,
-    State,
-    View,
-)
+from millpond.tasks._rules.owner_client import TOGETHER, call_in
+from millpond.tasks._rules.port import Port
 from millpond.tasks.backends.names import LANE, prefix_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownJob, UnknownTopic
 from millpond.wire.record import Record

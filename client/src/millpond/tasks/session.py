@@ -17,14 +17,14 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from millpond._core.tasks.ids import STATE_PARTITIONS, placed
-from millpond._core.tasks.jobs import Jobs
+from millpond._jobs.ids import STATE_PARTITIONS, placed
+from millpond.tasks._rules.jobs import Jobs
 from millpond.wire.durations import Duration
 from millpond.wire.timestamps import seconds
 
 if TYPE_CHECKING:
-    from millpond._core.tasks.call import TaskCall
-    from millpond._core.tasks.jobs import Enqueued
+    from millpond._jobs.call import TaskCall
+    from millpond.tasks._rules.jobs import Enqueued
     from millpond.tasks.app import App
     from millpond.tasks.backends._fast_path import FastPath
     from millpond.tasks.outbox import Outbox

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from msgspec import Raw, json
 
-from millpond._core.tasks.call import Parameter, encode
 from millpond._core.typed_json import Json, decode_strictly
+from millpond._jobs.call import Parameter, encode
 from millpond.tasks._declared_types import schema_of
 from millpond.wire.errors import InvalidArguments, InvalidRecord
 

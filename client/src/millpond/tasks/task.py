@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeV
 
 from msgspec import Raw, Struct, json, structs
 
-from millpond._core.tasks.batches import Planned, Record, enqueue_batch, plan
-from millpond._core.tasks.call import Options, TaskCall, TaskInfo, call_of, encode, key_of
-from millpond._core.tasks.ids import beside_key
-from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.schemas import Declaration
+from millpond._jobs.call import Options, TaskCall, TaskInfo, call_of, encode, key_of
+from millpond._jobs.ids import beside_key
 from millpond.tasks._raised import running_job
+from millpond.tasks._rules.batches import Planned, Record, enqueue_batch, plan
+from millpond.tasks._rules.jobs import Enqueued, Jobs
+from millpond.tasks._rules.schemas import Declaration
 from millpond.tasks.deferral import Deferral, Deferred, deferral_of
 from millpond.tasks.job import Batch, Job, batch_of, job_of, warn_if_other
 from millpond.tasks.options import KeyLimit, TaskOptions, settings_of

@@ -34,12 +34,12 @@ from typing import Any, Final, Self
 from msgspec.structs import replace
 
 from millpond._background import Tasks, end
-from millpond._core.tasks.call import TaskInfo, check_queue_name, encode, lane_of, queue_of
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.releases import DECLARE_INTERVAL_MS, Declarer
+from millpond._jobs.call import TaskInfo, check_queue_name, encode, lane_of, queue_of
 from millpond._runner import running as runner
 from millpond._runner.termination import has_signal, on_sigterm
 from millpond._system import usable_cores
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.releases import DECLARE_INTERVAL_MS, Declarer
 from millpond.tasks._working.budgets import Budget, Gate
 from millpond.tasks._working.executors import watch_executors
 from millpond.tasks._working.metrics import Metrics, prometheus

@@ -18,18 +18,18 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 from weakref import WeakSet
 
-from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended
-from millpond._core.tasks.backend_types import Put
-from millpond._core.tasks.call import TaskCall, decode_call, encode
-from millpond._core.tasks.describing import progress_key
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.owner_client import call_in
-from millpond._core.tasks.passes import Admission
-from millpond._core.tasks.releases import declare_alone
-from millpond._core.tasks.status import JOB, JobInfo, Progress, Status, status_in, time_of
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import TaskCall, decode_call, encode
+from millpond._jobs.status import JOB, JobInfo, Progress, Status, status_in, time_of
 from millpond.tasks import body, session
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._failure import FailedAttempt
+from millpond.tasks._rules.attempts import AttemptOutcome, Attempts, Ended
+from millpond.tasks._rules.describing import progress_key
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.owner_client import call_in
+from millpond.tasks._rules.passes import Admission
+from millpond.tasks._rules.releases import declare_alone
 from millpond.tasks._working.bulk_in_memory import companions_of, run_together
 from millpond.tasks._working.failures import (
     call_async,

@@ -9,7 +9,7 @@ job has:
 - a *group*: its state, task and queue.
 
 Each block knows the oldest and the newest position of each group, so a list opens only the blocks from which
-it may take a job. `_core/tasks/owner/catalog.py` adds and lists jobs, and `job_index` removes replaced ones.
+it may take a job. `_jobs/owner/catalog.py` adds and lists jobs, and `job_index` removes replaced ones.
 """
 
 from __future__ import annotations

@@ -16,11 +16,11 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
-from millpond._core.tasks.call import encode
-from millpond._core.tasks.schemas import check_types
+from millpond._jobs.call import encode
 from millpond.errors import InvalidArguments
 from millpond.tasks import App
 from millpond.tasks._declared_types import _Builder
+from millpond.tasks._rules.schemas import check_types
 from millpond.tasks.task import declaration_of
 
 T = TypeVar("T")

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from millpond._core.tasks.backend_types import Outgoing
-from millpond._core.tasks.owner.effects import Produce
+from millpond._jobs.backend_types import Outgoing
+from millpond._jobs.owner.effects import Produce
 from millpond.tasks.backends.directory import _OwnerHost
 from millpond.wire.errors import MillpondError, Outcome
 from tests.support.waiting import until

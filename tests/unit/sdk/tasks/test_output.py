@@ -12,12 +12,10 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import encode
-from millpond._core.tasks.output import writing
-from millpond._core.tasks.owner import output as owners_output
-from millpond._core.tasks.owner.commands import Delivery, Emit, Overtaken, Overwrite
-from millpond._core.tasks.owner_client import ask
-from millpond._core.tasks.status import decode_status
+from millpond._jobs.call import encode
+from millpond._jobs.owner import output as owners_output
+from millpond._jobs.owner.commands import Delivery, Emit, Overtaken, Overwrite
+from millpond._jobs.status import decode_status
 from millpond.errors import (
     InvalidRecord,
     InvalidRequest,
@@ -27,6 +25,8 @@ from millpond.errors import (
     TooManyKeys,
 )
 from millpond.tasks import App, Fail, JobCancelled, JobFailed, Snooze, UnknownJob, current
+from millpond.tasks._rules import output_writing as writing
+from millpond.tasks._rules.owner_client import ask
 from tests.support.output import RESTART, shown, stream_of
 
 

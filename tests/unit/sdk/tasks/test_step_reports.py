@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from millpond._core.tasks.owner.steps import Steps
+from millpond._jobs.owner.steps import Steps
 from millpond.tasks import App, JobFailed, current
 from millpond.wire.jobs import NEVER_MS
 

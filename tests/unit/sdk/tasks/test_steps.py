@@ -9,11 +9,11 @@ from datetime import timedelta
 
 import pytest
 
-from millpond._core.tasks.owner import running
-from millpond._core.tasks.owner_client import read_history
-from millpond._core.tasks.status import JOB
+from millpond._jobs.owner import running
+from millpond._jobs.status import JOB
 from millpond.errors import Forbidden, InvalidRequest
 from millpond.tasks import App, JobFailed, SignalTimeout, Snooze, current
+from millpond.tasks._rules.owner_client import read_history
 from millpond.tasks._steps import suspension
 
 

@@ -11,7 +11,7 @@ from datetime import timedelta
 import anyio
 import pytest
 
-from millpond._core.tasks.owner import channels, steps
+from millpond._jobs.owner import channels, steps
 from millpond.errors import InvalidConfig, InvalidRequest, OperationTimeout
 from millpond.tasks import (
     App,

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from msgspec import Raw
 
-from millpond._core.tasks.call import TaskInfo, key_of
-from millpond._core.tasks.output.lines import Note, decode_line, first_cursor
-from millpond._core.tasks.output.stored import decode_output
-from millpond._core.tasks.schemas import Declaration, check_types
+from millpond._jobs.call import TaskInfo, key_of
+from millpond._jobs.output.lines import Note, decode_line, first_cursor
+from millpond._jobs.output.stored import decode_output
+from millpond.tasks._rules.schemas import Declaration, check_types
 from millpond.wire.batch import Producer, decode_batch, encode_batch, parse_batch
 from millpond.wire.companions import companion_id
 from millpond.wire.errors import ERRORS, InvalidArguments, MillpondError

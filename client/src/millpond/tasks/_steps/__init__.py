@@ -1,4 +1,4 @@
-"""Runs the steps of a job, in the process of its body. `_core.tasks.passes` has what is stored about them.
+"""Runs the steps of a job, in the process of its body. `tasks._rules.passes` has what is stored about them.
 
 The promise is that a body sees what it would see in one uninterrupted run, or its job stops and says why
 (rule J11). `context.Current` offers the calls, and `body` begins and ends each pass.
@@ -12,7 +12,7 @@ The terms of this package:
   event loop is always called a turn *of the loop*.
 - A *branch* is a thread or an asyncio task of the body.
 - A failure is *held* until the body goes on from it. Then it is *final*.
-- A *rule* is a coroutine of `_core.tasks.passes.Pass`, which may ask the job's owner.
+- A *rule* is a coroutine of `tasks._rules.passes.Pass`, which may ask the job's owner.
 
 The modules, from the outside in:
 

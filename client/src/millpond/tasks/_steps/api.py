@@ -27,7 +27,7 @@ from typing import (
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import checked_ms
+from millpond._jobs.call import checked_ms
 from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Function, StepCall
 from millpond.tasks._steps.children import Children

@@ -26,12 +26,12 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 from msgspec import Raw
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import VALUE_BYTES_MAX, encode
-from millpond._core.tasks.history import Cancellation, Entry, Kind, Raised, result_of
-from millpond._core.tasks.jobs import Jobs
 from millpond._core.typed_json import Json
+from millpond._jobs.call import VALUE_BYTES_MAX, encode
+from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._runner.variables import free_variables
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze, has_cancellation
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.stepper import Stepper, Stop
 from millpond.tasks._steps.undoing import Parent

@@ -14,10 +14,10 @@ from typing import Any
 from msgspec import json
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import TaskCall
-from millpond._core.tasks.children import indexes_of, stored_digests
-from millpond._core.tasks.history import Entry
-from millpond._core.tasks.jobs import Jobs
+from millpond._jobs.call import TaskCall
+from millpond._jobs.history import Entry
+from millpond.tasks._rules.children import indexes_of, stored_digests
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.digests import digests_of
 from millpond.tasks.task import Task

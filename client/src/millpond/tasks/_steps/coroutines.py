@@ -19,9 +19,9 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from millpond._background import Tasks
-from millpond._core.tasks.history import Cancellation, Entry
-from millpond._core.tasks.jobs import Jobs
+from millpond._jobs.history import Cancellation, Entry
 from millpond.tasks._raised import RunningStep, running_step
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps import branches, timers
 from millpond.tasks._steps.call import Function, Ran, step_timeout
 from millpond.tasks._steps.expiries import Expiries

@@ -17,9 +17,9 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct, json
 
-from millpond._core.tasks.call import TaskCall, encode
-from millpond._core.tasks.history import digest_of
 from millpond._core.typed_json import is_pydantic
+from millpond._jobs.call import TaskCall, encode
+from millpond._jobs.history import digest_of
 from millpond.tasks.task import Task
 from millpond.wire.errors import InvalidArguments
 

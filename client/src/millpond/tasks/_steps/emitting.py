@@ -17,8 +17,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.output.writing import (
+from millpond.tasks._raised import RunningStep, running_step
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.output_writing import (
     OUTPUT_BYTES_MAX,
     Called,
     Emitted,
@@ -27,8 +28,7 @@ from millpond._core.tasks.output.writing import (
     output_too_large,
     size_of,
 )
-from millpond._core.tasks.passes import Overtaken
-from millpond.tasks._raised import RunningStep, running_step
+from millpond.tasks._rules.passes import Overtaken
 from millpond.wire.errors import InvalidRequest, MillpondError, StorageFull
 
 if TYPE_CHECKING:

@@ -21,9 +21,9 @@ from typing import Any, Final, NoReturn
 from msgspec import Raw, Struct, json
 from msgspec.structs import replace
 
-from millpond._core.tasks.call import NULL, encode
-from millpond._core.tasks.history import Raised
 from millpond._core.worker.messages import safe_text
+from millpond._jobs.call import NULL, encode
+from millpond._jobs.history import Raised
 from millpond.tasks._raised import described, leaves_of
 from millpond.tasks._steps.placeholders import Refuse, placeholder
 from millpond.tasks._steps.values import (

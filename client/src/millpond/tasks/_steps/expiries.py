@@ -29,7 +29,7 @@ from weakref import WeakSet
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.history import Entry, Expiry
+from millpond._jobs.history import Entry, Expiry
 from millpond.tasks._steps import timers
 from millpond.tasks._steps.branches import has_unseen_error
 from millpond.tasks._steps.order import rank_of

@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from millpond._core.tasks.history import Entry, final_of
-from millpond._core.tasks.passes import Pass
+from millpond._jobs.history import Entry, final_of
 from millpond._runner.variables import free_variables
 from millpond.tasks._raised import leaves_of
+from millpond.tasks._rules.passes import Pass
 from millpond.tasks._steps.errors import what_is_not_kept
 
 WARNINGS_MAX: Final = 1000

@@ -13,7 +13,7 @@ import math
 import threading
 from heapq import heapify, heappop, heappush
 
-from millpond._core.tasks.history import Entry, JobHistory
+from millpond._jobs.history import Entry, JobHistory
 
 
 def rank_of(expiry: Entry) -> float:

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
-from millpond._core.tasks.history import Entry
+from millpond._jobs.history import Entry
 from millpond.tasks._raised import SignalTimeout, has_cancellation, is_failure, leaves_of
 
 CONTINUE_AS: Final = "millpond: continue_as"

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn, Typ
 
 from msgspec.structs import replace
 
-from millpond._core.tasks.attempts import NextRun
-from millpond._core.tasks.call import Pause
-from millpond._core.tasks.history import Entry, Kind
-from millpond._core.tasks.jobs import Jobs
-from millpond._core.tasks.passes import Admission, Overtaken, Pass
+from millpond._jobs.call import Pause
+from millpond._jobs.history import Entry, Kind
 from millpond.tasks._raised import JobCancelled, Snooze, Suspended, leaves_of
+from millpond.tasks._rules.attempts import NextRun
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.passes import Admission, Overtaken, Pass
 from millpond.tasks._steps.activity import Activity
 from millpond.tasks._steps.emitting import Emitter
 from millpond.tasks._steps.failures import Failures

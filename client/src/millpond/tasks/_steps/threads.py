@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any, Final, TypeVar
 
-from millpond._core.tasks.history import Cancellation, Entry
-from millpond._core.tasks.jobs import Jobs
+from millpond._jobs.history import Cancellation, Entry
 from millpond.tasks._raised import RunningStep, running_step
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps.call import Function, Ran
 from millpond.tasks._steps.emitting import is_on_event_loop
 from millpond.tasks._steps.stepper import Stepper

@@ -26,7 +26,7 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
-from millpond._core.tasks.history import Entry
+from millpond._jobs.history import Entry
 from millpond.tasks._raised import has_cancellation, is_failure, running_job
 from millpond.tasks._steps.refusals import Refusals
 

@@ -33,8 +33,8 @@ import msgspec
 import msgspec.inspect
 from msgspec import Raw, Struct, json
 
-from millpond._core.tasks.call import NULL, encode
 from millpond._core.typed_json import Json, is_model, is_pydantic
+from millpond._jobs.call import NULL, encode
 from millpond.wire.errors import InvalidRecord
 
 _FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, datetime, date, time, timedelta, bytes, bytearray)

@@ -12,9 +12,9 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from millpond._core.tasks.call import check_name
-from millpond._core.tasks.history import Entry
-from millpond._core.tasks.jobs import Jobs
+from millpond._jobs.call import check_name
+from millpond._jobs.history import Entry
+from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps import results
 from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.stepper import Stop

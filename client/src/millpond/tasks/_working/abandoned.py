@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from millpond._core.tasks.attempts import wait_after
-from millpond._core.tasks.port import Lease
-from millpond._core.tasks.status import Status
 from millpond._core.worker.messages import LocalHolder, Message
+from millpond._jobs.status import Status
+from millpond.tasks._rules.attempts import wait_after
+from millpond.tasks._rules.port import Lease
 from millpond.wire.record import NO_HEADERS
 
 REMARK: Final = ", and still ran when its worker stopped"

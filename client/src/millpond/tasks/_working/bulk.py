@@ -7,7 +7,8 @@ Each job keeps its handler, which gets a *seat* here and passes three stages:
 2. The handler asks whether the job is still to run, as for any job. It then calls `outcome_of`, or `leave`.
 3. When all seats of the call have done either, the call runs. It keeps its places until its halves have run.
 
-`_core.tasks.gathering` has the decisions. `dispatch` makes a `BulkLane` for each lane, and runs the function.
+`tasks._rules.gathering` has the decisions. `dispatch` makes a `BulkLane` for each lane, and runs the
+function.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from contextvars import Context, copy_context
 from typing import Any, Final
 
 from millpond._background import Tasks
-from millpond._core.tasks.attempts import AttemptOutcome
-from millpond._core.tasks.gathering import SIZE_MAX, Gathering, Halving, further_jobs
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
+from millpond.tasks._rules.attempts import AttemptOutcome
+from millpond.tasks._rules.gathering import SIZE_MAX, Gathering, Halving, further_jobs
 from millpond.tasks._working.budgets import Budget
 from millpond.tasks.context import Current
 

@@ -10,11 +10,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from millpond._core.tasks.attempts import AttemptOutcome, Ended
-from millpond._core.tasks.call import TaskCall, decode_call
-from millpond._core.tasks.gathering import Halving
+from millpond._jobs.call import TaskCall, decode_call
 from millpond.tasks._bulk import BulkTask
 from millpond.tasks._bulk_call import BulkCall
+from millpond.tasks._rules.attempts import AttemptOutcome, Ended
+from millpond.tasks._rules.gathering import Halving
 from millpond.tasks._working.bulk import log_halving
 from millpond.tasks.backends.memory import MemoryMessage, MemoryPort
 from millpond.tasks.context import Current

@@ -17,14 +17,14 @@ from typing import Any, Final
 
 from msgspec import json
 
-from millpond._core.tasks.attempts import AttemptOutcome, Ended
-from millpond._core.tasks.backend_types import Put
-from millpond._core.tasks.call import TaskCall
-from millpond._core.tasks.port import Port
-from millpond._core.tasks.status import FAILED_MS, Status
 from millpond._core.worker.messages import RemoteFailure
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import TaskCall
+from millpond._jobs.status import FAILED_MS, Status
 from millpond._runner.job import finished, is_from_signal, needs_awaiting
 from millpond.tasks._failure import Cause, FailedAttempt
+from millpond.tasks._rules.attempts import AttemptOutcome, Ended
+from millpond.tasks._rules.port import Port
 from millpond.tasks.hooks import LoopUser
 
 LOG: Final = logging.getLogger("millpond.failures")

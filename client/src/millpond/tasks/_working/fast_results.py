@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from millpond import _system
-from millpond._core.tasks.attempts import AttemptOutcome, Attempts, Ended, is_plain_result
-from millpond._core.tasks.passes import Admission
 from millpond._core.worker.messages import Message
+from millpond.tasks._rules.attempts import AttemptOutcome, Attempts, Ended, is_plain_result
+from millpond.tasks._rules.passes import Admission
 from millpond.tasks.context import Current
 from millpond.tasks.session import now_ms
 

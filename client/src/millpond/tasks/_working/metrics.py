@@ -12,8 +12,8 @@ from itertools import accumulate, product
 from typing import Final, get_args
 
 from millpond._core.exposition import family, histogram, sample
-from millpond._core.tasks.attempts import Ended
 from millpond.tasks._failure import Cause, FailedAttempt
+from millpond.tasks._rules.attempts import Ended
 from millpond.tasks.app import App
 
 SECONDS: Final = (

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any
 
-from millpond._core.tasks.attempts import AttemptOutcome
 from millpond._core.tracing import Attribute
 from millpond._core.worker.messages import Message
 from millpond._core.worker.traced import TracedMessage
 from millpond._tracing.current import programs_span, programs_tracer
+from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks.context import Current
 from millpond.wire.trace_context import TraceContext, context_in
 

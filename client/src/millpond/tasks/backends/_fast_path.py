@@ -11,10 +11,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.producer.accumulator import Preferred, headers_of
-from millpond._core.tasks.backend_types import Put
-from millpond._core.tasks.call import TaskCall, encode
-from millpond._core.tasks.jobs import Enqueued, Jobs
-from millpond._core.tasks.status import JOB
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import TaskCall, encode
+from millpond._jobs.status import JOB
 from millpond._tracing.current import current_trace
 from millpond._transport.connection import Connection
 from millpond._transport.fast_keys import FastRead, FastWrite, KeyRoute, check_out_route
@@ -22,6 +21,7 @@ from millpond._transport.keys import KeyStreams
 from millpond._transport.producer.fast_path import FastSend, fast_send
 from millpond._transport.producer.topic import BoundTopic
 from millpond._transport.socket_pool import VALUE_BYTES_MAX
+from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks.backends.base import headers_for
 from millpond.tasks.session import partition_in_turn
 from millpond.wire.companions import Priority

@@ -1,6 +1,6 @@
 """The keys of an app in memory, and the owner of its jobs, for tests.
 
-The owner's rules are the real ones, from `_core.tasks.owner`. Unlike a broker, this owner has no background
+The owner's rules are the real ones, from `_jobs.owner`. Unlike a broker, this owner has no background
 work: it performs all effects of a command before it answers. `memory.MemoryPort` is the caller.
 """
 
@@ -10,14 +10,14 @@ from collections.abc import Coroutine, Iterator, Sequence
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from millpond._core.tasks.backend_types import ABSENT, Put, Stored, Withdrawal
-from millpond._core.tasks.owner.change import Change, KeyValue, LogSlice, Write
-from millpond._core.tasks.owner.commands import Answer, Command, CountJobs, Later, ListJobs, Sighting
-from millpond._core.tasks.owner.effects import Effect, Produce
-from millpond._core.tasks.owner.machine import Input, Performed, Tick, checks_for, decide, effects_for
-from millpond._core.tasks.owner.performing import perform, sighting_of
-from millpond._core.tasks.ownership import MessageName
-from millpond._core.tasks.status import JOB
+from millpond._jobs.backend_types import ABSENT, Put, Stored, Withdrawal
+from millpond._jobs.owner.change import Change, KeyValue, LogSlice, Write
+from millpond._jobs.owner.commands import Answer, Command, CountJobs, Later, ListJobs, Sighting
+from millpond._jobs.owner.effects import Effect, Produce
+from millpond._jobs.owner.machine import Input, Performed, Tick, checks_for, decide, effects_for
+from millpond._jobs.owner.performing import perform, sighting_of
+from millpond._jobs.ownership import MessageName
+from millpond._jobs.status import JOB
 from millpond.wire.errors import OperationTimeout
 from millpond.wire.job_index import JobIndex
 from millpond.wire.jobs import NEVER_MS, OWNED_VERSION, Need, owned_job_error

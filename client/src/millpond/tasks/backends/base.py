@@ -12,11 +12,11 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Protocol, TypeVar
 
 from millpond._core.keys.entries import Write
-from millpond._core.tasks.backend_types import ABSENT, Found, Put, Stored
-from millpond._core.tasks.call import headers_of
-from millpond._core.tasks.port import Port, QueueConditions, peeked_queue_conditions
 from millpond._core.worker.messages import Message
+from millpond._jobs.backend_types import ABSENT, Found, Put, Stored
+from millpond._jobs.call import headers_of
 from millpond.tasks import session
+from millpond.tasks._rules.port import Port, QueueConditions, peeked_queue_conditions
 from millpond.wire.durations import RETRIES_MAX
 from millpond.wire.errors import VersionConflict
 from millpond.wire.trace_context import BAGGAGE, TRACEPARENT, TRACESTATE, TraceContext

@@ -20,11 +20,10 @@ from typing import Any, Final, TypeVar
 
 from millpond._core.producer.accumulator import Preferred
 from millpond._core.scans import Cursor, Scan
-from millpond._core.tasks.backend_types import ABSENT, Found, Outgoing, Place, Put, Stored, Withdrawal
-from millpond._core.tasks.ids import STATE_PARTITIONS
-from millpond._core.tasks.owner.commands import Refused, decode_answer
-from millpond._core.tasks.port import Page, QueueConditions, Repeated, page_of
-from millpond._core.tasks.status import JOB
+from millpond._jobs.backend_types import ABSENT, Found, Outgoing, Place, Put, Stored, Withdrawal
+from millpond._jobs.ids import STATE_PARTITIONS
+from millpond._jobs.owner.commands import Refused, decode_answer
+from millpond._jobs.status import JOB
 from millpond._tracing.current import current_trace
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.single_messages import cancel_unheld, count_ahead
@@ -35,6 +34,7 @@ from millpond.admin.queue_contents import QueueMessage, QueueWorker
 from millpond.admin.queues import QueueSettings
 from millpond.client import Client
 from millpond.producer import Producer
+from millpond.tasks._rules.port import Page, QueueConditions, Repeated, page_of
 from millpond.tasks.backends._fast_path import IN_TURN, FastPath
 from millpond.tasks.backends.base import (
     CANCEL_SECONDS,

@@ -18,10 +18,11 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from millpond._core.tasks.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
-from millpond._core.tasks.call import encode, headers_of
-from millpond._core.tasks.owner.change import Partition, Write
-from millpond._core.tasks.owner.commands import (
+from millpond._jobs.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
+from millpond._jobs.call import encode, headers_of
+from millpond._jobs.host import JobOwner
+from millpond._jobs.owner.change import Partition, Write
+from millpond._jobs.owner.commands import (
     Answer,
     Command,
     Enqueue,
@@ -30,13 +31,12 @@ from millpond._core.tasks.owner.commands import (
     Sighting,
     decode_client_command,
 )
-from millpond._core.tasks.owner.effects import Produce
-from millpond._core.tasks.owner.performing import sighting_of
-from millpond._core.tasks.ownership import MessageName
-from millpond._core.tasks.port import Repeated
-from millpond._core.tasks.status import JOB, decode_status
-from millpond._runtime.job_owner import JobOwner
+from millpond._jobs.owner.effects import Produce
+from millpond._jobs.owner.performing import sighting_of
+from millpond._jobs.ownership import MessageName
+from millpond._jobs.status import JOB, decode_status
 from millpond.runner import Runner
+from millpond.tasks._rules.port import Repeated
 from millpond.tasks.backends.base import (
     CANCEL_SECONDS,
     CONCURRENCY_MAX,

@@ -14,13 +14,13 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 
-from millpond._core.tasks.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
-from millpond._core.tasks.call import encode
-from millpond._core.tasks.owner.commands import decode_client_command
-from millpond._core.tasks.port import Page, QueueConditions, Repeated, page_of, peeked_queue_conditions
-from millpond._core.tasks.status import JOB, Status, status_in
-from millpond._core.tasks.ticks import next_run
+from millpond._jobs.backend_types import Found, Outgoing, Place, Put, Stored, Withdrawal
+from millpond._jobs.call import encode
+from millpond._jobs.owner.commands import decode_client_command
+from millpond._jobs.status import JOB, Status, status_in
 from millpond.tasks import session
+from millpond.tasks._rules.port import Page, QueueConditions, Repeated, page_of, peeked_queue_conditions
+from millpond.tasks._rules.ticks import next_run
 from millpond.tasks.backends._memory_owner import MemoryOwner
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.trace_context import TraceContext

@@ -35,8 +35,8 @@ from msgspec import Raw, msgpack
 
 from millpond import _system
 from millpond._background import Tasks
-from millpond._core.tasks.backend_types import Place
-from millpond._core.tasks.port import Page, Port, page_of
+from millpond._jobs.backend_types import Place
+from millpond.tasks._rules.port import Page, Port, page_of
 from millpond.tasks.backends.base import LaneWorker, RealPort
 from millpond.tasks.backends.directory import DirectoryPort, Offsets
 from millpond.wire.errors import (

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from millpond._core.tasks.owner.change import Write
+from millpond._jobs.owner.change import Write
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.jobs import Mark

@@ -1,0 +1,14 @@
+"""What brokers and the SDK share about jobs: their records, and the owner that changes them.
+
+- `call` is a job's message, and `status` its record, with `ownership` and `outcomes`. `history` has its
+  steps, and `output` what it emits. `ids`, `delays`, `control_messages` and `selection` have one rule each.
+- `owner` decides each change of a job, and lists jobs from its catalog.
+- `host` runs an owner on an event loop, in a broker or a directory. No other module here does I/O.
+
+What only callers and workers need is in `tasks._rules`. "Jobs of tasks" in docs/internals/protocol.md has the
+rules. docs/reference/glossary.md defines owner, lane, token, delivery, pass, edit, continuation, release and
+legacy SDK. Two more words are used here:
+
+- A job's *record* is the value of the job's key in the state topic: an encoded `Status`.
+- A *stored call* is a call that another process may send again, such as a row of an outbox.
+"""

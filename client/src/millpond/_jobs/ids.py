@@ -1,0 +1,52 @@
+"""Makes the ids of jobs and batches, which are 32 hexadecimal digits, and chooses their partitions.
+
+The ids of members and of named batches are computed again by every process, so their formulas must never
+change. `batches`, `children`, the `owner` package and `tasks.task` use this module.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from millpond._jobs.status import JOB
+from millpond.wire.partitioner import partition_for
+
+STATE_PARTITIONS: Final = 6
+"""The partitions of an app's state topic. They are few enough for results to share batches, and enough to
+rebuild an index of a million keys in a second.
+"""
+NEIGHBOURS: Final = 1000
+"""How many members of a batch in a row have their statuses in one partition."""
+
+UNIQUE: Final = "unique:"
+"""The prefix of unique keys in the state topic."""
+
+_SUFFIXES: Final = tuple(b"%02x" % number for number in range(256))
+
+
+def placed(start: str, partition: int, prefix: str = JOB) -> str:
+    """Append two hexadecimal digits to `start`, chosen so that the key `prefix + id` lies in `partition`."""
+    key = (prefix + start).encode()
+    for suffix in _SUFFIXES:
+        if partition_for(key + suffix, STATE_PARTITIONS) == partition:
+            return start + suffix.decode()
+    return f"{start}00"
+
+
+def beside_key(job: str, key: str) -> str:
+    """Change a new id so that the job's status shares a partition with its unique key. One owner then writes
+    both keys in one batch.
+    """
+    return placed(job[:-2], partition_for((UNIQUE + key).encode(), STATE_PARTITIONS))
+
+
+def id_of_named_batch(name: str) -> str:
+    """Return the id of the batch to which a caller has given this name."""
+    return "b" + hashlib.blake2b(name.encode(), digest_size=16).hexdigest()[1:]
+
+
+def id_of_member(batch: str, index: int) -> str:
+    """Return the id of a batch's job. It is not stored, so this must never change."""
+    number = int(batch[:30], 16) + 1
+    return placed(f"{number + index:030x}", (number + index // NEIGHBOURS) % STATE_PARTITIONS)

@@ -1,0 +1,177 @@
+"""A change of one partition's keys, which is stored in one batch or not at all.
+
+The handlers of commands read and write only through a `Change`. `_jobs.host` and
+`tasks.backends._memory_owner` make one for a `Partition`, and append its `writes`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol, TypeAlias
+
+from millpond.wire.job_index import JobIndex
+from millpond.wire.jobs import Mark, Need
+
+if TYPE_CHECKING:  # an embedded queue imports this module, and has no other use for msgspec
+    from millpond._jobs.call import TaskCall
+
+Right: TypeAlias = Literal["start", "send", "consume", "administer"]
+"""What a command does to a job's queue. `start` is a `send` for which the queue has to exist now."""
+
+Rights: TypeAlias = Callable[[Right, "TaskCall"], None]
+"""Raises Forbidden unless the sender of a command has a right, and UnknownTopic."""
+
+
+class Cold(Exception):
+    """Reading the record with this version would wait for the disk (rule 70). Whoever has made the change
+    loads that part of the log, and decides the command again.
+    """
+
+    def __init__(self, version: int, size_bytes: int = 1) -> None:
+        """`size_bytes`: how much of the log is wanted from there on."""
+        self.version = version
+        self.size_bytes = size_bytes
+
+
+class KeyValue(NamedTuple):
+    """The value of a key. Unless it `is_protected`, any client may have written it."""
+
+    value: bytes
+    is_protected: bool
+    version: int = 0
+    """The version of the key, or 0 if the current change has written it."""
+
+
+class LogSlice(NamedTuple):
+    """The current records of jobs in a slice of the log, each as its version and its value."""
+
+    records: list[tuple[int, bytes]]
+    end: int
+    """The last version of the slice."""
+    is_last: bool
+
+
+class Write(NamedTuple):
+    """The new value of a key; None deletes it."""
+
+    key: str
+    value: bytes | None
+    ttl_ms: int | None = None
+    mark: Mark | None = None
+
+
+class Partition(Protocol):
+    """The keys of one partition, as of the end of its log. Nothing else changes them during a `Change`."""
+
+    @property
+    def index(self) -> JobIndex: ...
+
+    @property
+    def home(self) -> str:
+        """Tells this state topic from a restored copy of it."""
+
+    def packs_histories(self) -> bool:
+        """Whether every broker that may lead the partition can read the forms of a small history."""
+
+    def read(self, key: str) -> KeyValue | None:
+        """Return a key's value, or None if it has none. Raises Cold."""
+
+    def has(self, key: str) -> bool: ...
+
+    def key_at(self, version: int) -> str | None:
+        """Return the key of a current record. Raises Cold."""
+
+    def jobs_after(self, version: int) -> LogSlice:
+        """Read the next slice of the log, which takes a millisecond or two. Raises Cold."""
+
+    def is_local(self, key: str) -> bool:
+        """Whether commands for this key belong to this partition."""
+
+    def check_room(self, share: float = 1.0) -> None:
+        """Raise TooManyKeys if the partition has this share of the keys that it may have."""
+
+    def check_space(self, size_bytes: int, need: Need) -> None:
+        """Raise StorageFull if the disk has no room for such a write (rule 73)."""
+
+
+def allow_all(_right: Right, _call: TaskCall) -> None:
+    """The rights of an owner, and of every caller where there is no security."""
+
+
+class Change:
+    """Collects the writes of several commands. Reads see those writes. `roll_back` takes back the writes of a
+    command that has raised.
+    """
+
+    def __init__(self, partition: Partition, now_ms: int, new_id: Callable[[], str]) -> None:
+        self.partition = partition
+        self.now_ms = now_ms
+        self.new_id = new_id
+        self.require: Rights = allow_all
+        """The rights of the command that is being decided."""
+        self.written: dict[str, Write] = {}
+        self.size_bytes = 0
+        """About how much was read and written, which bounds a batch and the time to decide it."""
+        self.tokens: dict[str, str] = {}
+        """The tokens that were made, by the key of their job. No earlier leader can have produced them."""
+        self._undo: list[tuple[str, Write | None]] = []
+        """For each write in order: its key, and the write of this change that it has replaced."""
+
+    def read(self, key: str) -> KeyValue | None:
+        write = self.written.get(key)
+        if write is None:
+            record = self.partition.read(key)
+            if record is not None:
+                self.size_bytes += len(record.value)
+            return record
+        if write.value is None:
+            return None
+        is_protected = write.mark is not None and write.mark.is_protected
+        return KeyValue(write.value, is_protected)
+
+    def value(self, key: str) -> bytes | None:
+        record = self.read(key)
+        return None if record is None else record.value
+
+    def has(self, key: str) -> bool:
+        write = self.written.get(key)
+        if write is None:
+            return self.partition.has(key)
+        return write.value is not None
+
+    def write(
+        self, key: str, value: bytes | None, ttl_ms: int | None = None, mark: Mark | None = None
+    ) -> None:
+        self._undo.append((key, self.written.get(key)))
+        self.written[key] = Write(key, value, ttl_ms, mark)
+        self.size_bytes += len(key) + len(value or b"")
+
+    def delete(self, key: str) -> None:
+        if self.has(key):
+            self.write(key, None)
+
+    @property
+    def savepoint(self) -> int:
+        """Marks the writes so far, for `roll_back` and `keys_since`. It grows with each write."""
+        return len(self._undo)
+
+    def keys_since(self, savepoint: int) -> list[str]:
+        """Return the keys that were written since a savepoint, each once."""
+        return list(dict.fromkeys(key for key, _ in self._undo[savepoint:]))
+
+    def roll_back(self, savepoint: int) -> None:
+        """Take back the writes since a savepoint."""
+        while len(self._undo) > savepoint:
+            key, before = self._undo.pop()
+            if before is None:
+                del self.written[key]
+            else:
+                self.written[key] = before
+
+    def writes(self) -> list[Write]:
+        """Return what is to be stored. A key that has come and gone within the change needs no record."""
+        return [
+            write
+            for write in self.written.values()
+            if write.value is not None or self.partition.has(write.key)
+        ]

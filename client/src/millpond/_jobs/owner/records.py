@@ -1,0 +1,211 @@
+"""Reads and writes the record of a job, and makes the transitions that several commands share.
+
+Only `save` writes a status, and it derives the record's mark from that status, so the two cannot disagree. A
+transition returns a new status, which its caller has to save. The handlers of commands in this package call
+this module.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from millpond._jobs.call import NULL, TaskCall
+from millpond._jobs.history import run_of
+from millpond._jobs.owner.change import Change
+from millpond._jobs.owner.commands import Described
+from millpond._jobs.owner.effects import effects_of, message_name, owed_effects
+from millpond._jobs.ownership import Owned, Watcher
+from millpond._jobs.status import JOB, Status, decode_status, put_of
+from millpond.wire.jobs import NEVER_MS, NO_MESSAGE, Mark
+
+HEAD: Final = "steps:"
+"""The prefix of the keys of the heads of histories."""
+RELEASED_GRANT: Final = "released"
+"""Stands for the grant of a job that took its unique key with a released SDK."""
+WATCHERS_MAX: Final = 100
+"""How many watchers an unfinished job stores. Further ones learn of its end by their checks (rule J6)."""
+
+
+def load(change: Change, job: str) -> Status | None:
+    """Return a job's status, or None if it has no record. Raises Cold and ValueError.
+
+    Any client can write an unprotected record, so the owner's part of such a record is left out, unless the
+    job is closed and nothing can follow from it.
+    """
+    record = change.read(JOB + job)
+    if record is None:
+        return None
+    status = decode_status(record.value)
+    if status.call.id != job:
+        raise ValueError(f"the record of job {job} is that of {status.call.id}")
+    if record.is_protected or status.owned is None:
+        return status
+    if is_closed(status):
+        return status
+    return replace(status, owned=None)
+
+
+def is_closed(status: Status) -> bool:
+    """Whether a job is done, and nothing more follows from that. Its record needs no protection."""
+    if status.phase != "done" or status.has_waiting_edit:
+        return False
+    return not owed_effects(status, owned_of(status))
+
+
+def save(change: Change, status: Status) -> Status:
+    """Write a status with its mark, and return the status as it is stored. The record does not expire while
+    the owner still has something to do for it.
+    """
+    if _has_outdated_history(change, status):
+        status = with_owned(status, journal=NULL)
+    if status.owned is not None and status.may_still_run:
+        # After a conflict, a released SDK takes its write for done if the fields that it knows are as it
+        # wanted them. So each version differs in `finished_ms`, which such an SDK knows, and which means
+        # nothing while the job is unfinished (rule J9).
+        status = replace(status, finished_ms=max(change.now_ms, (status.finished_ms or 0) + 1))
+    effects, due_ms = effects_of(change, status)
+    if effects:
+        due_ms = 0
+    mark = _mark_of(status, due_ms)
+    put = put_of(status, 0, change.now_ms)
+    ttl_ms = put.ttl_ms if due_ms == NEVER_MS else None
+    change.write(put.key, put.value, ttl_ms, mark)
+    return status
+
+
+def _mark_of(status: Status, due_ms: int) -> Mark | None:
+    """Return the mark of a record. None: the owner has nothing more to do with it, and clients
+    may write it.
+    """
+    owned = status.owned
+    if owned is None:  # a plain job is due only while its message is to be withdrawn
+        if due_ms == NEVER_MS:
+            return None
+        return Mark(is_protected=False, due_ms=due_ms)
+    if is_closed(status) and due_ms == NEVER_MS:
+        return None
+    waits_for_other_jobs = owned.stage == "asleep" and owned.has_groups
+    depends_on_others = owned.stage == "sent" or waits_for_other_jobs
+    is_checked = depends_on_others and not status.is_final
+    return Mark(True, is_checked, due_ms, status.is_tentative)
+
+
+def _has_outdated_history(change: Change, status: Status) -> bool:
+    """Whether the history in a job's record has become a key of its own again."""
+    return status.has_history_inside and change.has(HEAD + run_of(status.call))
+
+
+def described(status: Status) -> Described:
+    """Return the answer that describes a job."""
+    return Described(without_values(status))
+
+
+def without_values(status: Status) -> Status:
+    """Leave out the arguments, the result, the history and the output. They may be large, and the sender of
+    a command has them already or does not need them.
+    """
+    if status.has_history_inside or status.output is not None:
+        status = with_owned(status, journal=NULL, output=None)
+    return replace(status, call=replace(status.call, arguments=NULL), result=NULL)
+
+
+def owned_of(status: Status) -> Owned:
+    """Return the owner's part of a status. For a job without an owner, return the part that it would get
+    (rule J9).
+    """
+    if status.owned is not None:
+        return status.owned
+    call = status.call
+    return Owned(
+        "asleep" if status.phase == "held" else "sent",
+        grant=RELEASED_GRANT if call.key else "",
+        awaits_batch=call.is_continuation and not call.token,
+        has_released_steps=status.has_steps,
+    )
+
+
+def with_owned(status: Status, **changes: Any) -> Status:
+    """Change the owner's part of a status. A job without an owner gets one."""
+    return replace(status, owned=replace(owned_of(status), **changes))
+
+
+def with_watcher(status: Status, watcher: Watcher) -> Status:
+    """Make a job tell a watcher of its end. If the job has too many watchers, it stays as it is, and the
+    watcher's checks find out about the end (rule J6).
+    """
+    watchers = owned_of(status).watchers
+    is_full = len(watchers) >= WATCHERS_MAX and not status.is_final
+    if watcher in watchers or is_full:
+        return status
+    is_adopted = status.is_adopted or status.call.member != watcher.member
+    return replace(with_owned(status, watchers=(*watchers, watcher)), is_adopted=is_adopted)
+
+
+def without_message(status: Status, call: TaskCall, *, discards: bool) -> Status:
+    """Give a job this call, and let its current message count no longer. `discards`: the owner also has to
+    take that message out of its queue, because no worker is about to settle it.
+    """
+    stale = owned_of(status).stale
+    if discards and status.has_message:
+        stale = (*stale, message_name(status))
+    status = with_owned(status, stage="asleep", wake_ms=None, token="", place="", stale=stale)
+    call = replace(call, token=NO_MESSAGE, claim=None)
+    return replace(status, call=call, phase="held", holder=None, has_begun=False)
+
+
+def to_be_produced(change: Change, status: Status) -> Status:
+    """Give a new token to a job that has no message. The owner produces a message with that key after the
+    commit.
+    """
+    token = change.new_id()
+    change.tokens[JOB + status.call.id] = token
+    return with_owned(status, stage="posting", token=token, wake_ms=None)
+
+
+def as_produced(change: Change, status: Status, place: str) -> Status:
+    """Note that a job's message is in its queue."""
+    status = with_owned(status, stage="sent", place=place, home=change.partition.home, is_refusable=False)
+    call = replace(status.call, token=owned_of(status).token)
+    if status.phase == "held":
+        return replace(status, call=call, phase="open")
+    return replace(status, call=call)
+
+
+def planned(change: Change, status: Status, wake_ms: int | None) -> Status:
+    """Let a job without a message sleep until `wake_ms`. If that is None or past, produce its message at
+    once.
+    """
+    if wake_ms is not None and wake_ms > change.now_ms:
+        return with_owned(status, stage="asleep", wake_ms=wake_ms, is_refusable=False)
+    return to_be_produced(change, status)
+
+
+def resumed(call: TaskCall, due_ms: int | None) -> TaskCall:
+    """Return the call of a job's next pass."""
+    planned_ms = call.first_due_ms
+    call = replace(call, due_ms=due_ms, planned_ms=planned_ms, expires_ms=None, is_resumed=True)
+    return replace(call, pause=None, waited_ms=None)
+
+
+def woken(change: Change, status: Status) -> Status:
+    """Give a job that waits in a step its next pass. Any other job stays as it is."""
+    if not status.is_suspended:
+        return status
+    call = resumed(status.call, change.now_ms)
+    return to_be_produced(change, without_message(status, call, discards=True))
+
+
+def may_be_scheduled(status: Status) -> bool:
+    """Whether a job's message may still be with the scheduler. Owners search only queues, so they would not
+    find it there.
+    """
+    if status.has_owned_message or status.holder is not None:  # then the message has reached its queue
+        return False
+    return status.call.due_ms is not None
+
+
+def is_restored(change: Change, status: Status) -> bool:
+    """Whether a record comes from a backup. The topic of its queue may then be restored later (rule J7)."""
+    return owned_of(status).home != change.partition.home

@@ -1,0 +1,699 @@
+"""The stored status of a job, and how its state follows from that status and from where its message is.
+
+A `Status` has a *phase*, which is stored. Users see a *state*, which `View` derives from the phase and from
+the queue's answer about the message. `JobInfo` describes a job for users. Two things hold:
+
+- A plain job with retries has no status until it ends, or an attempt fails.
+- A final status changes only by a retry or a redrive.
+
+The `owner` package writes statuses, and `attempts` writes those of plain jobs. `jobs`, `listing` and
+`describing` read them for callers. `client/go/job_status.go` has the same rules.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, get_args
+
+from msgspec import Raw, Struct, json
+from msgspec.structs import replace
+
+from millpond._jobs.backend_types import Found, Put, Stored
+from millpond._jobs.call import NULL, TaskCall, encode
+from millpond._jobs.output.stored import Output
+from millpond._jobs.ownership import Owned
+from millpond.wire.as_dict import AsDict, dict_of
+from millpond.wire.errors import JobFailed
+from millpond.wire.jobs import FAILED_MS as FAILED_MS  # noqa: PLC0414 - it is about statuses
+from millpond.wire.jobs import JOB as JOB  # noqa: PLC0414 - whoever reads a status needs its key
+from millpond.wire.jobs import NEVER_MS, NO_MESSAGE
+
+State: TypeAlias = Literal[
+    "scheduled", "queued", "running", "retrying", "done", "failed", "cancelled", "expired"
+]
+Phase: TypeAlias = Literal["held", "open", "failing", "done", "failed", "cancelled", "expired"]
+"""The stored stage of a job. The last four are final.
+
+- `held`: the job has no message in a queue.
+- `open`: the job has a message, whose place in the queue says the job's state.
+- `failing`: the last attempt has failed, and the message is to become a dead letter.
+"""
+WaitsFor: TypeAlias = Literal[
+    "time",
+    "retry",
+    "batch",
+    "queue",
+    "resume",
+    "worker",
+    "release",
+    "limit",
+    "turn",
+    "signal",
+    "jobs",
+    "message",
+]
+Rank: TypeAlias = tuple[bool, int]
+"""Orders the deliveries of one message: by whether they were redriven, and then by their attempt."""
+
+STATES: Final[tuple[State, ...]] = get_args(State)
+FINAL: Final[dict[str, State]] = {state: state for state in STATES[4:]}
+"""The final phases, each with the state of the same name."""
+
+STATUS_BYTES_MAX: Final = 1_000_000
+ERRORS_MAX: Final = 10
+"""A status has the errors of this many attempts, the latest ones."""
+DONE_MS_MIN: Final = 3_600_000
+"""The least time for which a done job's status is stored, so that a repeated delivery finds it."""
+UNRUNNABLE_MS: Final = 3_600_000
+"""How long a job waits for a release that knows its task and takes its arguments."""
+CANCEL_MS: Final = 5000
+"""How long after a cancellation others leave the final status to whoever withdraws the job's message. Only
+that party learns whether the job may have run.
+"""
+BATCH_INCOMPLETE: Final = "BatchIncomplete"
+"""The type of the error of a continuation that has waited in vain."""
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Failure(Struct, frozen=True):
+    """The stored error of one attempt."""
+
+    attempt: int
+    type: str
+    message: str
+    traceback: str
+    at_ms: int
+    worker: str = ""
+    module: str = ""
+    started_ms: int | None = None
+
+
+@dataclass(frozen=True)
+class Progress:
+    """What a job has last told `current().progress`."""
+
+    done: float
+    of: float | None = None
+    note: str = ""
+
+
+class Status(Struct, frozen=True, omit_defaults=True):
+    """What is stored about a job."""
+
+    call: TaskCall
+    phase: Phase = "open"
+    attempts: int = 0
+    earlier_attempts: int = 0
+    """What to add to the queue's count to get the job's attempts. It is the number of attempts before the
+    last `retry` or redrive, which the queue no longer counts, less `unbegun_attempts`.
+    """
+    errors: tuple[Failure, ...] = ()
+    result: Raw = NULL
+    progress: Progress | None = None
+    started_ms: int | None = None
+    finished_ms: int | None = None
+    worker: str = ""
+    has_begun: bool = False
+    """Whether a worker has taken the job, so that `debounce` cannot replace it. A plain job does not store
+    this.
+    """
+    cancel_ms: int | None = None
+    """When a caller asked to cancel the job."""
+    unfit_since_ms: int | None = None
+    """Since when the job is unrunnable: workers have not known the task, or have refused its arguments."""
+    is_adopted: bool = False
+    """Whether a batch has found this unique job, and counts it as a member."""
+    holder: tuple[bool, int, str] | None = None
+    """The latest delivery that has begun, as (whether it was redriven, its attempt, its id). No earlier
+    delivery may end the job, and so free the job's key or id for another (rule J4). The properties
+    `holder_rank` and `holder_id` name the parts.
+    """
+    has_steps: bool = False
+    """Whether the job is known to have a history."""
+    unbegun_attempts: int = 0
+    """The attempts that the queue has counted for workers that died before they began the job."""
+    withdraw_ms: int | None = None
+    """From when the owner takes back the message of a job that is being cancelled."""
+    is_cancel_told: bool = False
+    """Whether the job's worker was told of the cancellation, and its body has not stopped in time."""
+    owned: Owned | None = None
+    """None for a plain job, and for a job of a released SDK that no command has touched."""
+    is_repeat: bool = False
+    """Whether a handler may have begun the message before the latest attempt did, as before a snooze."""
+
+    @property
+    def is_final(self) -> bool:
+        return self.phase in FINAL
+
+    @property
+    def may_still_run(self) -> bool:
+        """Whether the job has neither ended nor used up its attempts."""
+        return self.phase in ("held", "open")
+
+    @property
+    def is_cancel_requested(self) -> bool:
+        """Whether a caller has asked to cancel the job while its message was in a queue."""
+        return self.cancel_ms is not None
+
+    @property
+    def last_error(self) -> Failure | None:
+        """The error of the latest attempt that has failed."""
+        return self.errors[-1] if self.errors else None
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the job is no more than its first message, so that any worker may store its end."""
+        call = self.call
+        if self.owned is not None or self.has_steps:
+            return False
+        if call.member is not None or call.batch_size is not None:
+            return False
+        return not (call.token or call.key)
+
+    # --- its message ------------------------------------------------------------------------------------
+
+    @property
+    def has_message(self) -> bool:
+        """Whether `call.message_key` names a message."""
+        return self.phase != "held" and self.call.token != NO_MESSAGE
+
+    @property
+    def has_owned_message(self) -> bool:
+        """Whether the owner has produced the job's message. No worker begins such a message
+        without asking.
+        """
+        if self.owned is None or not self.owned.token:
+            return False
+        return self.owned.token == self.call.token
+
+    @property
+    def has_released_message(self) -> bool:
+        """Whether the job's latest message is one that released workers run without asking the owner."""
+        return self.has_message and not self.has_owned_message
+
+    @property
+    def has_unbegun_owned_message(self) -> bool:
+        """Whether the job waits in its queue, and no worker can begin it without the owner's consent."""
+        if self.phase != "open" or self.has_begun:
+            return False
+        return self.has_owned_message
+
+    @property
+    def is_to_be_produced(self) -> bool:
+        """Whether the owner has made a token, and does not know yet that its message is in the queue."""
+        return self.owned is not None and self.owned.stage == "posting"
+
+    @property
+    def depends_on_message(self) -> bool:
+        """Whether the job's state can change with its message: it is unfinished, or its dead letter may be
+        redriven.
+        """
+        return self.phase == "failed" or not self.is_final
+
+    # --- the delivery that has it (rule J4) -------------------------------------------------------------
+
+    @property
+    def holder_id(self) -> str | None:
+        """The id of the latest delivery that has begun."""
+        if self.holder is None:
+            return None
+        _, _, delivery_id = self.holder
+        return delivery_id
+
+    @property
+    def holder_rank(self) -> Rank | None:
+        """The rank of the latest delivery that has begun."""
+        if self.holder is None:
+            return None
+        is_redriven, attempt, _ = self.holder
+        return is_redriven, attempt
+
+    def has_later_attempt_than(self, rank: Rank) -> bool:
+        """Whether a delivery that comes after this rank has begun."""
+        holder_rank = self.holder_rank
+        return holder_rank is not None and holder_rank > rank
+
+    # --- what it waits for ------------------------------------------------------------------------------
+
+    @property
+    def has_waiting_edit(self) -> bool:
+        """Whether a debounced call waits for the end of this job."""
+        return self.owned is not None and self.owned.edit_ms is not None
+
+    @property
+    def has_groups(self) -> bool:
+        """Whether the owner counts other jobs for this one: children, or the members of its batch."""
+        return self.owned is not None and self.owned.has_groups
+
+    @property
+    def is_undoing(self) -> bool:
+        """Whether the job is cancelled gracefully, and runs only to undo its steps (rule J13)."""
+        return self.owned is not None and bool(self.owned.undoing)
+
+    @property
+    def is_tentative(self) -> bool:
+        """Whether the record of a new job may still go: its unique key is taken, or its queue refuses it."""
+        if self.owned is None or self.phase != "held":
+            return False
+        return self.owned.is_refusable or self.owned.application is not None
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the job waits in a step."""
+        if self.call.pause is None or self.holder is not None:
+            return False
+        return self.may_still_run and not self.is_cancel_requested
+
+    @property
+    def is_being_withdrawn(self) -> bool:
+        """Whether the job is cancelled as soon as its message is taken out of its queue."""
+        return self.phase == "open" and self.is_cancel_requested
+
+    @property
+    def awaits_batch(self) -> bool:
+        """Whether the job is a continuation that waits for its batch."""
+        if self.phase != "held":
+            return False
+        # A released SDK stores the phase `held` only for a continuation.
+        return self.owned is None or self.owned.awaits_batch
+
+    # --- its record -------------------------------------------------------------------------------------
+
+    @property
+    def has_history_inside(self) -> bool:
+        """Whether the record has the job's history, and not only a key of its own (see `owner.steps`)."""
+        return self.owned is not None and self.owned.journal != NULL
+
+    @property
+    def output(self) -> Output | None:
+        """What the record has of the job's output. None if the job has emitted nothing."""
+        return None if self.owned is None else self.owned.output
+
+    @property
+    def stamp(self) -> str:
+        """A text that changes whenever what a queue has said about the job's message may be outdated."""
+        holder = self.holder_id or ""
+        return f"{self.call.token}/{self.phase}/{self.attempts}/{self.earlier_attempts}/{holder}"
+
+    def is_forgotten(self, now_ms: int) -> bool:
+        """Whether callers are told that the job is unknown. Its status may be stored for longer
+        (`kept_ms`).
+        """
+        return now_ms >= self.forgotten_ms
+
+    @property
+    def forgotten_ms(self) -> int:
+        """When the job's `keep` has passed. A failed job stays as long as its dead letter, and so does a job
+        whose batch waits for its retry.
+        """
+        if self.finished_ms is None or not self.is_final:
+            return NEVER_MS
+        if self.phase == "failed":
+            return NEVER_MS
+        if self.phase != "done":
+            member = self.call.member
+            batch_needs_result = member is not None and not member.collects
+            if self.is_adopted or batch_needs_result:
+                return NEVER_MS
+        return self.finished_ms + self.call.keep_ms
+
+    def ended(self, phase: Phase, now_ms: int) -> Status:
+        """Return this status with a final phase."""
+        return replace(self, phase=phase, finished_ms=now_ms)
+
+    def with_error(self, failure: Failure) -> Status:
+        if failure in self.errors:  # a write whose outcome was unknown is repeated
+            return self
+        return replace(self, errors=(*self.errors, failure)[-ERRORS_MAX:])
+
+
+decode_status: Final = json.Decoder(Status).decode
+
+
+def status_in(stored: Stored) -> Status | None:
+    """Decode the value of a job's key."""
+    return None if stored.value is None else decode_status(stored.value)
+
+
+def stamp_of(status: Status | None) -> str:
+    """Return a job's `Status.stamp`, or the empty text if the job has no status."""
+    return "" if status is None else status.stamp
+
+
+def put_of(status: Status, version: int, now_ms: int) -> Put:
+    """Return the write of a status. A status that is too large loses its older errors, and then its
+    arguments.
+    """
+    value = encode(status)
+    call = status.call
+    while len(value) > STATUS_BYTES_MAX and len(status.errors) > 1:
+        status = replace(status, errors=status.errors[1:])
+        value = encode(status)
+    if len(value) > STATUS_BYTES_MAX:
+        value = encode(replace(status, call=replace(call, arguments=NULL)))
+    return Put(JOB + call.id, value, version, kept_ms(status, now_ms))
+
+
+def kept_ms(status: Status, now_ms: int) -> int | None:
+    """Return for how long a status is stored from now on. None: the job is unfinished."""
+    call = status.call
+    if status.phase == "done":
+        least_ms = max(call.keep_ms, DONE_MS_MIN) + max(0, call.former_due_ms - now_ms)
+        is_member = call.member is not None or status.is_adopted
+        if is_member:  # its continuation may run much later, and read the result
+            return max(least_ms, FAILED_MS)
+        return least_ms
+    if not status.is_final:
+        return None
+    return max(call.keep_ms, FAILED_MS + max(0, call.last_due_ms - now_ms))
+
+
+def remembered_ms(call: TaskCall) -> int:
+    """Return until when a missing status proves that a job is not done. Later, the status may
+    have expired.
+    """
+    return call.runnable_ms + max(call.keep_ms, DONE_MS_MIN)
+
+
+def concluded(status: Status, found: Found | None, now_ms: int) -> Status | None:
+    """Return the final status of an unfinished job that no worker will finish, or None if a worker still may.
+
+    `found` is where the job's message is, or None if its queue does not have it.
+    """
+    if found is None or found.place == "settled":
+        return _concluded_without_message(status, now_ms)
+    if found.place == "dead":
+        if status.phase == "failing":
+            return replace(status, phase="failed")
+        # The queue has given the message up by itself, so no worker has stored an error.
+        attempts = max(status.attempts, status.earlier_attempts + found.failures)
+        status = status.with_error(Failure(attempts, "DeadLetter", found.reason, "", now_ms))
+        return replace(status, attempts=attempts).ended("failed", now_ms)
+    waits_in_queue = found.place in ("ready", "waiting") and status.phase == "open"
+    if waits_in_queue and has_expired(status.call, now_ms):
+        return status.ended("expired", now_ms)
+    return None
+
+
+def _concluded_without_message(status: Status, now_ms: int) -> Status | None:
+    if status.cancel_ms is not None:
+        if now_ms < status.cancel_ms + CANCEL_MS:
+            return None
+        return cancelled(status, now_ms, may_have_run=True)
+    if status.phase == "failing":
+        return status.ended("failed", now_ms)
+    return status.ended("expired", now_ms)
+
+
+def cancelled(status: Status, now_ms: int, *, may_have_run: bool) -> Status:
+    """Return the status of a cancelled job. It has 0 attempts only if it certainly never ran."""
+    may_have_run = may_have_run or status.call.is_resumed
+    return replace(status, attempts=max(status.attempts, int(may_have_run))).ended("cancelled", now_ms)
+
+
+def has_expired(call: TaskCall, now_ms: int) -> bool:
+    """Whether a job is past its time to live."""
+    return call.expires_ms is not None and now_ms >= call.expires_ms
+
+
+class View(NamedTuple):
+    """A job's status, and where its message is if the job is unfinished."""
+
+    status: Status
+    found: Found | None = None
+
+    @property
+    def state(self) -> State:
+        """The state that users see."""
+        status, found = self
+        if status.is_final:
+            return FINAL[status.phase]
+        if status.is_to_be_produced:
+            return "queued"
+        if found is None or found.place == "scheduled":
+            return "scheduled"
+        if found.place == "leased" and found.has_begun:
+            return "running"
+        if found.failures or status.unfit_since_ms is not None:
+            return "retrying"
+        if found.is_put_off:
+            return "scheduled"
+        return "queued"
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the job is scheduled because it waits in a step, or for its batch."""
+        if self.state != "scheduled":
+            return False
+        return self.status.call.pause is not None or self.status.awaits_batch
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobError:
+    """Why an attempt has failed. `type` is the name of the exception's class, and `module` where that is."""
+
+    attempt: int
+    type: str
+    module: str
+    message: str
+    traceback: str
+    at: datetime
+    worker: str
+    started_at: datetime | None = None
+
+
+@dataclass(frozen=True)
+class JobEvent:
+    """A step in the life of a job, such as `attempt 2 began`."""
+
+    at: datetime
+    what: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepTry:
+    """A try of a step's function that has failed."""
+
+    started_at: datetime
+    finished_at: datetime
+    error: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepInfo:
+    """A step of a job. `kind` is step, sleep, signal, message or jobs. `state` is waiting, done, failed,
+    cancelled or timed_out, or received for a signal that the job has not asked for yet. A function is waiting
+    between two tries. `until` is the end of such a wait or of a sleep, or a timeout.
+
+    `result` is a JSON value. If it was left out for its size, `result_bytes` has that. `batch` is the id
+    under which `app.batch` finds the step's jobs. `failed_tries` has the last ten before the latest try.
+    """
+
+    name: str
+    kind: str
+    state: str
+    started_at: datetime
+    finished_at: datetime | None
+    until: datetime | None
+    result: Any
+    error: str | None
+    batch: str | None
+    channel: str | None = None
+    result_bytes: int | None = None
+    failed_tries: tuple[StepTry, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobInfo(AsDict):
+    """A job at one moment. `arguments` (by name) and `result` are JSON values. `attempts` includes the one
+    that runs, and `errors` has those of the last ten. `due_at` is when the job, or its retry, is planned.
+    `started_at` is when the last attempt began; in a running attempt's first second it can be None.
+    `waited` is the seconds from when the job was due until then, or None if it may have begun before.
+    `batch` is the id of the job that continues this job's batch.
+
+    `is_waiting` tells a scheduled job that waits in a step, or for its batch, from one that is only delayed.
+    `step` is the name of that step.
+
+    `why` says in a sentence why the job waits, and `waits_for` in a word. Only `info` sets them, since
+    that takes calls of its own. So it does with `unread_messages` and with `steps`, which lack a function
+    that still runs.
+    """
+
+    id: str
+    task: str
+    queue: str
+    state: State
+    priority: str
+    arguments: Any
+    result: Any
+    attempts: int
+    errors: tuple[JobError, ...]
+    progress: Progress | None
+    enqueued_at: datetime
+    due_at: datetime | None
+    started_at: datetime | None
+    finished_at: datetime | None
+    worker: str
+    batch: str | None
+    waits_for: WaitsFor | None = field(default=None, compare=False)
+    why: str = field(default="", compare=False)
+    steps: tuple[StepInfo, ...] = field(default=(), compare=False)
+    is_waiting: bool = False
+    step: str | None = None
+    unread_messages: int = field(default=0, compare=False)
+    waited: float | None = None
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the job is done, failed, cancelled or expired."""
+        return self.state in FINAL
+
+    @property
+    def timeline(self) -> tuple[JobEvent, ...]:
+        """What has happened to the job and what is planned, in the order of time."""
+        events = [JobEvent(self.enqueued_at, "enqueued")]
+        for error in self.errors:
+            events += _events_of_error(error)
+        starts_of_failed = [error.started_at for error in self.errors]
+        if self.started_at is not None and self.started_at not in starts_of_failed:
+            what = f"attempt {self.attempts} began"
+            if self.state != "running":
+                what += f" on {self.worker}"
+            events.append(JobEvent(self.started_at, what))
+        if self.due_at is not None:
+            has_ended_earlier = self.finished_at is not None and self.finished_at < self.due_at
+            if not has_ended_earlier:
+                is_retry = bool(self.errors) and self.due_at > self.errors[-1].at
+                # The sort is stable, so this comes before an attempt that began at the same time.
+                events.insert(1, JobEvent(self.due_at, "next attempt due" if is_retry else "due"))
+        for step in self.steps:
+            events += _events_of_step(step)
+        if self.finished_at is not None:
+            end = "failed for good" if self.state == "failed" else self.state
+            events.append(JobEvent(self.finished_at, end))
+        return tuple(sorted(events, key=lambda event: event.at))
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return dict_of(self) | {"timeline": [dict_of(event) for event in self.timeline]}
+
+
+def _events_of_error(error: JobError) -> list[JobEvent]:
+    events = []
+    if error.started_at is not None:
+        events.append(JobEvent(error.started_at, f"attempt {error.attempt} began on {error.worker}"))
+    if error.started_at or error.attempt:
+        events.append(JobEvent(error.at, f"attempt {error.attempt} failed: {error.type}"))
+    else:
+        events.append(JobEvent(error.at, f"could not begin: {error.type}"))
+    return events
+
+
+def _events_of_step(step: StepInfo) -> list[JobEvent]:
+    noun = "signal" if step.kind == "signal" else "step"
+    what = f"{noun} '{step.name}'"
+    events = [
+        JobEvent(failed.finished_at, f"{what} failed, and is tried again") for failed in step.failed_tries
+    ]
+    if step.kind != "step" and step.finished_at != step.started_at:
+        events.append(JobEvent(step.started_at, f"began to wait for {what}"))
+    if step.finished_at is not None:
+        events.append(JobEvent(step.finished_at, f"{what} {step.state.replace('_', ' ')}"))
+    return events
+
+
+def info_of(view: View) -> JobInfo:
+    """Describe a job, with the progress that its last attempt ended with."""
+    status, found = view
+    state = view.state
+    call = status.call
+    attempts = status.attempts
+    worker = status.worker
+    due_ms = call.first_due_ms
+    step = None
+    if call.pause is not None and state == "scheduled":
+        due_ms = call.pause.until_ms
+        step = call.pause.name
+    if found is not None and not status.is_final:  # the queue knows more than the status
+        begun_attempts = status.earlier_attempts + found.failures
+        if state == "running":
+            begun_attempts += 1
+            worker = found.worker
+        attempts = max(attempts, begun_attempts)
+        if found.is_put_off:
+            due_ms = found.due_ms
+    finished_ms = None
+    if status.is_final and status.finished_ms:  # in other phases, that field means nothing
+        finished_ms = status.finished_ms
+    return JobInfo(
+        id=call.id,
+        task=call.task,
+        queue=call.queue,
+        state=state,
+        priority=call.priority,
+        arguments=json.decode(call.arguments),
+        result=json.decode(status.result),
+        attempts=attempts,
+        errors=tuple(_error_of(failure) for failure in status.errors),
+        progress=status.progress,
+        enqueued_at=time_of(call.enqueued_ms),
+        due_at=optional_time_of(due_ms),
+        started_at=optional_time_of(status.started_ms),
+        finished_at=optional_time_of(finished_ms),
+        worker=worker,
+        batch=None if call.member is None else call.member.batch,
+        is_waiting=view.is_waiting,
+        step=step,
+        waited=first_wait(call, status.started_ms, attempts, is_repeat=status.is_repeat),
+    )
+
+
+def first_wait(call: TaskCall, started_ms: int | None, attempt: int, *, is_repeat: bool) -> float | None:
+    """Return the seconds that a job has waited for a worker, or None unless this start was its first."""
+    if started_ms is None or attempt > 1:
+        return None
+    if is_repeat or call.is_resumed:
+        return None
+    return max(0, started_ms - max(call.enqueued_ms, call.due_ms or 0)) / 1000
+
+
+def _error_of(failure: Failure) -> JobError:
+    return JobError(
+        attempt=failure.attempt,
+        type=failure.type,
+        module=failure.module,
+        message=failure.message,
+        traceback=failure.traceback,
+        at=time_of(failure.at_ms),
+        worker=failure.worker,
+        started_at=optional_time_of(failure.started_ms),
+    )
+
+
+def failure_of(status: Status) -> JobFailed:
+    """Return the error for those who wait for the result of a job that has ended without one."""
+    call = status.call
+    state = status.phase
+    last = status.last_error
+    if state != "failed" or last is None:
+        return JobFailed(id=call.id, task=call.task, state=state)
+    return JobFailed(
+        id=call.id,
+        task=call.task,
+        state=state,
+        type=last.type,
+        message=last.message,
+        traceback=last.traceback,
+    )
+
+
+def time_of(time_ms: int) -> datetime:
+    """Convert ms since 1970 to an aware datetime."""
+    return _EPOCH + timedelta(milliseconds=time_ms)
+
+
+def optional_time_of(time_ms: int | None) -> datetime | None:
+    """As `time_of`, for a time that may be missing."""
+    return None if time_ms is None else time_of(time_ms)

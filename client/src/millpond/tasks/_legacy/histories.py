@@ -1,0 +1,191 @@
+"""Reads the history that a released SDK has stored, and gives it to the job's owner (rule J9).
+
+That history is a row of keys, each with one chunk of entries, which stay until they expire. Whoever writes
+the next key first has appended. Released passes and callers read nothing else, so today's SDK also appends
+fences, signals and timeouts there.
+
+`passes`, `jobs`, `describing` and `repair_messages` call this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec import Raw, Struct, json
+from msgspec.structs import replace
+
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import TaskCall, encode
+from millpond._jobs.history import Entry, JobHistory, first_chunk_of, run_of
+from millpond._jobs.ids import STATE_PARTITIONS, placed
+from millpond._jobs.owner.commands import Import
+from millpond._jobs.status import FAILED_MS
+from millpond.tasks._rules.owner_client import ask, read_history
+from millpond.tasks._rules.port import ROUNDS_MAX, Port, too_many_conflicts
+
+READ_CHUNKS: Final = (4, 1000)
+"""How many chunks the first read asks for, and the most that a later one does."""
+
+
+class _Chunk(Struct, frozen=True):
+    entries: tuple[Entry, ...]
+    writer: str = ""
+    """Names the pass of a released worker. It is empty for callers, and for today's workers."""
+
+
+_decode: Final = json.Decoder(_Chunk).decode
+
+
+def _chunk_key(run: str, number: int) -> str:
+    return placed(f"step:{run}:{number}:", int(run[:8], 16) % STATE_PARTITIONS, prefix="")
+
+
+async def _read(port: Port, call: TaskCall) -> JobHistory:
+    """Read all chunks of a job's released history, up to the first key that is absent."""
+    history = JobHistory(call)
+    run = run_of(call)
+    count, count_max = READ_CHUNKS
+    while True:
+        for stored in await port.get([_chunk_key(run, history.chunks + at) for at in range(count)]):
+            if stored.value is None:
+                return history
+            history.chunks += 1
+            chunk = _decode(stored.value)
+            for entry in chunk.entries:
+                if not _counts(history, entry):
+                    continue
+                is_released_timeout = entry.state == "timed_out" and bool(chunk.writer)
+                history.apply(replace(entry, is_released=is_released_timeout))
+        count = min(4 * count, count_max)
+
+
+def _counts(history: JobHistory, entry: Entry) -> bool:
+    """Whether an entry of a released history counts. No owner has kept out what came too late, so signals and
+    drops name the generation that they are meant for.
+    """
+    if entry.state == "timed_out":
+        return entry.name not in history.signals
+    if entry.state == "drop":
+        is_known = entry.name in history.steps or entry.name in history.signals
+        return is_known and entry.index == history.generation
+    if entry.state == "sent":
+        return entry.index == history.generation
+    return entry.state != "ended"
+
+
+def _drop_of(history: JobHistory) -> Entry:
+    return Entry(history.dropped, "drop", 0, index=history.generation - 1)
+
+
+def _entries_of(history: JobHistory) -> Iterator[Entry]:
+    """Yield entries that give an empty history the same state."""
+    if history.generation:
+        yield _drop_of(history)
+    yield from history.signals.values()
+    for name, entry in history.steps.items():
+        if entry.kind == "jobs":  # the owner takes the ends of children only for a step that waits
+            yield replace(entry, state="waiting", error=None)
+            yield from history.children.get(name, {}).values()
+        if entry.state != "timed_out" or entry.is_released:  # today's passes store their own timeouts
+            yield entry
+
+
+async def entries_of_released(port: Port, call: TaskCall) -> list[Entry]:
+    """Return what a released SDK has stored of a job's steps."""
+    return list(_entries_of(await _read(port, call)))
+
+
+async def fence_released_pass(port: Port, call: TaskCall) -> None:
+    """Append an empty chunk, as the pass of a released worker would. A released pass that still runs then
+    stops.
+    """
+    await _append(port, call, lambda _: {"entries": [], "writer": port.new_id(), "message": call.message_key})
+
+
+async def copy_signal(port: Port, call: TaskCall, name: str, value: bytes, sent_ms: int) -> None:
+    """Copy a signal that the owner has taken to where released workers read it. `sent_ms` is a time from
+    before the owner took it, so that a late copy does not bring back a signal that a retry from a step has
+    dropped.
+    """
+
+    def chunk_for(history: JobHistory) -> dict[str, object] | None:
+        entry = Entry(name, "sent", sent_ms, "signal", value=Raw(value), index=history.generation)
+        return _chunk_if_taken(history, entry)
+
+    await _append(port, call, chunk_for)
+
+
+async def close_signal(port: Port, call: TaskCall, name: str) -> Entry | None:
+    """Store a wait's timeout where released callers read it. Returns the signal that was there first, if any.
+
+    A released caller reports that its signal counts if this history has taken it. So a wait may time out only
+    after this call.
+    """
+
+    def chunk_for(history: JobHistory) -> dict[str, object] | None:
+        entry = Entry(name, "timed_out", port.now_ms(), "signal")
+        return _chunk_if_taken(history, entry)
+
+    return (await _append(port, call, chunk_for)).signals.get(name)
+
+
+def _chunk_if_taken(history: JobHistory, entry: Entry) -> dict[str, object] | None:
+    if not history.takes(entry):
+        return None
+    return {"entries": [entry]}
+
+
+async def _append(
+    port: Port, call: TaskCall, chunk_for: Callable[[JobHistory], dict[str, object] | None]
+) -> JobHistory:
+    """Write the next chunk, if there is one to write. Returns the history as it was before that chunk."""
+    for _ in range(ROUNDS_MAX):
+        history = await _read(port, call)
+        chunk = chunk_for(history)
+        if chunk is None:
+            return history
+        until_ms = max(port.now_ms(), call.due_ms or 0) + FAILED_MS
+        value = encode(chunk | {"until_ms": until_ms})
+        key = _chunk_key(history.run, history.chunks)
+        (stored,) = await port.put([Put(key, value, if_version=0, ttl_ms=until_ms - port.now_ms())])
+        if stored.value == value:
+            return history
+    raise too_many_conflicts()
+
+
+async def import_history(
+    port: Port, call: TaskCall, known: JobHistory | None = None, *, is_last: bool, wakes: int | None = None
+) -> bool:
+    """Give the owner the entries of a job's released history that it lacks, and return whether there were
+    any.
+
+    - `known`: the history that the owner has, if the caller has read it.
+    - `is_last`: no released worker can store further entries.
+    - `wakes`: as in `Import`.
+    """
+    released = await _read(port, call)
+    plain = None if call.token else call  # the owner needs the message of a job that may have no record
+    entries: list[Entry] = []
+    has_dropped = False
+    if released.chunks:
+        known = known or await read_history(port, call)
+        has_dropped = released.generation > known.generation
+        if has_dropped:  # a released caller has retried from a step
+            drop = _drop_of(released)
+            names = tuple(known.names_from(released.dropped))
+            await ask(port, Import(call.id, (drop,), call=plain, generation=drop.index, dropped=names))
+            known = await read_history(port, call)
+        # A later generation at the owner means that today's SDK has retried from a step, and has dropped some
+        # of these entries.
+        if released.generation >= known.generation:
+            entries = [entry for entry in _entries_of(released) if known.takes(entry)]
+
+    left = entries
+    while left:
+        chunk = first_chunk_of(left)
+        await ask(port, Import(call.id, tuple(chunk), call=plain, generation=released.generation))
+        left = left[len(chunk) :]
+    if is_last:
+        await ask(port, Import(call.id, (), is_last=True, wakes=wakes))
+    return has_dropped or bool(entries)

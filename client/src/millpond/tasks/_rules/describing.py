@@ -1,0 +1,158 @@
+"""Describes jobs for people and programs: their progress, their steps, and why they wait.
+
+`status.info_of` needs only a `View`. This module adds what takes further reads. `jobs`, `listing`,
+`tasks.admin` and `tasks.scans` call it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import json
+
+from millpond._jobs.call import TaskCall
+from millpond._jobs.history import JobHistory
+from millpond._jobs.owner.commands import Members, ReadMembers
+from millpond._jobs.owner.steps import MEMBERS_PER_CHUNK
+from millpond._jobs.status import JobInfo, Progress, Status, View, info_of, time_of
+from millpond.tasks._legacy import members as released_members
+from millpond.tasks._legacy.histories import entries_of_released, import_history
+from millpond.tasks._legacy.workers import running_workers
+from millpond.tasks._rules.owner_client import ask, ask_all, read_history
+from millpond.tasks._rules.port import Port
+from millpond.tasks._rules.reasons import Reason, own_reason, queue_reason
+from millpond.tasks._rules.step_infos import steps_of
+from millpond.wire.errors import MillpondError
+
+SHOWN_BYTES_MAX: Final = 1000
+"""If a job has over 1 MiB of steps, its description leaves out the results that are larger than this."""
+
+_decode_progress: Final = json.Decoder(Progress).decode
+
+
+def progress_key(job: str, attempt: int) -> str:
+    """Return the key of the progress that a running attempt has reported."""
+    return f"progress:{attempt}:{job}"
+
+
+def start_key(job: str, attempt: int) -> str:
+    """Return the key of the time at which an attempt began. Only attempts that take some time store it."""
+    return f"start:{attempt}:{job}"
+
+
+async def with_reason(port: Port, view: View, *, all_results: bool = False) -> JobInfo:
+    """Describe one job with its steps, and say why it waits if it does."""
+    info = await with_steps(port, view, all_results=all_results)
+    call = view.status.call
+    if info.is_final or info.state == "running":
+        return info
+    reason = await _released_workers_reason(port, view) or own_reason(view, info, port.now_ms())
+    if reason is None:
+        try:
+            conditions = await port.queue_conditions(call.lane, call.message_key)
+        except MillpondError as error:  # the rest of the answer still holds
+            return dataclasses.replace(info, why=f"It waits in its queue, which cannot be read: {error}.")
+        reason = queue_reason(view, conditions, port.now_ms())
+    why = reason.why
+    if view.status.is_undoing:
+        why = f"It is cancelled, and undoes its steps. {why}"
+    return dataclasses.replace(info, waits_for=reason.waits_for, why=why)
+
+
+async def _released_workers_reason(port: Port, view: View) -> Reason | None:
+    """Return a reason if a job waits because only released workers run. Such a worker puts an owned job off,
+    and cannot store why (rule J9).
+    """
+    status, found = view
+    if status.owned is None or found is None:
+        return None
+    if found.place != "waiting" or found.failures:
+        return None
+    workers = await running_workers(port)
+    if workers.has_todays or not workers.has_released:
+        return None
+    return Reason("release", "Its workers have an older millpond, which cannot run it. Upgrade them.")
+
+
+async def with_steps(port: Port, view: View, *, all_results: bool = False) -> JobInfo:
+    """Describe one job with its steps."""
+    (info,) = await described(port, [view])
+    # A released worker may have stored steps although the status does not say so.
+    may_have_unflagged_steps = info.attempts and info.state != "done"
+    if view.status.has_steps or may_have_unflagged_steps:
+        history = await whole_history(port, view.status, all_results=all_results)
+        return dataclasses.replace(info, steps=steps_of(history), unread_messages=history.unread_messages)
+    return info
+
+
+async def whole_history(
+    port: Port, status: Status, *, imports: bool = False, all_results: bool = False
+) -> JobHistory:
+    """Return a job's history, together with what a released SDK has stored. With `imports`, the owner gets
+    those entries too.
+    """
+    call = status.call
+    owned = status.owned
+    has_unimported_steps = owned is None or owned.has_released_steps
+    may_have_released_steps = has_unimported_steps or status.has_released_message
+    value_bytes_max = None if all_results else SHOWN_BYTES_MAX
+    if imports:
+        if may_have_released_steps:
+            await import_history(port, call, is_last=True)
+        return await read_history(port, call, value_bytes_max)
+
+    history = JobHistory(call)
+    if owned is not None:
+        history = await read_history(port, call, value_bytes_max)
+    if may_have_released_steps:
+        for entry in await entries_of_released(port, call):
+            history.apply(entry)
+    return history
+
+
+async def described(port: Port, views: Sequence[View]) -> list[JobInfo]:
+    """Describe jobs, with the start and the progress of those that run, and the counts of batches."""
+    infos = [info_of(view) for view in views]
+    for index, (status, _) in enumerate(views):
+        if status.awaits_batch and (size := status.call.batch_size):
+            counts = Progress(await _finished_members(port, status), size, "jobs of its batch have finished")
+            infos[index] = dataclasses.replace(infos[index], progress=counts)
+
+    running = [index for index, info in enumerate(infos) if info.state == "running"]
+    if not running:
+        return infos
+    keys = [key(infos[at].id, infos[at].attempts) for at in running for key in (progress_key, start_key)]
+    values = [stored.value for stored in await port.get(keys)]
+    for index, reported, start in zip(running, values[::2], values[1::2], strict=True):
+        progress: Progress | None = None
+        if reported is not None:
+            progress = _decode_progress(reported)
+        elif views[index].status.call.is_resumed:  # the progress of an earlier pass still holds
+            progress = infos[index].progress
+        started_at = None if start is None else time_of(int(start))
+        infos[index] = dataclasses.replace(infos[index], progress=progress, started_at=started_at)
+    return infos
+
+
+async def _finished_members(port: Port, status: Status) -> int:
+    """Return how many members of a continuation's batch have finished, whoever counts them."""
+    call = status.call
+    if status.owned is not None:
+        answer = await ask(port, ReadMembers(call.id))
+        if isinstance(answer, Members):
+            return answer.count
+    return len(await released_members.member_ids(port, call.id, call.batch_size or 0))
+
+
+async def member_ids(port: Port, then: TaskCall) -> list[str]:
+    """Return the jobs of a continuation's batch that have finished, in the order of their arguments."""
+    size = then.batch_size or 0
+    chunk_count = -(-size // MEMBERS_PER_CHUNK)
+    chunks = await ask_all(port, [ReadMembers(then.id, number) for number in range(chunk_count)])
+    ids = [job for chunk in chunks if isinstance(chunk, Members) for job in chunk.ids]
+    if len(ids) == size:
+        return ids
+    # A released SDK may have counted the batch instead of the owner.
+    return max(ids, await released_members.member_ids(port, then.id, size), key=len)

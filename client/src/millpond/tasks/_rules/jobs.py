@@ -1,0 +1,497 @@
+"""What callers do with jobs: enqueue, inspect, cancel, retry, signal, and send messages.
+
+A plain job is only a message until it ends. Every other change is one command to the job's owner, which
+decides it. A caller that dies therefore leaves nothing half done (rule J1).
+
+`tasks.backends.thread`, `tasks.admin` and `testing.tasks` make the `Jobs` behind the public API. Workers use
+the same class, in `attempts` and `children`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from millpond._jobs.backend_types import Found, Outgoing
+from millpond._jobs.call import VALUE_BYTES_MAX, TaskCall, check_name, encode, is_id
+from millpond._jobs.history import Entry, late_signal
+from millpond._jobs.owner.commands import (
+    Accepted,
+    Answer,
+    Cancel,
+    Delivered,
+    Described,
+    Drop,
+    Enqueue,
+    Message,
+    Report,
+    Retry,
+    Signal,
+    Signalled,
+    Unconverted,
+    Unknown,
+    Withdrawn,
+)
+from millpond._jobs.owner.performing import sighting_of
+from millpond._jobs.ownership import Request, Watcher, trace_fields
+from millpond._jobs.status import JobInfo, State, Status, View, concluded, remembered_ms, stamp_of
+from millpond.tasks._legacy.histories import close_signal, copy_signal, import_history
+from millpond.tasks._legacy.notes import after_released_edit, found_by_released, note_waiting_edit
+from millpond.tasks._legacy.workers import running_workers
+from millpond.tasks._rules import describing
+from millpond.tasks._rules.owner_client import TOGETHER, ask, ask_all, ask_each, call_in, read_status
+from millpond.tasks._rules.port import ROUNDS_MAX, Port, too_many_conflicts
+from millpond.wire.errors import (
+    ClusterReadOnly,
+    Forbidden,
+    InvalidRequest,
+    MillpondError,
+    QueueFull,
+    RecordTooLarge,
+    TooManyKeys,
+    UnknownJob,
+    UnsupportedFormat,
+)
+
+_GENERATED: Final = re.compile(r"[12][0-9a-f]{31}")
+"""The ids that are made for jobs begin with the time in ns, whose first digit is one of these until 2079."""
+
+
+class Enqueued(NamedTuple):
+    """The job that stands for a call. It is not new if `id=`, `unique=` or `debounce=` found another."""
+
+    id: str
+    is_new: bool
+
+
+class Jobs:
+    """The jobs of one app. The object has no state of its own.
+
+    `is_worker`: the jobs that it enqueues continue accepted work, so a full queue takes them.
+    """
+
+    def __init__(self, port: Port, *, is_worker: bool = False) -> None:
+        self.port = port
+        self._is_worker = is_worker
+
+    async def read(self, job: str) -> Status | None:
+        """Return a job's stored status, without asking its queue."""
+        return await read_status(self.port, job)
+
+    # --- enqueueing -------------------------------------------------------------------------------------
+
+    async def send(self, calls: Sequence[TaskCall]) -> None:
+        """Send messages that no owner knows of."""
+        now_ms = self.port.now_ms()
+        if self._is_worker:
+            calls = [replace(call, is_follow_up=True) for call in calls]
+        messages = [
+            Outgoing(
+                call.lane, call.message_key, encode(call), call.priority, max(0, (call.due_ms or 0) - now_ms)
+            )
+            for call in calls
+        ]
+        try:
+            await self.port.append(messages)
+        except QueueFull:
+            if not self._is_worker:
+                raise
+            # The messages that fill the queue may be waiting for this one. A full queue takes scheduled ones.
+            await self.port.append([message._replace(delay_ms=1) for message in messages])
+
+    def request(self, **options: object) -> Request:
+        """Return a new request of this caller. `options` are further fields of `Request`."""
+        port = self.port
+        request = Request(
+            port.new_id(), port.now_ms(), passes_depth=self._is_worker, **trace_fields(port.trace())
+        )
+        return replace(request, **options)
+
+    async def enqueue(
+        self, call: TaskCall, *, is_named: bool, is_stored: bool = False, skips_overlap: bool = False
+    ) -> Enqueued:
+        """Enqueue a job, and return the job that stands for the call.
+
+        - `is_named`: the caller has chosen the id, so an earlier job may have it.
+        - `is_stored`: the same call may come twice, and after later calls.
+        - `skips_overlap`: make no job if another job had the unique key when this call was due.
+        """
+        may_be_known = is_named or is_stored
+        if not (may_be_known or call.key):  # a plain job needs no owner
+            await self.send([call])
+            return Enqueued(call.id, is_new=True)
+        if call.is_debounced and not is_stored:
+            call = await after_released_edit(self.port, call)
+        request = self.request(is_named=is_named, is_stored=is_stored, skips_overlap=skips_overlap)
+        (enqueued,) = await self.enqueue_owned([Enqueue(call.id, call, request)])
+        return enqueued
+
+    async def enqueue_many(
+        self,
+        calls: Sequence[TaskCall],
+        *,
+        is_stored: bool = False,
+        named: Container[str] = (),
+        noted_ms: int = 0,
+    ) -> list[Enqueued]:
+        """Enqueue jobs, in several requests that are not atomic. `named` has the ids that callers have
+        chosen. `noted_ms`: how long to remember which other job stands for a call.
+        """
+
+        def command_for(call: TaskCall) -> Enqueue:
+            is_noted = is_stored or noted_ms > 0
+            member = call.member
+            watcher = None
+            if member is not None and member.is_watched:
+                watcher = Watcher(member.batch, member)
+            options = {"is_named": call.id in named, "is_stored": is_noted, "noted_ms": noted_ms}
+            return Enqueue(call.id, call, self.request(watcher=watcher, **options))
+
+        enqueued: list[Enqueued] = []
+        for start in range(0, len(calls), TOGETHER):
+            part = calls[start : start + TOGETHER]
+            needs_owners = any(call.key or call.member or call.id in named for call in part)
+            if is_stored or needs_owners:
+                enqueued += await self.enqueue_owned([command_for(call) for call in part])
+            else:
+                await self.send(part)
+                enqueued += [Enqueued(call.id, is_new=True) for call in part]
+        return enqueued
+
+    async def enqueue_owned(self, commands: Sequence[Enqueue]) -> list[Enqueued]:
+        """Enqueue jobs through their owners.
+
+        No command is sent for a call whose job its owner cannot know: a job that a released SDK has found for
+        the same call, or a plain job that has the chosen id.
+        """
+        known_jobs = await found_by_released(self.port, commands)  # by the position of their command
+        commands = list(commands)
+        for at, command in enumerate(commands):
+            if at not in known_jobs:
+                if await self._is_plain_job(command):
+                    known_jobs[at] = command.job
+            elif command.request.watcher is not None:
+                # The owner has to note which job stands for this member, so the command is sent after all.
+                commands[at] = replace(command, request=replace(command.request, found=known_jobs.pop(at)))
+
+        to_send = [command for at, command in enumerate(commands) if at not in known_jobs]
+        answers = iter(await ask_all(self.port, to_send))
+        enqueued = []
+        for at, command in enumerate(commands):
+            answer: Answer
+            if at in known_jobs:
+                answer = Accepted(known_jobs[at])
+            else:
+                answer = next(answers)
+            assert isinstance(answer, Accepted), "any other answer is a refusal"
+            enqueued.append(Enqueued(answer.job, answer.is_new))
+            if answer.edit_ms and not command.request.is_stored:
+                await note_waiting_edit(self.port, command.call, answer)
+        return enqueued
+
+    async def _is_plain_job(self, command: Enqueue) -> bool:
+        """Whether a chosen id is that of a plain job, which its owner does not know yet."""
+        call = command.call
+        # A plain job has a generated id, so no other id is worth a search of the queues.
+        may_be_generated = command.request.is_named and _GENERATED.fullmatch(call.id)
+        if not may_be_generated or await self.read(call.id):
+            return False
+        try:
+            view = await self.inspect(call.id)
+        except (UnknownJob, Forbidden):
+            return False
+        if call.is_debounced and view.status.is_plain:
+            raise InvalidRequest(
+                reason=f"debounce= cannot replace job {call.id}, which was enqueued without id="
+            )
+        return not call.is_debounced
+
+    # --- inspecting -------------------------------------------------------------------------------------
+
+    async def inspect(self, job: str, lane: str | None = None) -> View:
+        """Return a job as it is now. `lane`: where its message is, if that is known. Raises UnknownJob."""
+        if not is_id(job):
+            raise UnknownJob(id=job)
+        for _ in range(ROUNDS_MAX):
+            status = await self.read(job)
+            if status is None:
+                view = await self._find_in_queues(job, lane)
+            elif status.is_forgotten(self.port.now_ms()):
+                raise UnknownJob(id=job)
+            elif status.has_message and status.depends_on_message:
+                found = await self.port.find(status.call.lane, status.call.message_key)
+                view = await self._joined(status, found, is_stored=True)
+            else:
+                view = View(status)
+            if view is not None:
+                return view
+        raise too_many_conflicts()
+
+    async def _find_in_queues(self, job: str, lane: str | None) -> View | None:
+        """Search the queues for a job that had no status. Returns None if the job has got a
+        status meanwhile.
+        """
+        now_ms = self.port.now_ms()
+        if lane is None:
+            lanes = await self.port.lanes()
+        else:
+            lanes = [lane]
+        for found in await self.port.together([self.port.find(name, job) for name in lanes]):
+            if found is None:
+                continue
+            call = call_in(found)
+            if call is None or call.id != job:
+                continue
+            if call.token:  # such a message counts only if a status names it
+                continue
+            # A settled message without a status has expired, unless the status of its end is gone already.
+            if found.place != "settled" or now_ms < remembered_ms(call):
+                return await self._joined(Status(call), found, is_stored=False)
+        if await self.read(job) is None:
+            raise UnknownJob(id=job)
+        return None
+
+    async def _joined(self, status: Status, found: Found | None, *, is_stored: bool) -> View | None:
+        """Join a status with the place of its message, and tell the owner if the two disagree (rule J7).
+
+        Returns None if the status has changed meanwhile, so that the caller has to read both again. Unless it
+        `is_stored`, the status was made from the message.
+        """
+        job = status.call.id
+        stamp = status.stamp if is_stored else ""
+        # `expected` is what the job will be once the owner has got the report.
+        if status.phase == "failed":
+            if found is None or found.place in ("dead", "settled"):
+                # A redriven job may have run to its end since its status was read.
+                return await self._unless_changed(View(status), job, stamp)
+            expected = View(replace(status, phase="open"), found)  # its dead letter was redriven
+        else:
+            final = concluded(status, found, self.port.now_ms())
+            if final is None:
+                return View(status, found)
+            expected = View(final)
+            is_lost = found is None and status.has_owned_message
+            if is_lost and status.phase == "open":  # the owner produces the message again
+                expected = View(status, Found("ready", b""))
+
+        plain_call = None if is_stored else status.call
+        try:
+            await ask(self.port, Report(job, stamp, sighting_of(found), plain_call))
+        except InvalidRequest:
+            if status.phase != "failed":
+                raise
+            return View(status)  # another job has the unique key, so the redrive will be rejected
+        except (ClusterReadOnly, Forbidden, TooManyKeys, UnsupportedFormat):
+            pass  # the owner cannot be told, or cannot store the change, but the view is right
+        return await self._unless_changed(expected, job, stamp)
+
+    async def _unless_changed(self, view: View, job: str, stamp: str) -> View | None:
+        """Return a view if the job's status still has this stamp, and otherwise None."""
+        if stamp_of(await self.read(job)) != stamp:
+            return None
+        return view
+
+    async def info(self, job: str, lane: str | None = None, *, all_results: bool = False) -> JobInfo:
+        """Describe one job, and say why it waits if it does."""
+        return await describing.with_reason(self.port, await self.inspect(job, lane), all_results=all_results)
+
+    async def _plain_call(self, job: str, lane: str | None) -> TaskCall | None:
+        """Return the message of a job that its owner does not know, if it is plain. Raises UnknownJob."""
+        status = (await self.inspect(job, lane)).status
+        return None if status.call.token else status.call
+
+    def _unfinished_unless_stored(self, sent: TaskCall | None) -> TaskCall | None:
+        """Return `sent`, a call that this process has sent, if the owner may take it for an unfinished job
+        when it has no status. That holds only while the status of an ended job would still be stored.
+        """
+        if sent is None or self.port.now_ms() >= remembered_ms(sent):
+            return None
+        return sent
+
+    async def _ask_about(self, command: Cancel | Signal | Message, lane: str | None) -> Answer:
+        """Send a command about one job. If the owner lacks the job's message, or the steps that a released
+        SDK has stored, get those for the owner and send the command again. Raises UnknownJob.
+        """
+        if not is_id(command.job):
+            raise UnknownJob(id=command.job)
+        answer = await ask(self.port, command)
+        if isinstance(answer, Unknown):
+            command = replace(command, call=await self._plain_call(command.job, lane))
+            answer = await ask(self.port, command)
+        if isinstance(answer, Unconverted):
+            status = await self.read(command.job)
+            if status is not None:
+                await import_history(self.port, status.call, is_last=False)
+                answer = await ask(self.port, replace(command, has_imported=True))
+        if isinstance(answer, Unknown | Unconverted):
+            raise UnknownJob(id=command.job)
+        return answer
+
+    # --- cancelling -------------------------------------------------------------------------------------
+
+    async def cancel(
+        self, job: str, lane: str | None = None, *, sent: TaskCall | None = None, force: bool = False
+    ) -> State:
+        """Cancel a job, and return its state. `sent`: the job's message, if this process has sent it."""
+        if sent is not None and sent.expires_ms is not None:
+            sent = None  # the job may have expired in its queue, so the queue has to be asked
+        command = Cancel(job, self._unfinished_unless_stored(sent), force=force)
+        answer = await self._ask_about(command, lane)
+        assert isinstance(answer, Described), "the job is known"
+        if answer.status.phase == "failed" and not (await self.inspect(job, lane)).status.is_final:
+            answer = await self._ask_about(command, lane)  # its dead letter was redriven
+            assert isinstance(answer, Described), "the job is known"
+        status = answer.status
+        if not status.is_final:
+            return (await self.inspect(job, status.call.lane)).state
+        has_scheduled_message = status.call.due_ms is not None and status.is_plain
+        if status.phase == "cancelled" and has_scheduled_message:
+            with suppress(MillpondError):  # a worker drops the message otherwise
+                await self.port.unschedule(status.call.lane, job)
+        return View(status).state
+
+    async def cancel_many(
+        self, calls: Sequence[TaskCall], withdraw: Callable[[list[str]], Awaitable[Mapping[str, bool]]]
+    ) -> set[str]:
+        """Cancel many jobs at once, whose messages were just seen waiting. Returns the ids of the jobs that
+        are cancelled. The others need `cancel`.
+
+        `withdraw` takes back the messages that it can, and returns by key whether each may have run.
+        """
+        commands = []
+        for call in calls:
+            plain_call = None if call.token else call  # the owner may have no record of a plain job
+            commands.append(Cancel(call.id, plain_call, withdraws=True))
+        statuses = []
+        for call, answer in zip(calls, await ask_all(self.port, commands), strict=True):
+            if not isinstance(answer, Described) or answer.status.call.token != call.token:
+                continue  # the message that was seen does not count
+            if answer.status.phase == "cancelled" or answer.status.is_being_withdrawn:
+                statuses.append(answer.status)
+
+        withdrawn = await withdraw([status.call.message_key for status in statuses])
+        reports = []
+        for status in statuses:
+            key = status.call.message_key
+            if key in withdrawn and not status.is_final:
+                reports.append(Withdrawn(status.call.id, key, withdrawn[key]))
+        answers = await ask_each(self.port, reports)
+        statuses += [answer.status for answer in answers if isinstance(answer, Described)]
+        return {status.call.id for status in statuses if status.phase == "cancelled"}
+
+    async def unschedule(self, call: TaskCall) -> bool:
+        """Cancel a job's scheduled message, and return whether it was still scheduled. A message that another
+        principal has scheduled stays, and a worker drops it.
+        """
+        try:
+            return await self.port.unschedule(call.lane, call.message_key)
+        except Forbidden:
+            found = await self.port.find(call.lane, call.message_key)
+            return found is not None and found.place == "scheduled"
+
+    # --- retrying and signalling ------------------------------------------------------------------------
+
+    async def retry(self, job: str, lane: str | None = None, *, step: str | None = None) -> View:
+        """Run a failed, cancelled or expired job again. With a `step`, the outcomes of that step and of all
+        later ones are dropped first. Raises InvalidRequest.
+        """
+        view = await self.inspect(job, lane)
+        drop = None
+        if step is not None:
+            drop = await self._drop_of(view, step)
+        if not view.status.is_final:
+            return view
+        if isinstance(await ask(self.port, Retry(job, self.request(), drop)), Unknown):
+            raise UnknownJob(id=job)
+        return await self.inspect(job, view.status.call.lane)
+
+    async def _drop_of(self, view: View, step: str) -> Drop:
+        """Return what the owner needs to drop a step and all later ones. Raises InvalidRequest."""
+        call = view.status.call
+        if view.state not in ("failed", "cancelled", "expired"):
+            reason = f"job {call.id} is {view.state}; only a failed, cancelled or expired one can go back"
+            raise InvalidRequest(reason=reason)
+        history = await describing.whole_history(self.port, view.status, imports=True)
+        if step not in (*history.steps, *history.signals, history.dropped):
+            raise InvalidRequest(reason=f"job {call.id} has no step {step!r}")
+        entry = Entry(step, "drop", self.port.now_ms(), index=history.generation)
+        return Drop(entry, tuple(history.names_from(step)), history.chunks)
+
+    async def signal(
+        self, job: str, lane: str | None = None, *, name: str, value: bytes, sent: TaskCall | None = None
+    ) -> bool:
+        """Store a signal. Returns False if an earlier one with another value counts. Raises UnknownJob, and
+        InvalidRequest if it is too late. `sent`: the job's message, if this process has sent it.
+        """
+        check_name("a signal's name", name)
+        if len(value) > VALUE_BYTES_MAX:
+            raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
+        sent_ms = self.port.now_ms()
+        command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent))
+        try:
+            answer = await self._ask_about(command, lane)
+        except InvalidRequest as error:
+            is_past_deadline = error.reason == late_signal(name).reason
+            if not is_past_deadline or not await self._finds_released_signal(job, name):
+                raise
+            answer = await self._ask_about(command, lane)
+        assert isinstance(answer, Signalled), "any other answer is a refusal"
+        if await self._share_with_released(answer, name, value, sent_ms):
+            answer = await self._ask_about(command, lane)
+            assert isinstance(answer, Signalled), "any other answer is a refusal"
+        return answer.counts
+
+    async def send_message(
+        self,
+        job: str,
+        lane: str | None = None,
+        *,
+        channel: str,
+        value: bytes,
+        request: str,
+        idempotency_key: str | None = None,
+        sent: TaskCall | None = None,
+    ) -> bool:
+        """Add a message to a channel. Returns False if an earlier call had its idempotency key. Raises
+        UnknownJob, and InvalidRequest. `request`: a new id, which stays the same if the call is repeated.
+        """
+        check_name("a channel's name", channel)
+        if idempotency_key is not None:
+            check_name("an idempotency key", idempotency_key)
+        if len(value) > VALUE_BYTES_MAX:
+            raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
+        call = self._unfinished_unless_stored(sent)
+        command = Message(job, channel, Raw(value), request, idempotency_key or "", call)
+        answer = await self._ask_about(command, lane)
+        assert isinstance(answer, Delivered), "any other answer is a refusal"
+        return answer.is_new
+
+    async def _finds_released_signal(self, job: str, name: str) -> bool:
+        """After a wait's deadline, return whether a released caller has stored this signal in time, and
+        import it if so. Otherwise close the released history, so that no such signal counts later (rule J9).
+        """
+        status = await self.read(job)
+        if status is None or await close_signal(self.port, status.call, name) is None:
+            return False
+        await import_history(self.port, status.call, is_last=False)
+        return True
+
+    async def _share_with_released(self, answer: Signalled, name: str, value: bytes, sent_ms: int) -> bool:
+        """Copy a signal to where released workers look, and import what released SDKs have stored (rule J9).
+        Returns whether the owner has learnt anything, such as that a released pass has had a timeout.
+        """
+        call = answer.released_call
+        if call is None:
+            return False
+        workers = await running_workers(self.port)
+        may_have_released_pass = workers.released_until_ms >= call.enqueued_ms or not workers.has_todays
+        if may_have_released_pass and answer.counts:
+            await copy_signal(self.port, call, name, value, sent_ms)
+        if answer.is_new and not may_have_released_pass:
+            return False
+        return await import_history(self.port, call, is_last=False)

@@ -1,0 +1,160 @@
+"""Decisions of the owner of jobs that the simulations seldom or never reach."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from millpond._jobs.backend_types import Put
+from millpond._jobs.call import Member, Options, TaskInfo, call_of, encode
+from millpond._jobs.history import Entry
+from millpond._jobs.owner import steps
+from millpond._jobs.owner.batches import SILENT_MS
+from millpond._jobs.owner.commands import Begin, Delivery, Hold, Sighting, Unknown, Watch
+from millpond._jobs.owner.effects import Find, Send, message_name
+from millpond._jobs.owner.machine import Performed, Searched
+from millpond._jobs.owner.unique import UniqueKey
+from millpond._jobs.ownership import Watcher
+from millpond._jobs.status import JOB, Status, put_of
+from millpond.errors import InvalidRequest, TooManyKeys
+from millpond.tasks._legacy import histories
+from millpond.tasks._legacy.guards import Guards
+from millpond.tasks._rules.batches import change_record, enqueue_batch, plan, read_record
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.owner_client import ask, read_history
+from millpond.tasks.backends.memory import Clock, MemoryPort
+from tests.sim.tasks.programs import LEVEL_11, rules_of
+
+
+@pytest.fixture
+def jobs():
+    return Jobs(MemoryPort(Clock(1_800_000_000_000), None))
+
+
+def new_call(jobs, job, key=""):
+    call = call_of(TaskInfo(name="task", queue="q", keep=60), b"{}", Options(), job, jobs.port.now_ms())
+    return replace(call, key=key, is_unique=bool(key))
+
+
+async def test_a_purged_job_does_not_stand_for_the_next_call_with_its_key(jobs):
+    """Rule J5."""
+    await jobs.enqueue(new_call(jobs, "first", "key"), is_named=False)
+    jobs.port.take().ack()
+    assert await jobs.enqueue(new_call(jobs, "second", "key"), is_named=False) == ("second", True)
+    assert (await jobs.read("first")).phase == "expired"
+
+
+async def test_a_released_worker_can_store_the_end_of_a_job_that_a_call_has_found(jobs):
+    """Rule J9."""
+    port, call = jobs.port, replace(new_call(jobs, "old", "key"), token="token")
+    running = Status(call, has_begun=True)
+    await jobs.send([call])
+    stored, _ = await port.put([put_of(running, 0, 0), Put("unique:key", encode(UniqueKey(call)), 0)])
+    assert await jobs.enqueue(new_call(jobs, "new", "key"), is_named=False) == ("old", False)
+    await port.put([put_of(running.ended("done", port.now_ms()), stored.version, port.now_ms())])
+    assert (await jobs.read("old")).phase == "done"
+
+
+@pytest.mark.parametrize(
+    ("is_restored", "topic", "phase", "messages"),
+    [
+        (False, "missing", "expired", 1),
+        (False, "another", "expired", 1),
+        (True, "missing", "open", 1),
+        (True, "another", "open", 2),
+    ],
+)
+async def test_a_job_ends_with_its_topic_unless_it_was_restored(jobs, is_restored, topic, phase, messages):
+    """Rule J7."""
+    await jobs.enqueue(new_call(jobs, "job"), is_named=True)
+    status, owner = await jobs.read("job"), jobs.port.owner
+    owner.keys.home = "another" if is_restored else owner.keys.home
+    check = Find(message_name(status), status.stamp)
+    owner.decide(Performed(JOB + "job", check, Searched(Sighting("settled", topic=topic))))
+    assert ((await jobs.read("job")).phase, len(jobs.port.messages)) == (phase, messages)
+
+
+async def test_a_batch_beyond_the_bound_of_members_is_refused_whole(jobs, monkeypatch):
+    monkeypatch.setattr(steps, "MEMBERS_MAX", 2)
+    calls, now_ms = [new_call(jobs, name) for name in "abcd"], jobs.port.now_ms()
+    planned = plan(calls[:3], calls[3], name="", collects=False, token=jobs.port.new_id(), now_ms=now_ms)
+    with pytest.raises(InvalidRequest, match="up to 2 others"):
+        await enqueue_batch(jobs, planned)
+    assert not jobs.port.messages
+
+
+async def test_a_full_partition_gives_no_plain_job_a_record_and_finishes_the_owned_ones(jobs):
+    def refuse():
+        raise TooManyKeys(topic="state", partition=0, limit=1)
+
+    await jobs.enqueue(new_call(jobs, "owned"), is_named=True)
+    await jobs.send([plain := new_call(jobs, "plain")])
+    jobs.port.owner.keys.check_room = refuse
+    begin = Begin("plain", Delivery("worker", plain, 1), stores_start=True)
+    for refused in (ask(jobs.port, begin), jobs.cancel("plain")):
+        with pytest.raises(TooManyKeys):
+            await refused
+    assert await jobs.cancel("owned") == "cancelled"
+
+
+async def test_a_redriven_message_of_a_forgotten_job_is_refused_and_not_dropped(jobs):
+    call = replace(new_call(jobs, "job"), token="token")
+    with pytest.raises(InvalidRequest, match="is forgotten"):
+        await ask(jobs.port, Begin("job", Delivery("worker", call, 1, is_redriven=True)))
+
+
+async def store_released(jobs, call, *entries):
+    """Append a chunk to a job's history, as a released SDK does."""
+    await histories._append(jobs.port, call, lambda _: {"entries": entries, "writer": "a released pass"})
+
+
+async def test_a_signal_is_too_late_after_a_timeout_that_a_released_pass_has_stored(jobs):
+    """Rule J9."""
+    await jobs.send([call := new_call(jobs, "job")])
+    await store_released(jobs, call, Entry("veto", "timed_out", 1, "signal"))
+    with pytest.raises(InvalidRequest, match="too late"):
+        await jobs.signal("job", name="veto", value=b"1")
+    assert not (await read_history(jobs.port, call)).signals
+
+
+async def test_a_signal_counts_again_after_a_released_caller_has_retried_from_it(jobs):
+    """Rule J9."""
+    await jobs.send([call := new_call(jobs, "job")])
+    assert await jobs.signal("job", name="go", value=b"1")
+    assert not await jobs.signal("job", name="go", value=b"2")
+    await store_released(jobs, call, Entry("go", "drop", 1))
+    assert await jobs.signal("job", name="go", value=b"2")
+    assert bytes((await read_history(jobs.port, call)).signals["go"].value) == b"2"
+
+
+async def test_a_retry_keeps_the_steps_that_a_released_worker_has_stored_for_a_signalled_job(jobs):
+    """Rule J9."""
+    await jobs.send([call := new_call(jobs, "job")])
+    await jobs.signal("job", name="go", value=b"1")
+    jobs.port.take().release(0)
+    await store_released(jobs, call, Entry("charge", "done", 1))
+    assert await jobs.cancel("job") == "cancelled"
+    assert (await jobs.retry("job")).status.owned.has_released_steps
+
+
+async def test_a_released_caller_is_refused_a_batch_whose_continuation_was_given_up(jobs):
+    """It could not revive the continuation, and would report the batch as enqueued (rule J9)."""
+    port, released = jobs.port, rules_of(LEVEL_11)
+
+    def planned(plan):
+        calls, then = [new_call(jobs, "member")], new_call(jobs, "then")
+        return plan(calls, then, name="nightly", collects=False, token=port.new_id(), now_ms=port.now_ms())
+
+    record, _, then = planned(plan)
+    await change_record(port, record, replace)
+    await ask(port, Hold(then.id, then, jobs.request(), record.enqueued_ms, False, is_first=True))
+    port.clock.now_ms += 2 * SILENT_MS
+    watch = Watch("member", Watcher(then.id, Member(then.id, 0, 1)), record.enqueued_ms)
+    port.owner.decide(Performed(JOB + then.id, Send((watch,)), Unknown()))
+    assert not await Guards(jobs, print).revives(await jobs.read(then.id))
+
+    with pytest.raises(InvalidRequest, match="enqueued in part"):
+        await released.batches.enqueue_batch(released.jobs.Jobs(port), planned(released.batches.plan))
+    await enqueue_batch(jobs, planned(plan))
+    assert (await jobs.read(then.id)).phase == "held"
+    assert (await read_record(port, then.id)).digest == record.digest
