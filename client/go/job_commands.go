@@ -193,7 +193,7 @@ func (j *Job) Signal(ctx context.Context, name string, value any) (counts bool, 
 	if err == nil && told.Answer != "signalled" {
 		err = told.unexpected()
 	}
-	if err == nil && told.ReleasedCall != nil {
+	if err == nil && told.LegacyCall != nil {
 		err = j.tasks.checkNoEarlierWorkers(ctx)
 	}
 	return told.Counts && err == nil, err

@@ -58,8 +58,8 @@ type answer struct {
 	IsNew  bool            `json:"is_new"` // "accepted" and "delivered"
 	Status json.RawMessage // "described"
 	Counts bool            // "signalled"
-	// ReleasedCall is set if workers of an earlier SDK can run the signalled job.
-	ReleasedCall json.RawMessage `json:"released_call"`
+	// LegacyCall is set if workers of an earlier SDK can run the signalled job.
+	LegacyCall json.RawMessage `json:"released_call"`
 
 	Code, Message string                     // "refused"
 	Facts         map[string]json.RawMessage // "refused"

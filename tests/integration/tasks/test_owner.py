@@ -1,4 +1,4 @@
-"""What the brokers do for jobs by themselves, and how released SDKs meet those jobs."""
+"""What the brokers do for jobs by themselves, and how legacy SDKs meet those jobs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import millpond
 from millpond.errors import Forbidden
 from millpond.tasks import App, JobFailed
 from millpond.testing import LocalCluster
-from tests.integration.tasks import released_shop
+from tests.integration.tasks import legacy_shop
 from tests.integration.tasks.conftest import working
 from tests.support.history import SOURCES, extract_source
 from tests.support.waiting import WAIT_SECONDS, block_until, until
@@ -45,14 +45,14 @@ async def test_a_restarted_broker_fires_timers_without_a_command_and_protects_it
 
 
 @pytest.fixture
-def start_released(name, millpond_cluster, tmp_path):
-    """Starts an action of `released_shop` on the last released SDK."""
+def start_legacy(name, millpond_cluster, tmp_path):
+    """Starts an action of `legacy_shop` on the legacy SDK."""
     extract_source("dcfd3290", tmp_path)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(str(tmp_path / it) for it in SOURCES)}
     with ExitStack() as stack:
 
         def start(action, place=millpond_cluster.bootstrap):
-            command = [sys.executable, "-P", released_shop.__file__, name, place, action]
+            command = [sys.executable, "-P", legacy_shop.__file__, name, place, action]
             pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
             process = stack.enter_context(subprocess.Popen(command, env=environment, text=True, **pipes))
             stack.callback(process.kill)
@@ -68,15 +68,15 @@ def outcome_of(process):
 
 
 @pytest.fixture
-def released(start_released):
-    return lambda action: outcome_of(start_released(action))
+def legacy(start_legacy):
+    return lambda action: outcome_of(start_legacy(action))
 
 
-def test_a_released_worker_stores_the_end_of_a_job_that_was_signalled_meanwhile(
-    start_released, name, millpond_cluster
+def test_a_legacy_worker_stores_the_end_of_a_job_that_was_signalled_meanwhile(
+    start_legacy, name, millpond_cluster
 ):
     """Rule J9."""
-    worker = start_released("work")
+    worker = start_legacy("work")
     assert worker.stdout.readline() == '"running"\n'
     with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
         assert app.job("running").signal("go")
@@ -84,34 +84,34 @@ def test_a_released_worker_stores_the_end_of_a_job_that_was_signalled_meanwhile(
         assert {step.name for step in app.job("running").info().steps} == {"charge", "go"}
 
 
-def test_jobs_of_the_released_sdk_go_on_and_no_stored_step_runs_again(released, name, millpond_cluster):
+def test_jobs_of_the_legacy_sdk_go_on_and_no_stored_step_runs_again(legacy, name, millpond_cluster):
     """Rule J9."""
-    charged = released("leave")
+    charged = legacy("leave")
     with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
-        released_shop.declare(app, charged.append)
+        legacy_shop.declare(app, charged.append)
         with working(app):
             app.job("signalled").signal("go")
-            assert tuple(app.job(it).result(WAIT_SECONDS) for it in released_shop.ALL) == released_shop.ALL
-    assert sorted(charged) == sorted(released_shop.ALL)
+            assert tuple(app.job(it).result(WAIT_SECONDS) for it in legacy_shop.ALL) == legacy_shop.ALL
+    assert sorted(charged) == sorted(legacy_shop.ALL)
 
 
-def test_the_released_sdk_opens_a_directory_only_without_owned_jobs(start_released, name, tmp_path):
+def test_the_legacy_sdk_opens_a_directory_only_without_owned_jobs(start_legacy, name, tmp_path):
     """Rule J9."""
     directory = str(tmp_path / "jobs")
     with closing(App(name, directory=directory)) as app:
-        released_shop.declare(app, str).using(id="queued").enqueue("queued")
-    _, errors = start_released("look", directory).communicate(timeout=90)
+        legacy_shop.declare(app, str).using(id="queued").enqueue("queued")
+    _, errors = start_legacy("look", directory).communicate(timeout=90)
     assert "UnsupportedFormat" in errors
 
     with closing(App(name, directory=directory)) as app:
-        released_shop.declare(app, str)
+        legacy_shop.declare(app, str)
         with working(app):
             app.job("queued").result(WAIT_SECONDS)
-    assert outcome_of(start_released("look", directory)) == "done"
+    assert outcome_of(start_legacy("look", directory)) == "done"
 
 
 async def repair_messages_of(app, bootstrap):
-    """Count the messages with which a released caller asks a worker to repeat its signal or cancellation."""
+    """Count the messages with which a legacy caller asks a worker to repeat its signal or cancellation."""
     topic = f"tasks.{app}.queue-default"
     async with millpond.connect(bootstrap) as client:
         scheduled = await client.admin.list_scheduled(topic)
@@ -119,10 +119,10 @@ async def repair_messages_of(app, bootstrap):
     return len(scheduled) + queue.ready + queue.leased
 
 
-def test_the_released_sdk_neither_harms_nor_misreports_an_owned_job(released, name, millpond_cluster):
+def test_the_legacy_sdk_neither_harms_nor_misreports_an_owned_job(legacy, name, millpond_cluster):
     """Rule J9."""
     with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
-        order = released_shop.declare(app, str)
+        order = legacy_shop.declare(app, str)
         signalled = order.using(id="signalled").enqueue("signalled")
         parent = order.using(id="parent").enqueue("parent")
         done = order.using(id="sleeping").enqueue("done")
@@ -134,7 +134,7 @@ def test_the_released_sdk_neither_harms_nor_misreports_an_owned_job(released, na
 
         states = [job.info().state for job in (signalled, done, parent, delayed, queued)]
         after_signal = ["queued", "done", "queued", "scheduled", "queued"]  # the jobs that wait get a pass
-        assert released("meddle") == [list(pair) for pair in zip(states, after_signal, strict=True)]
+        assert legacy("meddle") == [list(pair) for pair in zip(states, after_signal, strict=True)]
         with working(app):
             block_until(lambda: not asyncio.run(repair_messages_of(name, millpond_cluster.bootstrap)))
             assert delayed.info().state == "scheduled"

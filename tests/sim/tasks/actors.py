@@ -17,7 +17,7 @@ from tests.sim.tasks.world import Process, Sleep
 
 class Program(Process):
     def __init__(self, world, judge, release, *, earlier):
-        """`earlier`: the commit of its millpond, if that is a released one."""
+        """`earlier`: the commit of its millpond, if that is a legacy one."""
         is_earlier, self.is_level_10 = bool(earlier), earlier == LEVEL_10
         world.counts["processes"] += 1
         super().__init__(world, f"{release}{'-earlier' * is_earlier}-{world.counts['processes']}")
@@ -25,7 +25,7 @@ class Program(Process):
         self.app, self.rules = app_of(release), rules_of(earlier)
         self.jobs = self.rules.jobs.Jobs(self)
         self.errors = (OperationTimeout, Forbidden) if earlier else (OperationTimeout,)
-        """Owners refuse a released SDK's writes to their jobs."""
+        """Owners refuse a legacy SDK's writes to their jobs."""
 
 
 class Worker(Program):
@@ -205,7 +205,7 @@ class Caller(Program):
                 if (status := self.judge.statuses.get(job)) is not None:
                     await self.redrive(status.call.lane, status.call.message_key)
                 return
-            if what == "look" and not self.is_earlier:  # released rules have that name for `inspect`
+            if what == "look" and not self.is_earlier:  # legacy rules have that name for `inspect`
                 what = "inspect"
             with suppress(UnknownJob, InvalidRequest):
                 await getattr(self.jobs, what)(job)

@@ -27,7 +27,7 @@ SIGNAL_NAMES = ("approved", "last")
 class Run(steps.Run):
     def __init__(self, world):
         super().__init__(world)
-        self.released_until_ms, self.has_released = 0, False
+        self.legacy_until_ms, self.has_legacy = 0, False
         self.is_fixed = False
 
     # --- bodies -----------------------------------------------------------------------------------------

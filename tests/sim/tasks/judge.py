@@ -32,7 +32,7 @@ ONE_ATTEMPT = "a job without retries has one attempt"
 NOT_LOST = "a job without retries is lost only after a worker has taken it up"
 
 LISTS = "lists and counts have each job in the state that a look at it gives"
-STORED = "a released worker can store the outcome of each job that it has run"
+STORED = "a legacy worker can store the outcome of each job that it has run"
 
 
 class Broken(Exception):
@@ -46,7 +46,7 @@ def require(holds, invariant, *seen):
 
 @contextmanager
 def storing_outcome(lease):
-    """A released worker repeats a refused write for ever, and stores no other result meanwhile."""
+    """A legacy worker repeats a refused write for ever, and stores no other result meanwhile."""
     try:
         yield
     except Forbidden:

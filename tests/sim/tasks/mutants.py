@@ -96,10 +96,10 @@ STEP_MUTANTS = {
     "a second signal counts": Mutant(
         steps.SIGNALS, running.signal, "known.digest == digest_of(value)", "True"
     ),
-    "an owner refuses every released write": Mutant(
-        judge.STORED, legacy_writes._is_about_released_message, "return written.has_message", "return False"
+    "an owner refuses every legacy write": Mutant(
+        judge.STORED, legacy_writes._is_about_legacy_message, "return written.has_message", "return False"
     ),
-    "a timeout ignores the signal of a released caller": Mutant(
+    "a timeout ignores the signal of a legacy caller": Mutant(
         steps.SIGNALS, Pass.time_out, "if earlier is not None and", "if False and"
     ),
     "a deadline needs a worker": Mutant(steps.DEADLINE, running.signal, "is_past_deadline or ", ""),

@@ -66,8 +66,8 @@ class Reading:
 class Run(steps.Run):
     def __init__(self, world):
         super().__init__(world)
-        self.released_until_ms = 0
-        self.has_released = False
+        self.legacy_until_ms = 0
+        self.has_legacy = False
         self.readings = []
         self.retried = set()
         self.purges = self.random.random() < 0.3

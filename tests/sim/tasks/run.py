@@ -32,7 +32,7 @@ class Run:
     def __init__(self, world):
         self.world, self.random, self.judge = world, world.random, Judge(world)
         self.earlier = self.random.choice([None, None, None, LEVEL_10, LEVEL_11, LEVEL_11])
-        """The released millpond on which release "one" runs until the faults end, if any."""
+        """The legacy millpond on which release "one" runs until the faults end, if any."""
         self.judge.has_had_earlier = self.earlier is not None
         self.declares = self.random.random() < 0.35
         """Whether there are schedules. Runs without them are shorter, and have more calls."""

@@ -1,7 +1,7 @@
 """Orders with steps, among deaths between any two calls of the backend, stalls, errors and deploys.
 
 The bodies drive the real `Pass`, as `tasks._steps` does, and all else is a worker's real code. In some runs,
-workers and callers begin with the last released millpond, and are upgraded one by one.
+workers and callers begin with the legacy millpond, and are upgraded one by one.
 """
 
 from __future__ import annotations
@@ -66,22 +66,22 @@ class Run:
         self.stored, self.lost, self.verdicts, self.passing = set(), set(), {}, {}
         self.histories = {}
         """What the owner has stored, by run."""
-        self.released_until_ms = world.clock.now_ms + self.random.choice([0, 0, 10_000, 30_000])
-        self.has_released = self.released_until_ms > world.clock.now_ms
+        self.legacy_until_ms = world.clock.now_ms + self.random.choice([0, 0, 10_000, 30_000])
+        self.has_legacy = self.legacy_until_ms > world.clock.now_ms
         self.is_any_order = self.random.random() < 0.4
 
     def process(self, *, is_worker=False):
         """In most runs, workers are upgraded before callers, as the manual says."""
         self.world.counts["processes"] += 1
         process = Process(self.world, f"p{self.world.counts['processes']}")
-        left_ms = self.released_until_ms - self.world.clock.now_ms
+        left_ms = self.legacy_until_ms - self.world.clock.now_ms
         if is_worker or self.is_any_order:
-            process.is_released = self.random.randrange(10_000) < left_ms
+            process.is_legacy = self.random.randrange(10_000) < left_ms
         else:
-            process.is_released = any(it.is_released and not it.is_dead for it in self.workers) or left_ms > 0
-        process.rules = rules_of(LEVEL_11 if process.is_released else None)
+            process.is_legacy = any(it.is_legacy and not it.is_dead for it in self.workers) or left_ms > 0
+        process.rules = rules_of(LEVEL_11 if process.is_legacy else None)
         process.jobs = process.rules.jobs.Jobs(process)
-        process.errors = (OperationTimeout, Forbidden) if process.is_released else (OperationTimeout,)
+        process.errors = (OperationTimeout, Forbidden) if process.is_legacy else (OperationTimeout,)
         return process
 
     def history(self, call):
@@ -104,7 +104,7 @@ class Run:
             self._read_chunks(key.removeprefix(JOB))
         elif kind == "steps" and value is not None:
             self._read_chunks(json.decode(value)["job"])
-        elif kind == "step":  # a chunk of the released SDK
+        elif kind == "step":  # a chunk of the legacy SDK
             self.stored |= {
                 (run, it["name"]) for it in json.decode(value)["entries"] if it["state"] == "done"
             }
@@ -122,7 +122,7 @@ class Run:
             self.stored |= {(history.run, it.name) for it in entries if it.state == "done"}
 
     def _check_deadlines(self, history, entries):
-        for entry in entries if not self.has_released else ():
+        for entry in entries if not self.has_legacy else ():
             wait = history.steps.get(entry.name)
             if (
                 entry.state == "sent"
@@ -137,14 +137,14 @@ class Run:
         world = self.world
         while True:
             for worker in self.workers:
-                if worker.is_released and world.clock.now_ms > self.released_until_ms and not worker.is_dead:
+                if worker.is_legacy and world.clock.now_ms > self.legacy_until_ms and not worker.is_dead:
                     worker.die()
             self.workers = [it for it in self.workers if not it.is_dead]
             if world.fault_rate and self.random.random() < 0.05:
                 world.lose_a_message()
             if sum(
                 it.is_awake for it in self.workers
-            ) < 2 or self.random.random() < 0.02 * self.has_released * bool(world.fault_rate):
+            ) < 2 or self.random.random() < 0.02 * self.has_legacy * bool(world.fault_rate):
                 self.workers.append(worker := self.process(is_worker=True))
                 worker.release = self.random.choice(RELEASES)
             while (message := world.port.take()) is not None:
@@ -182,11 +182,11 @@ class Run:
     async def body(self, jobs, lease, job, admission):
         """One pass of the story, with the real `Pass` of the worker's millpond."""
         port, is_redelivery = jobs.port, job.delivery > 0
-        if port.is_released:
+        if port.is_legacy:
             rules = port.rules.passes.Pass(job.message, job.attempt, port.new_id(), has_rival=is_redelivery)
         else:
             rules = Pass(admission, job.attempt, is_redelivery=is_redelivery)
-        self.world.counts["released passes" if port.is_released else "passes"] += 1
+        self.world.counts["legacy passes" if port.is_legacy else "passes"] += 1
 
         async def with_retries(work, *given):
             while True:
@@ -196,7 +196,7 @@ class Run:
         try:
             await with_retries(rules.load)
             outcome = await self.story(rules, with_retries, lease, job)
-            if port.is_released:
+            if port.is_legacy:
                 await with_retries(partial(rules.finish, suspends=outcome.pause is not None))
                 return outcome._replace(has_steps=True)
         except (Overtaken, port.rules.passes.Overtaken, Forbidden):
@@ -206,10 +206,10 @@ class Run:
         return outcome._replace(has_steps=True, entries=tuple(rules.unstored))
 
     def pause_of(self, rules, port):
-        return rules.pause() if port.is_released else rules.pause(port.now_ms())
+        return rules.pause() if port.is_legacy else rules.pause(port.now_ms())
 
     def history_of(self, rules, port):
-        return rules.journal if port.is_released else rules.history
+        return rules.journal if port.is_legacy else rules.history
 
     async def story(self, rules, with_retries, lease, job):
         port, leases = lease.process, self.passing.setdefault(job.id, [])
@@ -228,9 +228,9 @@ class Run:
 
     def check_unstored(self, rules, lease, name, *, is_stored):
         """A pass that has lost its lease may still begin a step within a second of its last word with the
-        owner. Released passes are judged by their own release.
+        owner. Legacy passes are judged by their own release.
         """
-        if is_stored and not lease.process.is_released:
+        if is_stored and not lease.process.is_legacy:
             has_heard = lease.process.now_ms() - rules._heard_ms <= HEARD_MS
             if lease.is_valid or not has_heard:
                 raise Broken(ONCE, name)
@@ -261,7 +261,7 @@ class Run:
             outcome = await with_retries(rules.sleep if kind == "sleep" else rules.wait, name, until_ms)
         if outcome is None:
             raise Stopped
-        if not port.is_released:
+        if not port.is_legacy:
             if outcome.state == "timed_out":
                 outcome = await with_retries(rules.time_out, outcome)
             if outcome.state != "timed_out":
@@ -282,12 +282,12 @@ class Run:
                 counts = await jobs.signal(ids[0], name=name, value=value)
             except InvalidRequest:
                 counts = False
-            if jobs.port.is_released and (ids[0], name, value) in self.verdicts:
+            if jobs.port.is_legacy and (ids[0], name, value) in self.verdicts:
                 return  # it has stalled, and cannot see the repeat that a new caller has stored meanwhile
-            # A released caller is not always told that its signal has come second: not after a lost lease,
+            # A legacy caller is not always told that its signal has come second: not after a lost lease,
             # and not if the job has ended before the caller's last step.
             has_ended = ids[0] in self.statuses and self.statuses[ids[0]].is_final
-            is_in_doubt = counts and jobs.port.is_released and (ids[0] in self.lost or has_ended)
+            is_in_doubt = counts and jobs.port.is_legacy and (ids[0] in self.lost or has_ended)
             self.verdicts[ids[0], name, value] = FIRST_OR_SECOND if is_in_doubt else counts
             self.world.counts[f"signals that {'count' if counts else 'do not'}"] += 1
 

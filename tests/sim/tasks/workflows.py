@@ -40,7 +40,7 @@ class Cancelled(Exception):
 class Run(steps.Run):
     def __init__(self, world):
         super().__init__(world)
-        self.released_until_ms, self.has_released = 0, False
+        self.legacy_until_ms, self.has_legacy = 0, False
         self.retries_end_ms = Counter()
         self.cancelled, self.done_children = set(), set()
 

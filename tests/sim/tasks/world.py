@@ -57,7 +57,7 @@ class World:
         return f"1{self.random.getrandbits(124):031x}"
 
     def redrive(self, lane, key):
-        """Hand out a dead letter again, as an operator or a released SDK does."""
+        """Hand out a dead letter again, as an operator or a legacy SDK does."""
         message = self.port.messages.get((lane, key))
         if is_dead := message is not None and message.place == "dead":
             message.failures, message.is_redriven = 0, True
@@ -147,7 +147,7 @@ class Process:
         return answers
 
     async def sleep(self, seconds):
-        """This and the next two are calls of released SDKs."""
+        """This and the next two are calls of legacy SDKs."""
         await Sleep(round(1000 * seconds))
 
     async def put_both(self, first, _second):
@@ -200,7 +200,7 @@ class Process:
                 raise
             if not isinstance(answer, Done):
                 return keys.get(write.key)
-            self.world.counts["released writes that an owner took"] += 1
+            self.world.counts["legacy writes that an owner took"] += 1
             return Stored(write.value, write.if_version)
         if keys.version != version:
             self.world.watch(write.key, write.value)

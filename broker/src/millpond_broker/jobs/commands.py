@@ -1,7 +1,7 @@
 """Passes a client's commands to the owner of their partition, with the client's rights (rule J8).
 
 Commands that owners send to each other are refused here. `rpc.keys` calls `submit`, and `service` installs
-`overwrite` for the writes of released SDKs.
+`overwrite` for the writes of legacy SDKs.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def submit(
 def overwrite(
     jobs: PartitionJobs, call_id: int, write: KeyWrite, deliver: Callable[[KeyResult], None]
 ) -> None:
-    """Decide a released SDK's conditional write to a protected key, and deliver its result (rule J9)."""
+    """Decide a legacy SDK's conditional write to a protected key, and deliver its result (rule J9)."""
     key = write.key.decode(errors="replace")
     version = write.if_version or 0
 

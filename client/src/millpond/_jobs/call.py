@@ -41,16 +41,16 @@ _TIME_MS_MAX: Final = 10**17
 _QUEUE_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,50}")
 _LANE: Final = re.compile(rf"{_QUEUE_NAME.pattern}(\.task-[A-Za-z0-9_-]{{1,{NAME_CHARACTERS_MAX}}})?")
 _OWNED: Final = "*"
-"""Begins the token inside an owned message. The status has the token without this prefix, so a released
+"""Begins the token inside an owned message. The status has the token without this prefix, so a legacy
 worker never takes the message for the one that the status names.
 """
 _FIELD: Final = re.compile(r"\w+(\.\w+)*")
 
 
 class Claim(Struct, frozen=True, omit_defaults=True):
-    """The condition on which a released SDK lets a message count: the versions of keys that its sender saw.
+    """The condition on which a legacy SDK lets a message count: the versions of keys that its sender saw.
 
-    The message of an owned job has a claim that never holds, so that released workers give it back (rule J9).
+    The message of an owned job has a claim that never holds, so that legacy workers give it back (rule J9).
     """
 
     version: int
@@ -70,7 +70,7 @@ class Member(Struct, frozen=True, omit_defaults=True):
     collects: bool = False
     """Whether the member counts as finished however it ends, and not only when it is done."""
     is_watched: bool = False
-    """Whether the member's owner reports its end. For a released SDK's batch, its worker counts it."""
+    """Whether the member's owner reports its end. For a legacy SDK's batch, its worker counts it."""
 
 
 class Pause(Struct, frozen=True, omit_defaults=True):
@@ -87,7 +87,7 @@ class Pause(Struct, frozen=True, omit_defaults=True):
     gets this pause, the pass has missed something, and the job goes on at once.
     """
     writer: str
-    """Always empty. Released SDKs name their pass here, and cannot decode a pause without the field."""
+    """Always empty. Legacy SDKs name their pass here, and cannot decode a pause without the field."""
     channels: tuple[str, ...] = ()
     """A message on one of these channels wakes the job."""
     has_threads: bool = False
@@ -115,7 +115,7 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     keep_ms: int
     """How long the job can be looked up after it has ended."""
     kind: Literal["job", "tick", "reminder", "watch"] = "job"
-    """A tick makes a job of a periodic task. Only released SDKs send reminders and watches."""
+    """A tick makes a job of a periodic task. Only legacy SDKs send reminders and watches."""
     token: str = ""
     """The key of the message, if the job can have several messages. Only the message whose token the job's
     status names counts. It is empty for a plain job, whose message has the job's id as its key.

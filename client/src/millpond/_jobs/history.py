@@ -13,7 +13,7 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal, TypeAlias
 
-from msgspec import Raw, Struct, json
+from msgspec import Raw, Struct, field, json
 from msgspec.structs import replace
 
 from millpond._jobs.call import NULL, VALUE_BYTES_MAX, TaskCall, encode
@@ -56,7 +56,7 @@ class Raised(Struct, frozen=True, omit_defaults=True):
     attributes: Raw = NULL
     members: tuple[Raised, ...] = ()
     parts: Raw = NULL
-    """Its arguments and attributes with their types. Released SDKs store `args` and `attributes` instead."""
+    """Its arguments and attributes with their types. Legacy SDKs store `args` and `attributes` instead."""
 
 
 class Cancellation(Struct, frozen=True, omit_defaults=True):
@@ -101,7 +101,7 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     - `sent`: a signal.
     - `drop`: the step and all later ones are dropped, and the generation after `index` begins.
     - `expired`: the job's expiry number `index`, which came after the turn `after`.
-    - `ended`: only released SDKs store it.
+    - `ended`: only legacy SDKs store it.
     """
 
     name: str
@@ -117,10 +117,10 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     batch: str = ""
     index: int = 0
     task: str = ""
-    is_released: bool = False
-    """For a timeout: a released pass has gone on from it, so it counts even if the owner has a signal."""
+    is_legacy: bool = field(default=False, name="is_released")
+    """For a timeout: a legacy pass has gone on from it, so it counts even if the owner has a signal."""
     turn: int = 0
-    """The body gets outcomes in the order of their turns, which count from 1. Released SDKs store none."""
+    """The body gets outcomes in the order of their turns, which count from 1. Legacy SDKs store none."""
     after: int = 0
     """The latest turn whose outcome the body had got when it made this call."""
     overlaps: bool = False
@@ -251,9 +251,9 @@ class JobHistory:
             case "expired":
                 return all(expiry.index != entry.index for expiry in self.expiries.get(entry.name, ()))
             case "timed_out" if entry.kind == "signal" and entry.name in self.signals:
-                # The signal came first, but a released pass may have gone on from the timeout (rule J9).
+                # The signal came first, but a legacy pass may have gone on from the timeout (rule J9).
                 has_outcome = known is not None and known.is_outcome
-                return entry.is_released and not has_outcome
+                return entry.is_legacy and not has_outcome
         if known is not None and known.is_outcome:  # only a cancellation can replace an outcome
             return entry.cancellation is not None and known.state != "failed"
         if entry.state == "waiting":

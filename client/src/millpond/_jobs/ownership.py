@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, TypedDict
 
-from msgspec import Raw, Struct
+from msgspec import Raw, Struct, field
 
 from millpond._jobs.call import NULL, Member
 from millpond._jobs.output.stored import Output
@@ -69,7 +69,7 @@ class Request(Struct, frozen=True, omit_defaults=True):
     watcher: Watcher | None = None
     """The job that is to be told of this job's end."""
     found: str = ""
-    """The job that already stands for this call, from a time when a released SDK sent the same call."""
+    """The job that already stands for this call, from a time when a legacy SDK sent the same call."""
 
 
 class Application(Struct, frozen=True, omit_defaults=True):
@@ -150,10 +150,10 @@ class Owned(Struct, frozen=True, omit_defaults=True):
     """If a debounced call waits for this job's end: when that call was made."""
     successor: str = ""
     """The job that the waiting debounced call has got after this job's end."""
-    has_released_steps: bool = False
-    """Whether a released SDK may have stored steps that are not imported yet (rule J9)."""
+    has_legacy_steps: bool = field(default=False, name="has_released_steps")
+    """Whether a legacy SDK may have stored steps that are not imported yet (rule J9)."""
     is_doubted: bool = False
-    """Whether a released reader has missed the job's message, so that the owner looks for it at once."""
+    """Whether a legacy reader has missed the job's message, so that the owner looks for it at once."""
     retries: int = 0
     """How often the job was retried by hand, or redriven."""
     round: int = 0

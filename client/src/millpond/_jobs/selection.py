@@ -76,7 +76,7 @@ class Position(NamedTuple):
 
 
 def is_listed(call: TaskCall) -> bool:
-    """Whether users see a job. They do not see the continuation with which a released SDK wakes a parent."""
+    """Whether users see a job. They do not see the continuation with which a legacy SDK wakes a parent."""
     return purpose_of(call) != "wake"
 
 

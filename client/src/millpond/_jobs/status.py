@@ -139,7 +139,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
     is_cancel_told: bool = False
     """Whether the job's worker was told of the cancellation, and its body has not stopped in time."""
     owned: Owned | None = None
-    """None for a plain job, and for a job of a released SDK that no command has touched."""
+    """None for a plain job, and for a job of a legacy SDK that no command has touched."""
     is_repeat: bool = False
     """Whether a handler may have begun the message before the latest attempt did, as before a snooze."""
 
@@ -189,8 +189,8 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.owned.token == self.call.token
 
     @property
-    def has_released_message(self) -> bool:
-        """Whether the job's latest message is one that released workers run without asking the owner."""
+    def has_legacy_message(self) -> bool:
+        """Whether the job's latest message is one that legacy workers run without asking the owner."""
         return self.has_message and not self.has_owned_message
 
     @property
@@ -276,7 +276,7 @@ class Status(Struct, frozen=True, omit_defaults=True):
         """Whether the job is a continuation that waits for its batch."""
         if self.phase != "held":
             return False
-        # A released SDK stores the phase `held` only for a continuation.
+        # A legacy SDK stores the phase `held` only for a continuation.
         return self.owned is None or self.owned.awaits_batch
 
     # --- its record -------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ async def send_prepared(jobs: Jobs, prepared: Sequence[Prepared], *, is_stored: 
     for (record, then), group in groupby(prepared, lambda job: (job.batch, job.then)):
         part = list(group)
         calls = [job.call for job in part]
-        if record is None and then is not None:  # a released SDK has prepared these members of a batch
+        if record is None and then is not None:  # a legacy SDK has prepared these members of a batch
             enqueued += await enqueue_members(jobs, calls, then)
             continue
         if record is None:  # single jobs

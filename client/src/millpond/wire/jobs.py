@@ -1,6 +1,6 @@
 """The names, marks and feature levels that clients and brokers share for the jobs of tasks (rules J1 to J15).
 
-A job's *owner* is the leader of the partition that has the job's record, in its app's state topic. *Released*
+A job's *owner* is the leader of the partition that has the job's record, in its app's state topic. *Legacy*
 means a version of the SDK from before owners, which still has to work beside this one.
 """
 
@@ -37,12 +37,12 @@ MARK: Final = "millpond-job"
 OWNED_VERSION: Final = (1 << 62) + 70
 """The claim in the message of an owned job: a version that no record has.
 
-A released worker that gets the message tries to write the job's status on the condition of this version. The
+A legacy worker that gets the message tries to write the job's status on the condition of this version. The
 leader refuses that, and the worker gives the message back (rule J9).
 """
 
 NO_MESSAGE: Final = "millpond-no-message"
-"""The token of a job that has no message now. A search for this key is refused, because the released Go
+"""The token of a job that has no message now. A search for this key is refused, because the legacy Go
 client would take "not found" for an expired job (rule J9).
 """
 
@@ -91,7 +91,7 @@ def mark_in(header: bytes) -> Mark | None:
 
 
 def owned_job_error() -> Forbidden:
-    """Return the refusal of a write to a job that has an owner. A released reader that gets Forbidden still
+    """Return the refusal of a write to a job that has an owner. A legacy reader that gets Forbidden still
     reports the job's state, and leaves the writing to others.
     """
     resource = "this job, which a newer millpond has taken over; upgrade this program"

@@ -44,7 +44,7 @@ async def test_a_purged_job_does_not_stand_for_the_next_call_with_its_key(jobs):
     assert (await jobs.read("first")).phase == "expired"
 
 
-async def test_a_released_worker_can_store_the_end_of_a_job_that_a_call_has_found(jobs):
+async def test_a_legacy_worker_can_store_the_end_of_a_job_that_a_call_has_found(jobs):
     """Rule J9."""
     port, call = jobs.port, replace(new_call(jobs, "old", "key"), token="token")
     running = Status(call, has_begun=True)
@@ -103,43 +103,43 @@ async def test_a_redriven_message_of_a_forgotten_job_is_refused_and_not_dropped(
         await ask(jobs.port, Begin("job", Delivery("worker", call, 1, is_redriven=True)))
 
 
-async def store_released(jobs, call, *entries):
-    """Append a chunk to a job's history, as a released SDK does."""
-    await histories._append(jobs.port, call, lambda _: {"entries": entries, "writer": "a released pass"})
+async def store_legacy(jobs, call, *entries):
+    """Append a chunk to a job's history, as a legacy SDK does."""
+    await histories._append(jobs.port, call, lambda _: {"entries": entries, "writer": "a legacy pass"})
 
 
-async def test_a_signal_is_too_late_after_a_timeout_that_a_released_pass_has_stored(jobs):
+async def test_a_signal_is_too_late_after_a_timeout_that_a_legacy_pass_has_stored(jobs):
     """Rule J9."""
     await jobs.send([call := new_call(jobs, "job")])
-    await store_released(jobs, call, Entry("veto", "timed_out", 1, "signal"))
+    await store_legacy(jobs, call, Entry("veto", "timed_out", 1, "signal"))
     with pytest.raises(InvalidRequest, match="too late"):
         await jobs.signal("job", name="veto", value=b"1")
     assert not (await read_history(jobs.port, call)).signals
 
 
-async def test_a_signal_counts_again_after_a_released_caller_has_retried_from_it(jobs):
+async def test_a_signal_counts_again_after_a_legacy_caller_has_retried_from_it(jobs):
     """Rule J9."""
     await jobs.send([call := new_call(jobs, "job")])
     assert await jobs.signal("job", name="go", value=b"1")
     assert not await jobs.signal("job", name="go", value=b"2")
-    await store_released(jobs, call, Entry("go", "drop", 1))
+    await store_legacy(jobs, call, Entry("go", "drop", 1))
     assert await jobs.signal("job", name="go", value=b"2")
     assert bytes((await read_history(jobs.port, call)).signals["go"].value) == b"2"
 
 
-async def test_a_retry_keeps_the_steps_that_a_released_worker_has_stored_for_a_signalled_job(jobs):
+async def test_a_retry_keeps_the_steps_that_a_legacy_worker_has_stored_for_a_signalled_job(jobs):
     """Rule J9."""
     await jobs.send([call := new_call(jobs, "job")])
     await jobs.signal("job", name="go", value=b"1")
     jobs.port.take().release(0)
-    await store_released(jobs, call, Entry("charge", "done", 1))
+    await store_legacy(jobs, call, Entry("charge", "done", 1))
     assert await jobs.cancel("job") == "cancelled"
-    assert (await jobs.retry("job")).status.owned.has_released_steps
+    assert (await jobs.retry("job")).status.owned.has_legacy_steps
 
 
-async def test_a_released_caller_is_refused_a_batch_whose_continuation_was_given_up(jobs):
+async def test_a_legacy_caller_is_refused_a_batch_whose_continuation_was_given_up(jobs):
     """It could not revive the continuation, and would report the batch as enqueued (rule J9)."""
-    port, released = jobs.port, rules_of(LEVEL_11)
+    port, legacy = jobs.port, rules_of(LEVEL_11)
 
     def planned(plan):
         calls, then = [new_call(jobs, "member")], new_call(jobs, "then")
@@ -154,7 +154,7 @@ async def test_a_released_caller_is_refused_a_batch_whose_continuation_was_given
     assert not await Guards(jobs, print).revives(await jobs.read(then.id))
 
     with pytest.raises(InvalidRequest, match="enqueued in part"):
-        await released.batches.enqueue_batch(released.jobs.Jobs(port), planned(released.batches.plan))
+        await legacy.batches.enqueue_batch(legacy.jobs.Jobs(port), planned(legacy.batches.plan))
     await enqueue_batch(jobs, planned(plan))
     assert (await jobs.read(then.id)).phase == "held"
     assert (await read_record(port, then.id)).digest == record.digest

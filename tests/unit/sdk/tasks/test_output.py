@@ -390,7 +390,7 @@ def test_a_cancelled_job_keeps_its_items_and_adds_those_of_its_undoing(app, mill
     assert output.state == "cancelled"
 
 
-def test_the_result_of_a_released_worker_withdraws_an_earlier_attempt(app, millpond_tasks):
+def test_the_result_of_a_legacy_worker_withdraws_an_earlier_attempt(app, millpond_tasks):
     @app.task(retries=[100])
     def answer() -> None:
         emit("wrong")

@@ -110,7 +110,7 @@ def waiting_again(change: Change, status: Status) -> Status:
     steps = Steps.of(change, status)
     size = status.call.batch_size or 0
     group = steps.group(BATCH)
-    if group is None:  # so far, a released SDK has counted the members
+    if group is None:  # so far, a legacy SDK has counted the members
         group = Group(size, collects=False, enqueued_ms=status.call.enqueued_ms, sent=size)
         steps.set_group(BATCH, status.call.id, group)
         steps.save()
@@ -183,7 +183,7 @@ def read_members(change: Change, command: ReadMembers) -> Answer:
 
 
 def wake(change: Change, command: Wake) -> Answer:
-    """Go on with a job whose children or members a released SDK has counted."""
+    """Go on with a job whose children or members a legacy SDK has counted."""
     status = load(change, command.job)
     if status is None or status.is_final:
         return Done()
@@ -195,7 +195,7 @@ def wake(change: Change, command: Wake) -> Answer:
 
     is_checked_already = command.checks and status.has_groups
     if owned_of(status).awaits_batch and not is_checked_already:
-        change.require("start", status.call)  # a released caller has not made the topic of its priority
+        change.require("start", status.call)  # a legacy caller has not made the topic of its priority
         if command.checks:
             save(change, waiting_again(change, status))
         else:

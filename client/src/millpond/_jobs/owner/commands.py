@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Literal, TypeAlias
 
-from msgspec import Raw, Struct, json
+from msgspec import Raw, Struct, field, json
 
 from millpond._jobs.backend_types import Place
 from millpond._jobs.call import Pause, TaskCall
@@ -103,7 +103,7 @@ class Signal(_Command, frozen=True):
     call: TaskCall | None = None
     trace: tuple[str, str] | None = None
     has_imported: bool = False
-    """Whether the caller has imported the steps of a released SDK, after the answer `Unconverted`."""
+    """Whether the caller has imported the steps of a legacy SDK, after the answer `Unconverted`."""
 
 
 class Message(_Command, frozen=True):
@@ -285,11 +285,11 @@ class Finish(_Command, frozen=True):
     outcome: ReportedOutcome
 
 
-# --- about what released SDKs have stored ---------------------------------------------------------------
+# --- about what legacy SDKs have stored ---------------------------------------------------------------
 
 
 class Import(_Command, frozen=True):
-    """Add entries of a released SDK's history. After a command with `is_last`, nobody reads that history
+    """Add entries of a legacy SDK's history. After a command with `is_last`, nobody reads that history
     again.
     """
 
@@ -297,17 +297,17 @@ class Import(_Command, frozen=True):
     is_last: bool = False
     call: TaskCall | None = None
     generation: int = 0
-    """The generation of the released history. Its entries do not count after a later retry from a step."""
+    """The generation of the legacy history. Its entries do not count after a later retry from a step."""
     dropped: tuple[str, ...] = ()
     """With the entry of a retry from a step: the steps that it drops."""
     wakes: int | None = None
-    """With `is_last`: the job's `Page.wakes` before the released history was read. If the job has more now,
-    a released caller may have added a signal since, and the history has to be read again.
+    """With `is_last`: the job's `Page.wakes` before the legacy history was read. If the job has more now,
+    a legacy caller may have added a signal since, and the history has to be read again.
     """
 
 
 class Wake(_Command, frozen=True):
-    """Give a job its next pass, or start a continuation whose batch a released SDK has counted."""
+    """Give a job its next pass, or start a continuation whose batch a legacy SDK has counted."""
 
     ends_batch: bool = False
     """Whether the job is such a continuation."""
@@ -316,7 +316,7 @@ class Wake(_Command, frozen=True):
 
 
 class Overwrite(_Command, frozen=True):
-    """Decide a released SDK's write to a protected record that has this version. Only the leader sends it."""
+    """Decide a legacy SDK's write to a protected record that has this version. Only the leader sends it."""
 
     value: bytes
     version: int
@@ -368,7 +368,7 @@ class Offer(_Command, frozen=True):
 
 
 class OpenClaim(_Command, frozen=True):
-    """Give a job its status, if a released SDK has so far written only its unique key."""
+    """Give a job its status, if a legacy SDK has so far written only its unique key."""
 
     call: TaskCall
 
@@ -418,7 +418,7 @@ class Unknown(_Answer, frozen=True):
 
 
 class Unconverted(_Answer, frozen=True):
-    """The steps that a released SDK has stored have to be imported first."""
+    """The steps that a legacy SDK has stored have to be imported first."""
 
 
 class Overtaken(_Answer, frozen=True):
@@ -461,8 +461,8 @@ class Signalled(_Answer, frozen=True):
     """The signal is stored. It does not count if an earlier one had another value."""
 
     counts: bool
-    released_call: TaskCall | None = None
-    """The job's call without its arguments, if its message is one that released SDKs run and redrive."""
+    legacy_call: TaskCall | None = field(default=None, name="released_call")
+    """The job's call without its arguments, if its message is one that legacy SDKs run and redrive."""
     is_new: bool = False
 
 
@@ -479,7 +479,7 @@ class Page(_Answer, frozen=True):
     advanced_at: int = 0
     """The attempt that has stored the latest result."""
     is_overfull: bool = False
-    has_released_steps: bool = False
+    has_legacy_steps: bool = field(default=False, name="has_released_steps")
     signals: int = 0
     unread: int = 0
     """How many messages wait in the job's channels."""
@@ -542,7 +542,7 @@ class Occupied(_Answer, frozen=True):
     job: str
     grant: str
     claim: TaskCall | None = None
-    """The job's message, if a released SDK has taken the key. The job may have no status yet."""
+    """The job's message, if a legacy SDK has taken the key. The job may have no status yet."""
 
 
 class Unchecked(_Answer, frozen=True):

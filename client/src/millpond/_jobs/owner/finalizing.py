@@ -108,10 +108,10 @@ def is_undecided(status: Status) -> bool:
 
 
 def lacks_import(change: Change, status: Status) -> bool:
-    """Whether the steps of a released SDK have to be imported first. If so, a suspended job is woken, so that
+    """Whether the steps of a legacy SDK have to be imported first. If so, a suspended job is woken, so that
     its pass imports them for callers that cannot.
     """
-    if not owned_of(status).has_released_steps:
+    if not owned_of(status).has_legacy_steps:
         return False
     awake = woken(change, status)
     if awake is not status:
@@ -161,12 +161,12 @@ def cancel(change: Change, command: Cancel) -> Answer:
 
 
 def _needs_import_first(change: Change, status: Status, command: Cancel) -> bool:
-    """Whether a released worker may have started children that the owner does not know, and would miss."""
+    """Whether a legacy worker may have started children that the owner does not know, and would miss."""
     if command.has_imported or command.is_child:
         return False
     if lacks_import(change, status):
         return True
-    return status.has_steps and status.has_released_message
+    return status.has_steps and status.has_legacy_message
 
 
 def _is_taking_message_back(status: Status) -> bool:

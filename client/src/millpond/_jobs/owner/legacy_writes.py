@@ -1,12 +1,12 @@
-"""Decides the writes of released SDKs to a protected record (rule J9).
+"""Decides the writes of legacy SDKs to a protected record (rule J9).
 
-A job can get an owner while its message is still one that released workers run, for example by a signal. Such
+A job can get an owner while its message is still one that legacy workers run, for example by a signal. Such
 a worker repeats the write of its outcome until that succeeds, and stores no other result meanwhile. So the
 owner takes over what the write says about the current message. It refuses a write that begins an attempt or
 gives the job another message, because the writer does not know the steps and signals that the owner has.
 
 The broker's `jobs.commands` turns such a write into an `Overwrite`. Here, `stored` is the owner's status, and
-`written` the one that the released SDK wants to store.
+`written` the one that the legacy SDK wants to store.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
         save(change, stored)
         return Done()
     if _is_confirmation(stored, written):
-        _take_released_signal(change, stored)
+        _take_legacy_signal(change, stored)
         return Done()
-    if not _is_about_released_message(stored, written) or _begins_attempt(stored, written):
+    if not _is_about_legacy_message(stored, written) or _begins_attempt(stored, written):
         raise owned_job_error()
 
     status = _merged(stored, written)
     if status.cancel_ms != stored.cancel_ms:  # the writer may die before it has withdrawn the message
         status = replace(status, withdraw_ms=change.now_ms + BULK_MS)
     if written.has_steps:
-        status = with_owned(status, has_released_steps=True)
-    if status.phase == "done":  # a released worker cannot emit, so all items are of other attempts
+        status = with_owned(status, has_legacy_steps=True)
+    if status.phase == "done":  # a legacy worker cannot emit, so all items are of other attempts
         status = withdraw_strays(change, status, delivery_id="")
 
     if status.is_final:
@@ -67,30 +67,30 @@ def overwrite(change: Change, command: Overwrite) -> Answer:
 
 
 def _is_confirmation(stored: Status, written: Status) -> bool:
-    """Whether a status is written unchanged, as a released caller does when it has stored a signal."""
+    """Whether a status is written unchanged, as a legacy caller does when it has stored a signal."""
     if stored.is_final or not written.has_steps:
         return False
     is_same_attempt = (written.call.token, written.holder) == (stored.call.token, stored.holder)
     return is_same_attempt and _merged(stored, written) == stored
 
 
-def _take_released_signal(change: Change, status: Status) -> None:
-    """Give a job a pass that imports the released history. Raises Forbidden."""
+def _take_legacy_signal(change: Change, status: Status) -> None:
+    """Give a job a pass that imports the legacy history. Raises Forbidden."""
     steps = Steps.of(change, status)
-    # The caller is about to report that its signal counts, but has not seen the owner's signals. A released
+    # The caller is about to report that its signal counts, but has not seen the owner's signals. A legacy
     # worker that has lost its lease to another makes the same write, and must not be held up.
-    may_be_worker = status.has_released_message and _may_have_overtaken_worker(status)
+    may_be_worker = status.has_legacy_message and _may_have_overtaken_worker(status)
     is_retried_from_step = steps.head.generation > 0
     may_be_misinformed = steps.head.has_unshared_signal or is_retried_from_step
     if may_be_misinformed and not may_be_worker:
         raise owned_job_error()
     steps.head.wakes += 1
     steps.save()
-    save(change, woken(change, with_owned(status, has_released_steps=True)))
+    save(change, woken(change, with_owned(status, has_legacy_steps=True)))
 
 
 def _has_missed_message(stored: Status, written: Status) -> bool:
-    """Whether a released reader takes a job for expired because it has not found its owned message."""
+    """Whether a legacy reader takes a job for expired because it has not found its owned message."""
     if written.phase != "expired":
         return False
     if stored.is_final or not stored.has_owned_message:
@@ -99,7 +99,7 @@ def _has_missed_message(stored: Status, written: Status) -> bool:
 
 
 def _starts_continuation(stored: Status, written: Status) -> bool:
-    """Whether a released SDK claims the first message of a batch's continuation, which has no message now."""
+    """Whether a legacy SDK claims the first message of a batch's continuation, which has no message now."""
     claim = written.call.claim
     if claim is None or claim.is_retry:
         return False
@@ -107,9 +107,9 @@ def _starts_continuation(stored: Status, written: Status) -> bool:
     return has_no_message and written.phase == "open"
 
 
-def _is_about_released_message(stored: Status, written: Status) -> bool:
+def _is_about_legacy_message(stored: Status, written: Status) -> bool:
     """Whether the job is unfinished, no owner has produced its message, and the write keeps that message."""
-    if stored.is_final or not stored.has_released_message:
+    if stored.is_final or not stored.has_legacy_message:
         return False
     return written.has_message and written.call.token == stored.call.token
 
@@ -133,7 +133,7 @@ def _may_have_overtaken_worker(status: Status) -> bool:
 
 
 def _merged(stored: Status, written: Status) -> Status:
-    """Return the stored status with the fields that released SDKs change during and after an attempt."""
+    """Return the stored status with the fields that legacy SDKs change during and after an attempt."""
     return replace(
         stored,
         phase=written.phase,

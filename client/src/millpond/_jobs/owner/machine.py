@@ -418,7 +418,7 @@ def _watch(change: Change, command: c.Watch) -> Answer:
 
 
 def _open_claim(change: Change, command: c.OpenClaim) -> None:
-    """Store the status of a released SDK's job that so far has only its unique key. Without a status, an
+    """Store the status of a legacy SDK's job that so far has only its unique key. Without a status, an
     applicant would take the key from a job that is about to run (rule J9).
     """
     could_be_forgotten = change.now_ms >= remembered_ms(command.call)

@@ -86,7 +86,7 @@ async def _send(backend: EffectBackend, commands: Sequence[Command]) -> Answer:
     last = commands[-1]
     answer = answers[-1]
     if isinstance(answer, Occupied) and answer.claim is not None:
-        # A released SDK has taken the key. Its job needs a status before it is asked about that key.
+        # A legacy SDK has taken the key. Its job needs a status before it is asked about that key.
         await backend.send([OpenClaim(answer.job, answer.claim)])
     if isinstance(last, Offer) and isinstance(answer, Unchecked):
         return await _offer_again(backend, last, answer)

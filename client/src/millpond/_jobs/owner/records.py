@@ -22,8 +22,8 @@ from millpond.wire.jobs import NEVER_MS, NO_MESSAGE, Mark
 
 HEAD: Final = "steps:"
 """The prefix of the keys of the heads of histories."""
-RELEASED_GRANT: Final = "released"
-"""Stands for the grant of a job that took its unique key with a released SDK."""
+LEGACY_GRANT: Final = "released"
+"""Stands for the grant of a job that took its unique key with a legacy SDK."""
 WATCHERS_MAX: Final = 100
 """How many watchers an unfinished job stores. Further ones learn of its end by their checks (rule J6)."""
 
@@ -61,7 +61,7 @@ def save(change: Change, status: Status) -> Status:
     if _has_outdated_history(change, status):
         status = with_owned(status, journal=NULL)
     if status.owned is not None and status.may_still_run:
-        # After a conflict, a released SDK takes its write for done if the fields that it knows are as it
+        # After a conflict, a legacy SDK takes its write for done if the fields that it knows are as it
         # wanted them. So each version differs in `finished_ms`, which such an SDK knows, and which means
         # nothing while the job is unfinished (rule J9).
         status = replace(status, finished_ms=max(change.now_ms, (status.finished_ms or 0) + 1))
@@ -120,9 +120,9 @@ def owned_of(status: Status) -> Owned:
     call = status.call
     return Owned(
         "asleep" if status.phase == "held" else "sent",
-        grant=RELEASED_GRANT if call.key else "",
+        grant=LEGACY_GRANT if call.key else "",
         awaits_batch=call.is_continuation and not call.token,
-        has_released_steps=status.has_steps,
+        has_legacy_steps=status.has_steps,
     )
 
 

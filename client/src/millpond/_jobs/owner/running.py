@@ -218,7 +218,7 @@ def _without_unbegun_attempts(change: Change, status: Status, command: Begin) ->
     if was_begun:
         return status
     if not status.has_owned_message:
-        # Here a missing start proves nothing if its status may have expired, or a released worker may have
+        # Here a missing start proves nothing if its status may have expired, or a legacy worker may have
         # had the job.
         may_be_forgotten = change.now_ms >= remembered_ms(call)
         if may_be_forgotten or call.runnable_ms <= since_ms:
@@ -306,7 +306,7 @@ def read_steps(change: Change, command: ReadSteps) -> Answer:
 
 
 def import_steps(change: Change, command: Import) -> Answer:
-    """Add what a released SDK has stored to a job's history."""
+    """Add what a legacy SDK has stored to a job's history."""
     status = load(change, command.job) or _plain(command.call)
     if status is None:
         return Unknown()
@@ -323,8 +323,8 @@ def import_steps(change: Change, command: Import) -> Answer:
     if status.owned is not None or status.has_steps:
         has_missed_signal = command.wakes is not None and command.wakes != steps.head.wakes
         is_complete = command.is_last and not has_missed_signal
-        has_steps_left = owned_of(status).has_released_steps and not is_complete
-        status = with_owned(status, has_released_steps=has_steps_left)
+        has_steps_left = owned_of(status).has_legacy_steps and not is_complete
+        status = with_owned(status, has_legacy_steps=has_steps_left)
         if status.is_final:
             # The imported history has to go with the job, and its children may have to be cancelled.
             end(change, status)
@@ -424,7 +424,7 @@ def continue_as(change: Change, command: Continue) -> Answer:
         owned_of(status),
         home=change.partition.home,
         has_groups=False,
-        has_released_steps=False,
+        has_legacy_steps=False,
         is_graceful=command.is_graceful,
     )
     call = _next_run(status.call, successor, change.now_ms)
@@ -527,9 +527,9 @@ def signal(change: Change, command: Signal) -> Answer:
 
     steps = Steps.of(change, status)
     known = steps.signal(name)
-    released_call = _call_if_released_may_run(status)
+    legacy_call = _call_if_legacy_may_run(status)
     if known is not None and known.state == "sent":
-        return Signalled(known.digest == digest_of(value), released_call)
+        return Signalled(known.digest == digest_of(value), legacy_call)
     if status.is_final:
         return Refused.of(late_signal(name, f"job {command.job} is {View(status).state}"))
     if known is not None:
@@ -548,14 +548,14 @@ def signal(change: Change, command: Signal) -> Answer:
     status = woken(change, _with_steps(status, command.trace))
     if status != stored:
         save(change, status)
-    return Signalled(True, released_call, is_new=True)
+    return Signalled(True, legacy_call, is_new=True)
 
 
-def _call_if_released_may_run(status: Status) -> TaskCall | None:
-    """Return the job's call if a released worker, which would miss the owner's signals, may run
+def _call_if_legacy_may_run(status: Status) -> TaskCall | None:
+    """Return the job's call if a legacy worker, which would miss the owner's signals, may run
     its message.
     """
-    if not status.has_released_message or status.is_suspended:
+    if not status.has_legacy_message or status.is_suspended:
         return None
     if status.phase not in ("open", "failed"):  # a failed job may be redriven
         return None

@@ -511,8 +511,8 @@ def retry(change: Change, command: Retry) -> Answer:
         steps.append([drop.entry])
         steps.save()
         status = with_owned(status, undoing="")
-    elif status.attempts and status.has_released_message:  # a released worker may have stored steps unseen
-        status = with_owned(status, has_released_steps=True)
+    elif status.attempts and status.has_legacy_message:  # a legacy worker may have stored steps unseen
+        status = with_owned(status, has_legacy_steps=True)
     apply_again(change, status, "retry", request)
     return Later()
 

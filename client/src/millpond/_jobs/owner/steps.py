@@ -80,7 +80,7 @@ class Head(Struct, omit_defaults=True):
     signals: int = 0
     """How many signals the current run has got."""
     has_unshared_signal: bool = False
-    """Whether the job has a signal that released callers may not find in their history (rule J9)."""
+    """Whether the job has a signal that legacy callers may not find in their history (rule J9)."""
     wakes: int = 0
     """As in `Page`."""
     advanced_at: int = 0
@@ -295,7 +295,7 @@ class Steps:
             wakes=head.wakes,
             advanced_at=head.advanced_at,
             is_overfull=head.is_overfull,
-            has_released_steps=owned.has_released_steps,
+            has_legacy_steps=owned.has_legacy_steps,
             signals=head.signals,
             unread=head.unread,
             retries=owned.retries,
@@ -324,8 +324,8 @@ class Steps:
             if known is not None:
                 return True
             signals[entry.name] = SignalState("waiting", entry.until_ms)
-        elif is_decided and not entry.is_released:
-            # The first of a signal and its timeout counts, unless a released pass has gone on from a timeout.
+        elif is_decided and not entry.is_legacy:
+            # The first of a signal and its timeout counts, unless a legacy pass has gone on from a timeout.
             return False
         elif entry.state == "sent":
             signals[entry.name] = SignalState("sent", digest=digest_of(entry.value))

@@ -17,7 +17,7 @@ from msgspec import Struct, json
 from millpond._jobs.call import NULL, Claim, TaskCall, encode
 from millpond._jobs.owner.change import Change
 from millpond._jobs.owner.commands import Accepted, Answer, Done, Free, Occupied, Take, Taken
-from millpond._jobs.owner.records import RELEASED_GRANT
+from millpond._jobs.owner.records import LEGACY_GRANT
 from millpond.wire.clocks import is_ahead
 from millpond.wire.jobs import OWNED_VERSION
 
@@ -33,7 +33,7 @@ class DebouncedCall(NamedTuple):
 
 
 class UniqueKey(Struct, frozen=True, omit_defaults=True):
-    """The value of a unique key. Released SDKs read and write it too."""
+    """The value of a unique key. Legacy SDKs read and write it too."""
 
     call: TaskCall | None = None
     """Says who has the key: its `id` is the job, and its `token` is the grant. None: the key is free."""
@@ -59,8 +59,8 @@ def take(change: Change, command: Take) -> Answer:
     if holder is not None and holder.id != command.job:
         is_replaced = command.replaces and holder.token == command.replaces
         if not is_replaced:
-            released_claim = None if holder.is_owned else holder
-            return Occupied(holder.id, holder.token, released_claim)
+            legacy_claim = None if holder.is_owned else holder
+            return Occupied(holder.id, holder.token, legacy_claim)
     if command.only_looks:
         return Taken()
     due_ms = command.unless_freed_after_ms
@@ -87,7 +87,7 @@ def free(change: Change, command: Free) -> Answer:
     holder = key.call
     if holder is None:
         return Done()
-    grant = holder.token if holder.is_owned else RELEASED_GRANT
+    grant = holder.token if holder.is_owned else LEGACY_GRANT
     if (holder.id, grant) != (command.job, command.grant):
         return Done()
 

@@ -1,4 +1,4 @@
-"""Decides whether a released SDK's message counts. Such a message has a *claim*: the versions of the keys
+"""Decides whether a legacy SDK's message counts. Such a message has a *claim*: the versions of the keys
 that its sender saw.
 
 The sender writes the job's status after it has sent the message, on the condition of those versions, and may

@@ -1,4 +1,4 @@
-"""Handles the messages with which released SDKs see to it that a continuation does not wait for ever.
+"""Handles the messages with which legacy SDKs see to it that a continuation does not wait for ever.
 
 - A *guard* checks the first members of its batch that are not counted. It counts those that have ended
   without a worker's help, and lets the continuation expire if one can never be done.
@@ -106,7 +106,7 @@ class Guards:
         return None
 
     async def _tell_owner(self, guard: TaskCall, then: Status) -> None:
-        """Tell the continuation's owner how far a released caller has got with a batch that today's SDK has
+        """Tell the continuation's owner how far a legacy caller has got with a batch that today's SDK has
         begun.
         """
         record = await read_record(self._port, guard.id)
@@ -133,7 +133,7 @@ class Guards:
         """Call this for a continuation that its owner has given up. Returns whether the continuation waits
         again.
 
-        The owner does not hear of a released caller that sends the rest of the batch. So either the
+        The owner does not hear of a legacy caller that sends the rest of the batch. So either the
         continuation is revived here, or the batch is marked so that such a caller gets an error.
         """
         if not _waits_for_caller(then):

@@ -1,7 +1,7 @@
-"""Reads the history that a released SDK has stored, and gives it to the job's owner (rule J9).
+"""Reads the history that a legacy SDK has stored, and gives it to the job's owner (rule J9).
 
 That history is a row of keys, each with one chunk of entries, which stay until they expire. Whoever writes
-the next key first has appended. Released passes and callers read nothing else, so today's SDK also appends
+the next key first has appended. Legacy passes and callers read nothing else, so today's SDK also appends
 fences, signals and timeouts there.
 
 `passes`, `jobs`, `describing` and `repair_messages` call this module.
@@ -31,7 +31,7 @@ READ_CHUNKS: Final = (4, 1000)
 class _Chunk(Struct, frozen=True):
     entries: tuple[Entry, ...]
     writer: str = ""
-    """Names the pass of a released worker. It is empty for callers, and for today's workers."""
+    """Names the pass of a legacy worker. It is empty for callers, and for today's workers."""
 
 
 _decode: Final = json.Decoder(_Chunk).decode
@@ -42,7 +42,7 @@ def _chunk_key(run: str, number: int) -> str:
 
 
 async def _read(port: Port, call: TaskCall) -> JobHistory:
-    """Read all chunks of a job's released history, up to the first key that is absent."""
+    """Read all chunks of a job's legacy history, up to the first key that is absent."""
     history = JobHistory(call)
     run = run_of(call)
     count, count_max = READ_CHUNKS
@@ -55,13 +55,13 @@ async def _read(port: Port, call: TaskCall) -> JobHistory:
             for entry in chunk.entries:
                 if not _counts(history, entry):
                     continue
-                is_released_timeout = entry.state == "timed_out" and bool(chunk.writer)
-                history.apply(replace(entry, is_released=is_released_timeout))
+                is_legacy_timeout = entry.state == "timed_out" and bool(chunk.writer)
+                history.apply(replace(entry, is_legacy=is_legacy_timeout))
         count = min(4 * count, count_max)
 
 
 def _counts(history: JobHistory, entry: Entry) -> bool:
-    """Whether an entry of a released history counts. No owner has kept out what came too late, so signals and
+    """Whether an entry of a legacy history counts. No owner has kept out what came too late, so signals and
     drops name the generation that they are meant for.
     """
     if entry.state == "timed_out":
@@ -87,24 +87,24 @@ def _entries_of(history: JobHistory) -> Iterator[Entry]:
         if entry.kind == "jobs":  # the owner takes the ends of children only for a step that waits
             yield replace(entry, state="waiting", error=None)
             yield from history.children.get(name, {}).values()
-        if entry.state != "timed_out" or entry.is_released:  # today's passes store their own timeouts
+        if entry.state != "timed_out" or entry.is_legacy:  # today's passes store their own timeouts
             yield entry
 
 
-async def entries_of_released(port: Port, call: TaskCall) -> list[Entry]:
-    """Return what a released SDK has stored of a job's steps."""
+async def entries_of_legacy(port: Port, call: TaskCall) -> list[Entry]:
+    """Return what a legacy SDK has stored of a job's steps."""
     return list(_entries_of(await _read(port, call)))
 
 
-async def fence_released_pass(port: Port, call: TaskCall) -> None:
-    """Append an empty chunk, as the pass of a released worker would. A released pass that still runs then
+async def fence_legacy_pass(port: Port, call: TaskCall) -> None:
+    """Append an empty chunk, as the pass of a legacy worker would. A legacy pass that still runs then
     stops.
     """
     await _append(port, call, lambda _: {"entries": [], "writer": port.new_id(), "message": call.message_key})
 
 
 async def copy_signal(port: Port, call: TaskCall, name: str, value: bytes, sent_ms: int) -> None:
-    """Copy a signal that the owner has taken to where released workers read it. `sent_ms` is a time from
+    """Copy a signal that the owner has taken to where legacy workers read it. `sent_ms` is a time from
     before the owner took it, so that a late copy does not bring back a signal that a retry from a step has
     dropped.
     """
@@ -117,9 +117,9 @@ async def copy_signal(port: Port, call: TaskCall, name: str, value: bytes, sent_
 
 
 async def close_signal(port: Port, call: TaskCall, name: str) -> Entry | None:
-    """Store a wait's timeout where released callers read it. Returns the signal that was there first, if any.
+    """Store a wait's timeout where legacy callers read it. Returns the signal that was there first, if any.
 
-    A released caller reports that its signal counts if this history has taken it. So a wait may time out only
+    A legacy caller reports that its signal counts if this history has taken it. So a wait may time out only
     after this call.
     """
 
@@ -157,34 +157,34 @@ async def _append(
 async def import_history(
     port: Port, call: TaskCall, known: JobHistory | None = None, *, is_last: bool, wakes: int | None = None
 ) -> bool:
-    """Give the owner the entries of a job's released history that it lacks, and return whether there were
+    """Give the owner the entries of a job's legacy history that it lacks, and return whether there were
     any.
 
     - `known`: the history that the owner has, if the caller has read it.
-    - `is_last`: no released worker can store further entries.
+    - `is_last`: no legacy worker can store further entries.
     - `wakes`: as in `Import`.
     """
-    released = await _read(port, call)
+    legacy = await _read(port, call)
     plain = None if call.token else call  # the owner needs the message of a job that may have no record
     entries: list[Entry] = []
     has_dropped = False
-    if released.chunks:
+    if legacy.chunks:
         known = known or await read_history(port, call)
-        has_dropped = released.generation > known.generation
-        if has_dropped:  # a released caller has retried from a step
-            drop = _drop_of(released)
-            names = tuple(known.names_from(released.dropped))
+        has_dropped = legacy.generation > known.generation
+        if has_dropped:  # a legacy caller has retried from a step
+            drop = _drop_of(legacy)
+            names = tuple(known.names_from(legacy.dropped))
             await ask(port, Import(call.id, (drop,), call=plain, generation=drop.index, dropped=names))
             known = await read_history(port, call)
         # A later generation at the owner means that today's SDK has retried from a step, and has dropped some
         # of these entries.
-        if released.generation >= known.generation:
-            entries = [entry for entry in _entries_of(released) if known.takes(entry)]
+        if legacy.generation >= known.generation:
+            entries = [entry for entry in _entries_of(legacy) if known.takes(entry)]
 
     left = entries
     while left:
         chunk = first_chunk_of(left)
-        await ask(port, Import(call.id, tuple(chunk), call=plain, generation=released.generation))
+        await ask(port, Import(call.id, tuple(chunk), call=plain, generation=legacy.generation))
         left = left[len(chunk) :]
     if is_last:
         await ask(port, Import(call.id, (), is_last=True, wakes=wakes))

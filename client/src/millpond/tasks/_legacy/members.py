@@ -1,4 +1,4 @@
-"""The finished members of a released SDK's batch: a set of job ids, so that a repeated job counts once.
+"""The finished members of a legacy SDK's batch: a set of job ids, so that a repeated job counts once.
 
 The set is split into chunks, each a key of its own, and one more key, the *root*, lists the chunks that are
 complete. Whoever adds a member also updates the root and starts the continuation, even if the member was
@@ -39,8 +39,8 @@ class _ChunkPlace(NamedTuple):
     batch_size: int
 
 
-async def count_released_members(port: Port, statuses: Sequence[Status]) -> None:
-    """Count those of these ended jobs that belong to a released SDK's batch, if their end counts for it."""
+async def count_legacy_members(port: Port, statuses: Sequence[Status]) -> None:
+    """Count those of these ended jobs that belong to a legacy SDK's batch, if their end counts for it."""
     calls = []
     for status in statuses:
         member = status.call.member

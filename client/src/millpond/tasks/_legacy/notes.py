@@ -1,7 +1,7 @@
-"""The keys in which released SDKs have noted which other job stands for a call, or which call waits.
+"""The keys in which legacy SDKs have noted which other job stands for a call, or which call waits.
 
-Today's callers read these keys, in `jobs` and `batches`, so that a call that a released SDK has sent before
-does not run again. They write only the time of a waiting edit, which released callers need.
+Today's callers read these keys, in `jobs` and `batches`, so that a call that a legacy SDK has sent before
+does not run again. They write only the time of a waiting edit, which legacy callers need.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from millpond.tasks._rules.port import Port, update
 
 
 class LatestEdit(Struct, frozen=True):
-    """The latest edit of a job. A released caller reads it to learn which job its call has got."""
+    """The latest edit of a job. A legacy caller reads it to learn which job its call has got."""
 
     order: tuple[int, int] = (0, 0)
     """The edit's time, and a number that orders the edits of one millisecond."""
@@ -48,15 +48,15 @@ def latest_edit_key(call: TaskCall) -> str:
     return f"edit:{call.key or call.id}"
 
 
-async def after_released_edit(port: Port, call: TaskCall) -> TaskCall:
-    """Give a new debounced call a time after that of a released caller's edit, whatever its clock said."""
+async def after_legacy_edit(port: Port, call: TaskCall) -> TaskCall:
+    """Give a new debounced call a time after that of a legacy caller's edit, whatever its clock said."""
     (stored,) = await port.get([latest_edit_key(call)])
     latest_ms, _ = decode_latest_edit(stored.value or b"{}").order
     return replace(call, enqueued_ms=max(call.enqueued_ms, latest_ms + 1))
 
 
 async def note_waiting_edit(port: Port, call: TaskCall, accepted: Accepted) -> None:
-    """Let a released caller give its next edit a time after that of a call that waits at the job's owner."""
+    """Let a legacy caller give its next edit a time after that of a call that waits at the job's owner."""
     order = accepted.edit_ms, 0
 
     def with_order(value: bytes | None) -> bytes | None:
@@ -72,8 +72,8 @@ def found_key(job: str, enqueued_ms: int) -> str:
     return f"found:{enqueued_ms}:{job}"
 
 
-async def found_by_released(port: Port, commands: Sequence[Enqueue]) -> dict[int, str]:
-    """Return, by position, the jobs that these calls found when a released SDK sent them before."""
+async def found_by_legacy(port: Port, commands: Sequence[Enqueue]) -> dict[int, str]:
+    """Return, by position, the jobs that these calls found when a legacy SDK sent them before."""
     keys = {}
     for at, command in enumerate(commands):
         call = command.call

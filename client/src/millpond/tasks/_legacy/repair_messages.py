@@ -1,4 +1,4 @@
-"""The repair messages of released SDKs. They ask a worker to finish what their sender may not have.
+"""The repair messages of legacy SDKs. They ask a worker to finish what their sender may not have.
 
 An `edit` is a debounced call that waits for the end of a running job. A `wake` repeats a signal or a
 cancellation, or says that a job's children have ended. Each becomes a command to the job's owner (rule J9).
@@ -101,20 +101,20 @@ async def _wake(jobs: Jobs, wanted: _Wake) -> bool:
 
     # The sender of a cancellation or a signal got Forbidden if the owner has refused its next write. The
     # repair message must then have no effect. Any write that the owner has taken is seen here: as
-    # `cancel_ms`, or as a released history that is still to be imported.
+    # `cancel_ms`, or as a legacy history that is still to be imported.
     is_unchanged = status.owned is None and stored.version == wanted.cancels
-    has_released_steps = status.owned is None or status.owned.has_released_steps
+    has_legacy_steps = status.owned is None or status.owned.has_legacy_steps
     with suppress(UnknownJob):
         if status.is_final:
-            if status.phase == "cancelled" and has_released_steps:  # the owner then cancels its children
+            if status.phase == "cancelled" and has_legacy_steps:  # the owner then cancels its children
                 await import_history(port, status.call, is_last=True)
         elif is_unchanged or status.is_cancel_requested:
             await jobs.cancel(wanted.job, wanted.lane)
         elif entry is not None and entry.state != "sent":  # its children have ended
             if status.owned is None and not status.is_suspended:
-                return False  # a released worker may be about to suspend it, and not know of that
+                return False  # a legacy worker may be about to suspend it, and not know of that
             await ask(port, Wake(wanted.job))
-        elif entry is not None and has_released_steps:
+        elif entry is not None and has_legacy_steps:
             if entry.index == (await whole_history(port, status)).generation:
                 with suppress(InvalidRequest):  # its wait has timed out
                     await jobs.signal(wanted.job, wanted.lane, name=entry.name, value=bytes(entry.value))

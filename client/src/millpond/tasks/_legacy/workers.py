@@ -1,4 +1,4 @@
-"""Finds out from the workers' declarations whether workers of a released SDK are running.
+"""Finds out from the workers' declarations whether workers of a legacy SDK are running.
 
 `releases` writes those declarations. `attempts`, `jobs` and `describing` call `running_workers`. This module
 decodes only the fields that it needs, because `deploys` imports it.
@@ -45,9 +45,9 @@ class Running(NamedTuple):
     """Which kinds of workers an app has."""
 
     has_todays: bool
-    has_released: bool
-    released_until_ms: int
-    """No released worker has begun a job after this time."""
+    has_legacy: bool
+    legacy_until_ms: int
+    """No legacy worker has begun a job after this time."""
 
 
 _decode_deploys: Final = json.Decoder(_Deploys).decode
@@ -59,16 +59,16 @@ async def running_workers(port: Port) -> Running:
     stored, stored_level_10 = await port.get([DEPLOYS_KEY, LEVEL_10_KEY])
     deploys = _decode_deploys(stored.value or b"{}")
     todays_ms = [0]
-    released_ms = [0, *_decode_level_10(stored_level_10.value or b"{}").seen_ms.values()]
+    legacy_ms = [0, *_decode_level_10(stored_level_10.value or b"{}").seen_ms.values()]
     for name, release in deploys.releases.items():
         if name.startswith(STORES_STARTS):
             todays_ms.extend(release.speakers.values())
         else:
-            released_ms.extend(release.speakers.values())
+            legacy_ms.extend(release.speakers.values())
 
     since_ms = port.now_ms() - GONE_MS
     return Running(
         has_todays=max(todays_ms) > since_ms,
-        has_released=max(released_ms) > since_ms,
-        released_until_ms=max(deploys.unstored_starts_ms, max(released_ms) + UNHEARD_MS),
+        has_legacy=max(legacy_ms) > since_ms,
+        legacy_until_ms=max(deploys.unstored_starts_ms, max(legacy_ms) + UNHEARD_MS),
     )

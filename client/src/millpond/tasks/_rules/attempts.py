@@ -43,7 +43,7 @@ from millpond._jobs.ownership import trace_fields
 from millpond._jobs.status import BATCH_INCOMPLETE, Progress, Status, has_expired, put_of
 from millpond.tasks._legacy import claims, repair_messages
 from millpond.tasks._legacy.guards import Guards
-from millpond.tasks._legacy.members import count_released_members
+from millpond.tasks._legacy.members import count_legacy_members
 from millpond.tasks._legacy.workers import running_workers
 from millpond.tasks._rules.batches import keep_batch
 from millpond.tasks._rules.jobs import Jobs
@@ -198,8 +198,8 @@ class Attempts:
         """
         call = delivery.call
         port = self._port
-        has_released_claim = call.claim is not None and not call.is_owned
-        if has_released_claim and not await claims.counts(self._jobs, call, lease):
+        has_legacy_claim = call.claim is not None and not call.is_owned
+        if has_legacy_claim and not await claims.counts(self._jobs, call, lease):
             lease.ack()
             return None
 
@@ -210,8 +210,8 @@ class Attempts:
                 return Admission(delivery, status)
 
         since_ms = None
-        if lacks_retries and lease.attempt > 1:  # released workers store no starts
-            since_ms = (await running_workers(port)).released_until_ms
+        if lacks_retries and lease.attempt > 1:  # legacy workers store no starts
+            since_ms = (await running_workers(port)).legacy_until_ms
         to_send = delivery
         if call.token:  # the job has a record, with the arguments
             to_send = replace(delivery, call=replace(call, arguments=NULL))
@@ -268,7 +268,7 @@ class Attempts:
 
     async def handle_other(self, call: TaskCall, lease: Lease, due_ms: int) -> None:
         """Handle and settle a message that is no job: a tick that was due at `due_ms`, a control message, or
-        a released SDK's guard.
+        a legacy SDK's guard.
         """
         if purpose_of(call):
             await self._run_control_message(call, lease, due_ms)
@@ -282,7 +282,7 @@ class Attempts:
 
     async def _run_control_message(self, call: TaskCall, lease: Lease, due_ms: int) -> None:
         admission = None
-        if call.kind == "job":  # a released SDK has turned it into a job, which needs a status
+        if call.kind == "job":  # a legacy SDK has turned it into a job, which needs a status
             admission = await self.admit(self.delivery_of(call, lease), lease)
             if admission is None:
                 return
@@ -396,10 +396,10 @@ class Attempts:
                     # This tells the owner of the dead letter, and so makes the job failed.
                     view = await self._jobs.inspect(call.id, call.lane)
                 if view.status.is_final:
-                    await count_released_members(self._port, [view.status])
+                    await count_legacy_members(self._port, [view.status])
             return
 
-        await count_released_members(self._port, [status])
+        await count_legacy_members(self._port, [status])
         if status.phase != "expired":
             lease.ack()
             return

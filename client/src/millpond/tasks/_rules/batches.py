@@ -43,7 +43,7 @@ AT_ONCE: Final = 100
 PASSED_PER_JOB: Final = 200
 """Reading this many messages of a queue costs about as much as cancelling one by its key."""
 GIVEN_UP: Final = "!"
-"""Begins the digest of a batch whose continuation its owner has given up. A released caller cannot revive
+"""Begins the digest of a batch whose continuation its owner has given up. A legacy caller cannot revive
 that continuation. The changed digest makes such a caller refuse to resume the batch, so that it does not
 report the batch as enqueued.
 """
@@ -79,7 +79,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
     """When a caller has last worked on the batch."""
     is_sent: bool = False
     given_up: int = 0
-    """How often a released SDK's guard has taken the caller for dead."""
+    """How often a legacy SDK's guard has taken the caller for dead."""
     is_cancelled: bool = False
     guarded_ms: int = 0
     """When this record was last kept from expiring."""
@@ -314,7 +314,7 @@ async def _send_rest(jobs: Jobs, record: Record, planned: Planned) -> list[Enque
             return latest
         return replace(latest, is_sent=True, digest=planned.record.digest)
 
-    if record.is_unique and record.sent:  # no owner knows which jobs a released SDK has found for it
+    if record.is_unique and record.sent:  # no owner knows which jobs a legacy SDK has found for it
         repeated = [replace(call, enqueued_ms=record.enqueued_ms) for call in planned.calls[: record.sent]]
         await jobs.enqueue_many(repeated, is_stored=True, noted_ms=2 * FAILED_MS)
     for start in range(record.sent, record.size or 1, TOGETHER):  # an empty batch needs one round too

@@ -40,7 +40,7 @@ def entries_of_calls(name: str, digests: Sequence[str]) -> list[Entry]:
 
 
 def stored_digests(history: JobHistory, name: str, size: int) -> list[str] | None:
-    """Return the digest of each child's call. None: a released SDK has enqueued the children, and stored no
+    """Return the digest of each child's call. None: a legacy SDK has enqueued the children, and stored no
     digests.
     """
     if name not in history.calls:

@@ -17,8 +17,8 @@ from millpond._jobs.history import JobHistory
 from millpond._jobs.owner.commands import Members, ReadMembers
 from millpond._jobs.owner.steps import MEMBERS_PER_CHUNK
 from millpond._jobs.status import JobInfo, Progress, Status, View, info_of, time_of
-from millpond.tasks._legacy import members as released_members
-from millpond.tasks._legacy.histories import entries_of_released, import_history
+from millpond.tasks._legacy import members as legacy_members
+from millpond.tasks._legacy.histories import entries_of_legacy, import_history
 from millpond.tasks._legacy.workers import running_workers
 from millpond.tasks._rules.owner_client import ask, ask_all, read_history
 from millpond.tasks._rules.port import Port
@@ -48,7 +48,7 @@ async def with_reason(port: Port, view: View, *, all_results: bool = False) -> J
     call = view.status.call
     if info.is_final or info.state == "running":
         return info
-    reason = await _released_workers_reason(port, view) or own_reason(view, info, port.now_ms())
+    reason = await _legacy_workers_reason(port, view) or own_reason(view, info, port.now_ms())
     if reason is None:
         try:
             conditions = await port.queue_conditions(call.lane, call.message_key)
@@ -61,8 +61,8 @@ async def with_reason(port: Port, view: View, *, all_results: bool = False) -> J
     return dataclasses.replace(info, waits_for=reason.waits_for, why=why)
 
 
-async def _released_workers_reason(port: Port, view: View) -> Reason | None:
-    """Return a reason if a job waits because only released workers run. Such a worker puts an owned job off,
+async def _legacy_workers_reason(port: Port, view: View) -> Reason | None:
+    """Return a reason if a job waits because only legacy workers run. Such a worker puts an owned job off,
     and cannot store why (rule J9).
     """
     status, found = view
@@ -71,7 +71,7 @@ async def _released_workers_reason(port: Port, view: View) -> Reason | None:
     if found.place != "waiting" or found.failures:
         return None
     workers = await running_workers(port)
-    if workers.has_todays or not workers.has_released:
+    if workers.has_todays or not workers.has_legacy:
         return None
     return Reason("release", "Its workers have an older millpond, which cannot run it. Upgrade them.")
 
@@ -79,7 +79,7 @@ async def _released_workers_reason(port: Port, view: View) -> Reason | None:
 async def with_steps(port: Port, view: View, *, all_results: bool = False) -> JobInfo:
     """Describe one job with its steps."""
     (info,) = await described(port, [view])
-    # A released worker may have stored steps although the status does not say so.
+    # A legacy worker may have stored steps although the status does not say so.
     may_have_unflagged_steps = info.attempts and info.state != "done"
     if view.status.has_steps or may_have_unflagged_steps:
         history = await whole_history(port, view.status, all_results=all_results)
@@ -90,24 +90,24 @@ async def with_steps(port: Port, view: View, *, all_results: bool = False) -> Jo
 async def whole_history(
     port: Port, status: Status, *, imports: bool = False, all_results: bool = False
 ) -> JobHistory:
-    """Return a job's history, together with what a released SDK has stored. With `imports`, the owner gets
+    """Return a job's history, together with what a legacy SDK has stored. With `imports`, the owner gets
     those entries too.
     """
     call = status.call
     owned = status.owned
-    has_unimported_steps = owned is None or owned.has_released_steps
-    may_have_released_steps = has_unimported_steps or status.has_released_message
+    has_unimported_steps = owned is None or owned.has_legacy_steps
+    may_have_legacy_steps = has_unimported_steps or status.has_legacy_message
     value_bytes_max = None if all_results else SHOWN_BYTES_MAX
     if imports:
-        if may_have_released_steps:
+        if may_have_legacy_steps:
             await import_history(port, call, is_last=True)
         return await read_history(port, call, value_bytes_max)
 
     history = JobHistory(call)
     if owned is not None:
         history = await read_history(port, call, value_bytes_max)
-    if may_have_released_steps:
-        for entry in await entries_of_released(port, call):
+    if may_have_legacy_steps:
+        for entry in await entries_of_legacy(port, call):
             history.apply(entry)
     return history
 
@@ -143,7 +143,7 @@ async def _finished_members(port: Port, status: Status) -> int:
         answer = await ask(port, ReadMembers(call.id))
         if isinstance(answer, Members):
             return answer.count
-    return len(await released_members.member_ids(port, call.id, call.batch_size or 0))
+    return len(await legacy_members.member_ids(port, call.id, call.batch_size or 0))
 
 
 async def member_ids(port: Port, then: TaskCall) -> list[str]:
@@ -154,5 +154,5 @@ async def member_ids(port: Port, then: TaskCall) -> list[str]:
     ids = [job for chunk in chunks if isinstance(chunk, Members) for job in chunk.ids]
     if len(ids) == size:
         return ids
-    # A released SDK may have counted the batch instead of the owner.
-    return max(ids, await released_members.member_ids(port, then.id, size), key=len)
+    # A legacy SDK may have counted the batch instead of the owner.
+    return max(ids, await legacy_members.member_ids(port, then.id, size), key=len)

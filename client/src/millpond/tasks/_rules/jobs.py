@@ -41,7 +41,7 @@ from millpond._jobs.owner.performing import sighting_of
 from millpond._jobs.ownership import Request, Watcher, trace_fields
 from millpond._jobs.status import JobInfo, State, Status, View, concluded, remembered_ms, stamp_of
 from millpond.tasks._legacy.histories import close_signal, copy_signal, import_history
-from millpond.tasks._legacy.notes import after_released_edit, found_by_released, note_waiting_edit
+from millpond.tasks._legacy.notes import after_legacy_edit, found_by_legacy, note_waiting_edit
 from millpond.tasks._legacy.workers import running_workers
 from millpond.tasks._rules import describing
 from millpond.tasks._rules.owner_client import TOGETHER, ask, ask_all, ask_each, call_in, read_status
@@ -126,7 +126,7 @@ class Jobs:
             await self.send([call])
             return Enqueued(call.id, is_new=True)
         if call.is_debounced and not is_stored:
-            call = await after_released_edit(self.port, call)
+            call = await after_legacy_edit(self.port, call)
         request = self.request(is_named=is_named, is_stored=is_stored, skips_overlap=skips_overlap)
         (enqueued,) = await self.enqueue_owned([Enqueue(call.id, call, request)])
         return enqueued
@@ -166,10 +166,10 @@ class Jobs:
     async def enqueue_owned(self, commands: Sequence[Enqueue]) -> list[Enqueued]:
         """Enqueue jobs through their owners.
 
-        No command is sent for a call whose job its owner cannot know: a job that a released SDK has found for
+        No command is sent for a call whose job its owner cannot know: a job that a legacy SDK has found for
         the same call, or a plain job that has the chosen id.
         """
-        known_jobs = await found_by_released(self.port, commands)  # by the position of their command
+        known_jobs = await found_by_legacy(self.port, commands)  # by the position of their command
         commands = list(commands)
         for at, command in enumerate(commands):
             if at not in known_jobs:
@@ -314,7 +314,7 @@ class Jobs:
         return sent
 
     async def _ask_about(self, command: Cancel | Signal | Message, lane: str | None) -> Answer:
-        """Send a command about one job. If the owner lacks the job's message, or the steps that a released
+        """Send a command about one job. If the owner lacks the job's message, or the steps that a legacy
         SDK has stored, get those for the owner and send the command again. Raises UnknownJob.
         """
         if not is_id(command.job):
@@ -437,11 +437,11 @@ class Jobs:
             answer = await self._ask_about(command, lane)
         except InvalidRequest as error:
             is_past_deadline = error.reason == late_signal(name).reason
-            if not is_past_deadline or not await self._finds_released_signal(job, name):
+            if not is_past_deadline or not await self._finds_legacy_signal(job, name):
                 raise
             answer = await self._ask_about(command, lane)
         assert isinstance(answer, Signalled), "any other answer is a refusal"
-        if await self._share_with_released(answer, name, value, sent_ms):
+        if await self._share_with_legacy(answer, name, value, sent_ms):
             answer = await self._ask_about(command, lane)
             assert isinstance(answer, Signalled), "any other answer is a refusal"
         return answer.counts
@@ -471,9 +471,9 @@ class Jobs:
         assert isinstance(answer, Delivered), "any other answer is a refusal"
         return answer.is_new
 
-    async def _finds_released_signal(self, job: str, name: str) -> bool:
-        """After a wait's deadline, return whether a released caller has stored this signal in time, and
-        import it if so. Otherwise close the released history, so that no such signal counts later (rule J9).
+    async def _finds_legacy_signal(self, job: str, name: str) -> bool:
+        """After a wait's deadline, return whether a legacy caller has stored this signal in time, and
+        import it if so. Otherwise close the legacy history, so that no such signal counts later (rule J9).
         """
         status = await self.read(job)
         if status is None or await close_signal(self.port, status.call, name) is None:
@@ -481,17 +481,17 @@ class Jobs:
         await import_history(self.port, status.call, is_last=False)
         return True
 
-    async def _share_with_released(self, answer: Signalled, name: str, value: bytes, sent_ms: int) -> bool:
-        """Copy a signal to where released workers look, and import what released SDKs have stored (rule J9).
-        Returns whether the owner has learnt anything, such as that a released pass has had a timeout.
+    async def _share_with_legacy(self, answer: Signalled, name: str, value: bytes, sent_ms: int) -> bool:
+        """Copy a signal to where legacy workers look, and import what legacy SDKs have stored (rule J9).
+        Returns whether the owner has learnt anything, such as that a legacy pass has had a timeout.
         """
-        call = answer.released_call
+        call = answer.legacy_call
         if call is None:
             return False
         workers = await running_workers(self.port)
-        may_have_released_pass = workers.released_until_ms >= call.enqueued_ms or not workers.has_todays
-        if may_have_released_pass and answer.counts:
+        may_have_legacy_pass = workers.legacy_until_ms >= call.enqueued_ms or not workers.has_todays
+        if may_have_legacy_pass and answer.counts:
             await copy_signal(self.port, call, name, value, sent_ms)
-        if answer.is_new and not may_have_released_pass:
+        if answer.is_new and not may_have_legacy_pass:
             return False
         return await import_history(self.port, call, is_last=False)

@@ -29,7 +29,7 @@ from millpond._jobs.history import (
 )
 from millpond._jobs.owner.commands import Delivery, Done, Emit, Page, Peek, Peeked, Store
 from millpond._jobs.status import Status
-from millpond.tasks._legacy.histories import close_signal, fence_released_pass, import_history
+from millpond.tasks._legacy.histories import close_signal, fence_legacy_pass, import_history
 from millpond.tasks._rules import children
 from millpond.tasks._rules.batches import RENEWED_MS
 from millpond.tasks._rules.jobs import Jobs
@@ -114,8 +114,8 @@ class Pass:
         self._is_redelivery = is_redelivery
         ended_attempts = 0 if admission.status is None else admission.status.attempts
         has_unended_attempt = attempt - 1 > ended_attempts
-        self._may_follow_released_pass = self._is_released_redelivery and has_unended_attempt
-        """Whether the previous worker has lost its lease without a word, and may be a released one. No owner
+        self._may_follow_legacy_pass = self._is_legacy_redelivery and has_unended_attempt
+        """Whether the previous worker has lost its lease without a word, and may be a legacy one. No owner
         stops such a worker.
         """
         self._begun: dict[str, int] = {}
@@ -148,7 +148,7 @@ class Pass:
             self._leave_out_arguments()
         if admission.timed_page is not None:
             self._apply(admission.timed_page)
-            if self._has_all_chunks and not self._may_have_released_steps:
+            if self._has_all_chunks and not self._may_have_legacy_steps:
                 self._note_loaded()
 
     # --- the owner --------------------------------------------------------------------------------------
@@ -176,16 +176,16 @@ class Pass:
         return self._page is not None and self.history.chunks >= self._page.length
 
     @property
-    def _is_released_redelivery(self) -> bool:
-        """Whether a released worker may have had this message before."""
+    def _is_legacy_redelivery(self) -> bool:
+        """Whether a legacy worker may have had this message before."""
         return self._is_redelivery and not self._call.is_owned
 
     @property
-    def _may_have_released_steps(self) -> bool:
-        if self._page is not None and self._page.has_released_steps:
+    def _may_have_legacy_steps(self) -> bool:
+        if self._page is not None and self._page.has_legacy_steps:
             return True
-        # A released caller retries a failed job from a step by a redrive, of which no owner hears.
-        return self._delivery.is_redriven or self._is_released_redelivery
+        # A legacy caller retries a failed job from a step by a redrive, of which no owner hears.
+        return self._delivery.is_redriven or self._is_legacy_redelivery
 
     @property
     def is_undoing(self) -> bool:
@@ -237,22 +237,22 @@ class Pass:
             await self._store(jobs)
 
     async def load(self, jobs: Jobs) -> None:
-        """Read the whole history, with what released SDKs have stored. Call this before the first step."""
+        """Read the whole history, with what legacy SDKs have stored. Call this before the first step."""
         if self.is_loaded:
             return
         if not self._has_all_chunks:
             await self._store(jobs, takes_over=self._is_redelivery and self._page is None)
-        if self._may_follow_released_pass:
-            await fence_released_pass(jobs.port, self._call)
+        if self._may_follow_legacy_pass:
+            await fence_legacy_pass(jobs.port, self._call)
         await self._import(jobs)
         self._note_loaded()
 
     async def _import(self, jobs: Jobs) -> None:
-        """Give the owner what released SDKs have stored of the job's steps, if they may have."""
+        """Give the owner what legacy SDKs have stored of the job's steps, if they may have."""
         assert self._page is not None, "the owner has answered"
-        if self._may_have_released_steps:
-            # A released worker can store further steps until the job has an owned message.
-            is_last = self._page.has_released_steps and self._call.is_owned
+        if self._may_have_legacy_steps:
+            # A legacy worker can store further steps until the job has an owned message.
+            is_last = self._page.has_legacy_steps and self._call.is_owned
             wakes = self._page.wakes
             if await import_history(jobs.port, self._call, self.history, is_last=is_last, wakes=wakes):
                 await self._store(jobs)
@@ -589,7 +589,7 @@ class Pass:
         """Store a wait's timeout, unless a signal has come first. Returns the wait's outcome. The caller
         still has to store that outcome if it is the signal.
 
-        A released caller stores its signal in the released history, so the timeout goes there first (rule
+        A legacy caller stores its signal in the legacy history, so the timeout goes there first (rule
         J9).
         """
         earlier = await close_signal(jobs.port, self._call, timeout.name)

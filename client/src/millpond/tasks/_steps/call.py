@@ -279,7 +279,7 @@ class StepCall:
             )
 
     async def _deliver(self, outcome: Outcome) -> Outcome:
-        """Wait for an outcome's turn, and return it. One that a released SDK has stored has no turn."""
+        """Wait for an outcome's turn, and return it. One that a legacy SDK has stored has no turn."""
         entry = outcome.entry
         if entry.turn:
             async with self.branch.turn(entry.turn, overlaps=entry.overlaps):

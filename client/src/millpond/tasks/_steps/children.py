@@ -58,7 +58,7 @@ class Children:
         if waiting is None:  # the step has no children yet
             return
         stored = stored_digests(history, name, waiting.index)
-        if stored is None:  # a released SDK has enqueued them, so they go by position
+        if stored is None:  # a legacy SDK has enqueued them, so they go by position
             self._indexes = range(waiting.index)
             return
         if len(stored) != len(self._calls):

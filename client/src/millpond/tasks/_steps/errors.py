@@ -255,7 +255,7 @@ def can_be_revived(raised: Raised) -> bool:
 
 def _revived(raised: Raised, what: str, refuse: Refuse) -> Exception:
     parts = _decode_parts(raised.parts)
-    if parts is None:  # a released SDK has stored only plain JSON
+    if parts is None:  # a legacy SDK has stored only plain JSON
         args = json.decode(raised.args)
         attributes = json.decode(raised.attributes)
     else:

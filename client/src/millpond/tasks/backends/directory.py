@@ -88,7 +88,7 @@ Offsets: TypeAlias = dict[str, int]
 
 
 class History(NamedTuple):
-    """A page of all writes of keys, from which a process with a released SDK lists jobs."""
+    """A page of all writes of keys, from which a process with a legacy SDK lists jobs."""
 
     writes: list[tuple[str, Stored]]
     cursor: list[int] | None
@@ -225,7 +225,7 @@ class DirectoryPort(RealPort):
         return Withdrawal(answer.state == "cancelled", answer.may_have_run)
 
     async def redrive(self, lane: str, key: str) -> bool:
-        """Move a dead letter back to its queue. Processes with a released SDK call this through `sharing`."""
+        """Move a dead letter back to its queue. Processes with a legacy SDK call this through `sharing`."""
         queue = self._queue(lane)
         return await self._in_thread(lambda: bool(queue.redrive(GROUP, key=key.encode())))
 
@@ -371,7 +371,7 @@ class DirectoryPort(RealPort):
         return ["any"]  # a directory has one owner, so any id belongs to it
 
     async def history(self, cursor: list[int] | None) -> History:
-        """Return a page of the log of keys, for a released SDK. Without a cursor, a new reading starts at the
+        """Return a page of the log of keys, for a legacy SDK. Without a cursor, a new reading starts at the
         log's beginning. A cursor has the number of an open reading.
         """
         if cursor is None:

@@ -1,4 +1,4 @@
-"""An app that runs on the last released millpond and on today's: `released_shop.py APP PLACE ACTION`."""
+"""An app that runs on the legacy millpond and on today's: `legacy_shop.py APP PLACE ACTION`."""
 
 from __future__ import annotations
 
