@@ -18,7 +18,8 @@ import msgspec
 import pydantic
 import pytest
 
-from millpond.tasks import App, JobFailed, current
+from millpond.tasks import App, Backoff, JobFailed, Progress, current
+from millpond.tasks._steps.values import class_named, name_of_class
 
 if TYPE_CHECKING:
     from socket import socket
@@ -121,6 +122,14 @@ VALUES = [
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value)[:30])
 def test_a_result_without_an_annotation_keeps_its_types(app, value):
     assert in_each_pass(app, lambda: value, repr) == [repr(value)] * 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "former"), [(Progress, "millpond._core.tasks.status"), (Backoff, "millpond._core.durations")]
+)
+def test_a_stored_class_of_the_sdk_is_found_wherever_a_release_keeps_it(kind, former):
+    assert name_of_class(kind) == f"millpond.tasks:{kind.__name__}"
+    assert class_named(name_of_class(kind)) is class_named(f"{former}:{kind.__name__}") is kind
 
 
 def open_parts() -> dict[str, Any]:

@@ -44,6 +44,9 @@ _FROM_PLAIN: Final[tuple[type, ...]] = (tuple, set, frozenset, Counter, OrderedD
 _BY_NAME: Final = {kind.__name__: kind for kind in (str, int, float, *_FROM_JSON, *_FROM_PLAIN)}
 """The types that a shape names without a module."""
 _SCALARS: Final = (str, int, float, bool, type(None))
+_PUBLIC_MODULE: Final = "millpond.tasks"
+_FORMER_MODULES: Final = ("millpond._core.tasks.", "millpond._core.durations")
+"""Earlier releases have stored classes of `_PUBLIC_MODULE`, such as `JobInfo`, under these private names."""
 
 
 class Shape(Struct, frozen=True, omit_defaults=True):
@@ -159,16 +162,18 @@ def _leaves_types_open(converter: Json[Any]) -> bool:
 
 def name_of_class(kind: type) -> str:
     """Return the name under which `class_named` finds a class. A script's classes have the same name in the
-    processes of a pool.
+    processes of a pool, and the SDK's own classes the same in each release.
     """
     module = "__main__" if kind.__module__ == "__mp_main__" else kind.__module__
+    if getattr(sys.modules[_PUBLIC_MODULE], kind.__qualname__, None) is kind:
+        module = _PUBLIC_MODULE
     return f"{module}:{kind.__qualname__}"
 
 
 def class_named(name: str) -> type:
     """Find a class without importing anything, since the name comes from stored data. Raises ClassMissing."""
     module, _, path = name.partition(":")
-    found: object = sys.modules.get(module)
+    found: object = sys.modules.get(_PUBLIC_MODULE if module.startswith(_FORMER_MODULES) else module)
     for part in path.split("."):
         found = getattr(found, part, None)
     if not isinstance(found, type):
