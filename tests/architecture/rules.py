@@ -38,7 +38,7 @@ class Unit(NamedTuple):
     layer: int
 
 
-_SDK: Final = Unit("the SDK's surface", 6)
+_SDK: Final = Unit("the SDK's surface", 7)
 _BROKER: Final = Unit("the broker", 12)
 _BROKER_TOP: Final = Unit("the broker's top", 14)
 
@@ -77,14 +77,14 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond._background": Unit("_background", 1),
         "millpond._streams": Unit("_streams", 1),
         "millpond.errors": Unit("errors", 1),  # public names for the table in wire
-        "millpond._core": Unit("_core", 1),
+        "millpond._core": Unit("_core", 2),
         "millpond._jobs": Unit("_jobs", 2),
-        "millpond._runtime": Unit("_runtime", 2),
-        "millpond._tracing": Unit("_tracing", 2),
-        "millpond._runner": Unit("_runner", 3),
-        "millpond._transport": Unit("_transport", 4),
-        "millpond._local": Unit("_local", 4),
-        "millpond._transactions": Unit("_transactions", 5),
+        "millpond._runtime": Unit("_runtime", 3),
+        "millpond._tracing": Unit("_tracing", 3),
+        "millpond._runner": Unit("_runner", 4),
+        "millpond._transport": Unit("_transport", 5),
+        "millpond._local": Unit("_local", 5),
+        "millpond._transactions": Unit("_transactions", 6),
         "millpond": _SDK,  # the package itself; a module that is not in this table is a finding
         "millpond.producer": _SDK,
         "millpond.transaction": _SDK,
@@ -115,12 +115,12 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.tasks": _SDK,
         "millpond.sentry": _SDK,
         "millpond.sqlalchemy": _SDK,
-        "millpond.embedded": Unit("embedded", 6),
-        "millpond._definitions": Unit("_definitions", 7),
-        "millpond.cli": Unit("cli", 8),
-        "millpond.django": Unit("django", 9),
-        "millpond.celery": Unit("celery", 9),
-        "millpond.__main__": Unit("the command's module", 9),
+        "millpond.embedded": Unit("embedded", 7),
+        "millpond._definitions": Unit("_definitions", 8),
+        "millpond.cli": Unit("cli", 9),
+        "millpond.django": Unit("django", 10),
+        "millpond.celery": Unit("celery", 10),
+        "millpond.__main__": Unit("the command's module", 10),
         "millpond_broker": Unit("the broker's name", 0),  # an empty package: importing it is free
         "millpond_broker.v1": Unit("the messages between brokers", 0),
         "millpond_broker.platforms": Unit("platforms", 0),
@@ -172,6 +172,7 @@ SHARED: Final = (
     "millpond._jobs",
     "millpond._background",
     "millpond._streams",
+    "millpond._system",
     "millpond._systemd",
 )
 """The only parts of the client package that the broker may import."""

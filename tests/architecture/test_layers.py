@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -42,6 +45,27 @@ def test_every_crossing_is_in_use(tree) -> None:
     assert set(rules.CROSSINGS) <= taken
 
 
+def test_the_broker_imports_of_the_sdk_what_the_architecture_page_says(tree) -> None:
+    page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
+    sentence = re.search(r"the broker imports only\s(.*?`)\.\s", page, re.DOTALL)[1]
+    imported = {
+        ".".join(found.target.split(".")[:2])
+        for module in tree
+        if rules.within(module.name, (rules.BROKER, *rules.SHARED))
+        for found in module.imports
+        if rules.within(found.target, rules.CLIENT)
+    }
+    assert set(re.findall("`(.*?)`", sentence)) == set(rules.SHARED) == imported - {"millpond.__version__"}
+
+
+def test_a_broker_loads_nothing_of_the_logs_client() -> None:
+    program = "import sys, millpond_broker.app; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert "millpond._jobs.host" in loaded
+    client = ("millpond._core", "millpond._runtime", "millpond._transport", "millpond.tasks")
+    assert [name for name in loaded if rules.within(name, client)] == []
+
+
 @pytest.mark.parametrize("package", rules.WITHOUT_CIRCLES)
 def test_the_modules_of_a_package_import_each_other_in_no_circle(package: str, tree) -> None:
     assert package in {module.name for module in tree}
@@ -73,6 +97,7 @@ def test_a_planted_circle_is_found(closing_import: str) -> None:
 SDK = "client/src/millpond/__init__.py"
 WIRE = "client/src/millpond/wire/x.py"
 SDK_CORE = "client/src/millpond/_core/x.py"
+JOBS = "client/src/millpond/_jobs/x.py"
 TRANSPORT = "client/src/millpond/_transport/x.py"
 PRODUCER = "client/src/millpond/producer.py"
 EMBEDDED = "client/src/millpond/embedded/x.py"
@@ -113,6 +138,8 @@ PLANTED: list[tuple[Check, str, str]] = [
     (rules.check_layers, CLI, "from millpond.embedded import open"),
     (rules.check_layers, STORAGE, "from millpond.errors import StorageFull"),
     (rules.check_layers, STORAGE, "from millpond import Record"),
+    (rules.check_layers, STORAGE, "from millpond.tasks._rules import jobs"),
+    (rules.check_layers, JOBS, "from millpond._core import retry"),
     (rules.check_layers, REPLICATION, "from millpond.embedded.queue import Queue"),
     (rules.check_layers, GATEWAY, "from millpond_broker.replication import host"),
     (rules.check_layers, GATEWAY, "from millpond._core import retry"),
