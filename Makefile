@@ -296,7 +296,7 @@ sim-large: $(VENV)/.installed-dev ## one simulated cluster through kills and res
 	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.large $(if $(BROKERS),--brokers $(BROKERS)) $(if $(PARTITIONS),--partitions $(PARTITIONS)) $(if $(TOPICS),--topics $(TOPICS)) $(if $(SEED),--seed $(SEED))
 
 sim-forgetful: $(VENV)/.installed-dev ## SEEDS=n runs from FIRST on, in which any log may lose its end, also a coordinator's
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.forgetful --seeds $(SEEDS) --first $(FIRST)
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.log_loss --seeds $(SEEDS) --first $(FIRST)
 
 sim-tasks: $(VENV)/.installed-dev ## likewise of the rules of tasks, with callers and workers of several releases
 	$(BIN)/python -m tests.sim.tasks $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))

@@ -6,7 +6,7 @@ import pytest
 
 from millpond.backup import back_up, restore
 from tests.sim.cluster.script import play, state_of, within
-from tests.sim.mixed.keepers import MemoryStore
+from tests.sim.mixed.admins import MemoryStore
 
 TTL = 20
 HOUR_MS = 3_600_000

@@ -19,9 +19,9 @@ TRIES = 25
 
 @pytest.mark.search
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("story", [calm, deaths, coordinators_die], ids=lambda story: story.__name__)
-def test_a_group_keeps_its_promises(story, seed: int) -> None:
-    report = run(Plan(seed, clients="sdk", group=True, story=story))
+@pytest.mark.parametrize("scenario", [calm, deaths, coordinators_die], ids=lambda scenario: scenario.__name__)
+def test_a_group_keeps_its_promises(scenario, seed: int) -> None:
+    report = run(Plan(seed, clients="sdk", group=True, scenario=scenario))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
     assert report.counts["commits accepted"] > 0
 

@@ -18,7 +18,7 @@ from millpond.errors import OffsetOutOfRange, TransactionAborted
 from millpond.wire.record import TopicPartition
 from millpond_broker.queues.dead_letters import DeadLetters
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
-from tests.sim.mixed.keepers import MemoryStore
+from tests.sim.mixed.admins import MemoryStore
 
 pytestmark = pytest.mark.simulated
 

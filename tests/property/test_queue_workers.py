@@ -19,16 +19,16 @@ from tests.sim.cluster.queue_mutants import MUTANTS
 from tests.sim.cluster.run import Plan, run
 from tests.support.seeds import seeds
 
-STORIES = (workers_come_and_go, brokers_restart, leaders_die, workers_are_cut_off, answers_are_lost)
+SCENARIOS = (workers_come_and_go, brokers_restart, leaders_die, workers_are_cut_off, answers_are_lost)
 SEEDS = seeds(2, in_search=10)
 TRIES = 15
 
 
 @pytest.mark.search
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("story", STORIES, ids=lambda story: story.__name__)
-def test_a_queue_keeps_its_promises(story, seed: int) -> None:
-    report = run(Plan(seed, clients="sdk", group=False, queue=True, story=story))
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+def test_a_queue_keeps_its_promises(scenario, seed: int) -> None:
+    report = run(Plan(seed, clients="sdk", group=False, queue=True, scenario=scenario))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
     assert report.counts["messages leased"] > 0
 

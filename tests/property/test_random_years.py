@@ -21,7 +21,7 @@ from millpond.backup import back_up, restore
 from tests.sim.cluster.days import DAY, Shop, hurry_chores, make_queue, run_for, switch_off
 from tests.sim.cluster.process import DATA_DIR
 from tests.sim.cluster.script import play, values_of
-from tests.sim.mixed.keepers import MemoryStore
+from tests.sim.mixed.admins import MemoryStore
 
 SEEDS = int(os.environ.get("YEAR_SEEDS", "3"))
 EVENTS = 7

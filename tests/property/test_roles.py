@@ -18,7 +18,7 @@ from millpond.wire.standby import HEADS_PARTITION, STANDBY_TOPIC
 from millpond_broker.core.replication.leader import Acks
 from tests.sim.cluster.roles import as_mirror, batch_at, restore, set_role
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
-from tests.sim.mixed.keepers import MemoryStore
+from tests.sim.mixed.admins import MemoryStore
 
 INDEXED = {"cleanup_policy": "compact", "key_index": "true"}
 LANE = "tasks.shop.queue-default"

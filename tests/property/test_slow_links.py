@@ -14,7 +14,7 @@ from tests.sim.cluster import calls
 from tests.sim.cluster.network import End
 from tests.sim.cluster.script import play, state_of
 from tests.sim.loop import OWNER
-from tests.sim.mixed.keepers import MemoryStore
+from tests.sim.mixed.admins import MemoryStore
 
 LARGE = random.Random(0).randbytes(900_000)
 BYTES_PER_SECOND = 25_000

@@ -142,17 +142,17 @@ class Scene:
         return answers[0]
 
 
-def play(story: Callable[[Scene], None]) -> None:
+def play(scenario: Callable[[Scene], None]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         plan = Plan(0, clients="sdk", group=False, queue=False)
-        report = run(replace(plan, story=lambda simulated: story(Scene(simulated, patch))))
+        report = run(replace(plan, scenario=lambda simulated: scenario(Scene(simulated, patch))))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
 
 
 @JUMPS
 @MOMENTS
 def test_a_clock_that_jumps_takes_nothing_from_a_transaction(jump_ms: int, is_ending: bool) -> None:
-    def story(scene: Scene) -> None:
+    def scenario(scene: Scene) -> None:
         if is_ending:
             scene.begin_to_end()
         scene.jump(jump_ms)
@@ -162,12 +162,12 @@ def test_a_clock_that_jumps_takes_nothing_from_a_transaction(jump_ms: int, is_en
         assert scene.outcome == "committed"
         assert scene.read() == VALUES
 
-    play(story)
+    play(scenario)
 
 
 @JUMPS
 def test_a_clock_that_jumps_does_not_move_the_time_out(jump_ms: int) -> None:
-    def story(scene: Scene) -> None:
+    def scenario(scene: Scene) -> None:
         scene.world.run(1.0)
         scene.producer.crash()
         scene.jump(jump_ms)
@@ -176,12 +176,12 @@ def test_a_clock_that_jumps_does_not_move_the_time_out(jump_ms: int) -> None:
         scene.until(lambda: not scene.open_partitions(), 10.0)
         assert scene.read() == []
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize("then", ["nothing", "its id is taken", "the coordinator dies"])
 def test_a_commit_counts_although_its_producer_dies_before_the_markers(then: str) -> None:
-    def story(scene: Scene) -> None:
+    def scenario(scene: Scene) -> None:
         scene.begin_to_end()
         scene.producer.crash()
         if then == "its id is taken":
@@ -194,7 +194,7 @@ def test_a_commit_counts_although_its_producer_dies_before_the_markers(then: str
         assert scene.outcome is None
         assert scene.read() == VALUES
 
-    play(story)
+    play(scenario)
 
 
 def lose(scene: Scene, hosts: list[BrokerHost], seconds: float) -> None:
@@ -213,7 +213,7 @@ def lose(scene: Scene, hosts: list[BrokerHost], seconds: float) -> None:
 def test_a_transaction_is_whole_after_coordinator_and_leader_are_lost(
     is_ending: bool, order: int, seconds: float
 ) -> None:
-    def story(scene: Scene) -> None:
+    def scenario(scene: Scene) -> None:
         if is_ending:
             scene.begin_to_end()
         lose(scene, scene.coordinator_and_leader()[::order], seconds)
@@ -223,4 +223,4 @@ def test_a_transaction_is_whole_after_coordinator_and_leader_are_lost(
             assert scene.outcome.outcome is Outcome.UNKNOWN, "it is never called aborted"
         assert scene.read() == VALUES
 
-    play(story)
+    play(scenario)

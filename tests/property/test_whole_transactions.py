@@ -14,7 +14,7 @@ from millpond.backup import back_up, restore
 from millpond.errors import BrokerNotReady
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.script import play, state_of, within
-from tests.sim.mixed.keepers import MemoryStore
+from tests.sim.mixed.admins import MemoryStore
 
 COMPACT = {"cleanup_policy": "compact"}
 

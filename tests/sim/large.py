@@ -90,7 +90,7 @@ def _config_of(broker_id: int, _scrub_pause_ms: int | None) -> Config:
 
 
 class LargeRun:
-    """The story, as a client lives it. `tell` hears of each step."""
+    """The scenario, as a client lives it. `tell` hears of each step."""
 
     def __init__(self, world: World, size: Size, tell: Callable[[str, Cost], None]) -> None:
         self.counts: Counter[str] = Counter()
@@ -254,19 +254,19 @@ def run(size: Size, tell: Callable[[str, Cost], None] = lambda _step, _cost: Non
         patch.object(Digests, "of", lambda *_told: b""),
         patch.object(world.voters, "compare", lambda _image: None),
     ):
-        story = LargeRun(world, size, tell)
+        scenario = LargeRun(world, size, tell)
         try:
             for host in world.hosts.values():
                 host.start()
             if not world.run(STEP_SECONDS_MAX, world.is_whole):
                 raise Anomaly("stuck", "the brokers do not start")
-            SdkProcess(world, size.brokers + 1, "story").run(story.play)
-            if not world.run(STEPS_MAX * STEP_SECONDS_MAX, lambda: story.is_over):
-                raise Anomaly("stuck", "the story does not end")
+            SdkProcess(world, size.brokers + 1, "story").run(scenario.play)
+            if not world.run(STEPS_MAX * STEP_SECONDS_MAX, lambda: scenario.is_over):
+                raise Anomaly("stuck", "the scenario does not end")
         except Anomaly as anomaly:
             anomaly.add_note("\n".join(world.told()[-20:]))
             raise
-    return story.counts
+    return scenario.counts
 
 
 def _print_step(name: str, cost: Cost) -> None:

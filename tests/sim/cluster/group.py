@@ -23,10 +23,10 @@ from millpond_broker.core.cluster.internal_topics import (
     InternalTopic,
 )
 from millpond_broker.peers.port import Purpose
+from tests.sim.cluster.client_pool import ClientPool
 from tests.sim.cluster.clients import Key
-from tests.sim.cluster.crowd import Crowd
 from tests.sim.cluster.group_judge import GROUP, GroupJudge
-from tests.sim.cluster.group_member import Habits, MemberProcess
+from tests.sim.cluster.group_member import Knobs, MemberProcess
 from tests.sim.cluster.process import BrokerHost
 from tests.sim.cluster.topics import PASSING, STEADY
 from tests.sim.cluster.world import World
@@ -42,7 +42,7 @@ COORDINATORS: Final = 2
 """Partitions of each internal topic: sixteen would take most of a run's time."""
 
 
-class ConsumerGroup(Crowd[MemberProcess]):
+class ConsumerGroup(ClientPool[MemberProcess]):
     """A consumer group whose members join, leave, die and pause.
 
     `next_id`: for the host of another client.
@@ -52,22 +52,22 @@ class ConsumerGroup(Crowd[MemberProcess]):
         super().__init__(world, Random(f"group {world.seed}"), next_id, "member")
         self.judge = judge
         self.are_alike = False
-        """All members read as `Habits` has it, but for the method that they call."""
-        self.common = Habits(
+        """All members read as `Knobs` has it, but for the method that they call."""
+        self.common = Knobs(
             pattern=self._random.choice((STEADY, f"{STEADY}|{PASSING}")),
             assignor=self._random.choice(("balanced", "balanced", "range", "round-robin")),
         )
         world.watch_members = judge.watch
 
     def _make(self, number: int) -> MemberProcess:
-        member = MemberProcess(self._world, self._next_id(), f"m{number}", self.judge, self._some_habits())
+        member = MemberProcess(self._world, self._next_id(), f"m{number}", self.judge, self._some_knobs())
         member.read()
         return member
 
     def _has_died(self, member: MemberProcess) -> None:
         self.judge.died(member.name)
 
-    def _some_habits(self) -> Habits:
+    def _some_knobs(self) -> Knobs:
         random = self._random
         if self.are_alike:
             return self.common._replace(reads=random.choice(("records", "polls", "batches")))
@@ -102,18 +102,18 @@ class ConsumerGroup(Crowd[MemberProcess]):
 
 
 def calm(run: Run) -> None:
-    """A story in which members join and leave, one after the other, and nothing else happens."""
+    """A scenario in which members join and leave, one after the other, and nothing else happens."""
     _live_calmly(run, ("join", "leave", "join", "join", "leave"))
 
 
 def deaths(run: Run) -> None:
-    """A story in which members also die."""
+    """A scenario in which members also die."""
     _live_calmly(run, ("join", "die", "leave", "join", "die"))
 
 
 def coordinators_die(run: Run) -> None:
-    """A story in which one coordinator after the other dies, while answers wait until its followers have what
-    they rest on. Each time one member cannot reach a broker that may be the next coordinator.
+    """A scenario in which one coordinator after the other dies, while answers wait until its followers have
+    what they rest on. Each time one member cannot reach a broker that may be the next coordinator.
     """
     assert run.group is not None, "it is asked for"
     run.group.are_alike = True
@@ -138,8 +138,8 @@ def coordinators_die(run: Run) -> None:
 
 
 def members_stand_still(run: Run) -> None:
-    """A story in which one member after the other stands still for longer than its session, with records that
-    lie ready and others to commit. Its stream lasts.
+    """A scenario in which one member after the other stands still for longer than its session, with records
+    that lie ready and others to commit. Its stream lasts.
     """
     assert run.group is not None, "it is asked for"
     run.group.are_alike = True

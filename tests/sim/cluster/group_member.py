@@ -20,7 +20,7 @@ LONG_WORK: Final = 0.005
 """Of the records take longer than a session, where there are such."""
 
 
-class Habits(NamedTuple):
+class Knobs(NamedTuple):
     """How a member reads."""
 
     pattern: str = "t"
@@ -40,9 +40,9 @@ class Habits(NamedTuple):
 class MemberProcess(SdkProcess):
     """A process with the SDK's group consumer. It reads until it is `stopping`, then leaves the group."""
 
-    def __init__(self, world: World, host_id: int, name: str, judge: GroupJudge, habits: Habits) -> None:
+    def __init__(self, world: World, host_id: int, name: str, judge: GroupJudge, knobs: Knobs) -> None:
         super().__init__(world, host_id, name)
-        self.habits = habits
+        self.knobs = knobs
         self.has_left = False
         self._judge = judge
 
@@ -51,17 +51,17 @@ class MemberProcess(SdkProcess):
         self.run(self._read)
 
     async def _read(self, client: SdkClient) -> None:
-        habits = self.habits
+        knobs = self.knobs
         while not self.stopping:
             try:
                 async with client.consumer(
-                    pattern=habits.pattern,
+                    pattern=knobs.pattern,
                     group=GROUP,
-                    commit=habits.commit,
-                    commit_interval=habits.commit_interval,
-                    assignor=habits.assignor,
-                    session_timeout=habits.session_seconds,
-                    buffer_bytes=habits.buffer_bytes,
+                    commit=knobs.commit,
+                    commit_interval=knobs.commit_interval,
+                    assignor=knobs.assignor,
+                    session_timeout=knobs.session_seconds,
+                    buffer_bytes=knobs.buffer_bytes,
                 ) as consumer:
                     await self._follow(consumer)
             except MillpondError as error:
@@ -77,9 +77,9 @@ class MemberProcess(SdkProcess):
             taken: list[Record[Any, Any]] = []
             try:
                 async with asyncio.timeout(PATIENCE_SECONDS):
-                    if self.habits.reads == "records":
+                    if self.knobs.reads == "records":
                         taken = [await anext(consumer)]
-                    elif self.habits.reads == "batches":
+                    elif self.knobs.reads == "batches":
                         taken = (await anext(batches)).records()
                     else:
                         taken = await consumer.poll(self.random.randint(1, 20))
@@ -88,7 +88,7 @@ class MemberProcess(SdkProcess):
                     raise
             if taken:
                 await self._process(taken, self._handed_out(consumer, taken))
-                if self.habits.commit == "manual":
+                if self.knobs.commit == "manual":
                     await self._commit(consumer, taken[-1])
 
     def _handed_out(self, consumer: Consumer[Any, Any], records: list[Record[Any, Any]]) -> list[Key]:
@@ -106,14 +106,14 @@ class MemberProcess(SdkProcess):
 
     async def _process(self, records: list[Record[Any, Any]], keys: list[Key]) -> None:
         for record, key in zip(records, keys, strict=True):
-            if self.habits.has_long_work and self.random.random() < LONG_WORK:
-                await asyncio.sleep(self.habits.session_seconds * 1.5)
-            elif self.habits.work_seconds:
-                await asyncio.sleep(self.random.uniform(0, 2 * self.habits.work_seconds))
+            if self.knobs.has_long_work and self.random.random() < LONG_WORK:
+                await asyncio.sleep(self.knobs.session_seconds * 1.5)
+            elif self.knobs.work_seconds:
+                await asyncio.sleep(self.random.uniform(0, 2 * self.knobs.work_seconds))
             self._judge.processed(key, record.offset)
 
     async def _commit(self, consumer: Consumer[Any, Any], last: Record[Any, Any]) -> None:
         try:
-            await consumer.commit(last if self.habits.reads == "records" else None)
+            await consumer.commit(last if self.knobs.reads == "records" else None)
         except MillpondError as error:
             self.world.count(f"commit refused: {type(error).__name__}")

@@ -63,7 +63,7 @@ MUTANTS: Final = (
         found_by=0,
         clients="sdk",
         has_group=True,
-        story=coordinators_die,
+        scenario=coordinators_die,
     ),
     Mutant(
         "a partition is given away before it was confirmed (rule G3)",
@@ -74,7 +74,7 @@ MUTANTS: Final = (
         found_by=0,
         clients="sdk",
         has_group=True,
-        story=calm,
+        scenario=calm,
     ),
     Mutant(
         "a new coordinator counts no session from its load (rules G3 and H8)",
@@ -85,7 +85,7 @@ MUTANTS: Final = (
         found_by=0,
         clients="sdk",
         has_group=True,
-        story=coordinators_die,
+        scenario=coordinators_die,
     ),
     Mutant(
         "a member asks for all partitions again at each change (rule G4)",
@@ -96,7 +96,7 @@ MUTANTS: Final = (
         found_by=0,
         clients="sdk",
         has_group=True,
-        story=calm,
+        scenario=calm,
     ),
     Mutant(
         "a former owner commits (rule G6)",
@@ -107,7 +107,7 @@ MUTANTS: Final = (
         found_by=0,
         clients="sdk",
         has_group=True,
-        story=members_stand_still,
+        scenario=members_stand_still,
     ),
     Mutant(
         "a member hands out records beyond its session (rule G7)",
@@ -118,7 +118,7 @@ MUTANTS: Final = (
         found_by=0,
         clients="sdk",
         has_group=True,
-        story=members_stand_still,
+        scenario=members_stand_still,
     ),
     Mutant(
         "a member gives a partition up without a last commit (rule G4)",
@@ -129,7 +129,7 @@ MUTANTS: Final = (
         found_by=0,
         clients="sdk",
         has_group=True,
-        story=calm,
+        scenario=calm,
     ),
     Mutant(
         "a member commits the record in hand",
@@ -140,6 +140,6 @@ MUTANTS: Final = (
         found_by=0,
         clients="sdk",
         has_group=True,
-        story=members_stand_still,
+        scenario=members_stand_still,
     ),
 )

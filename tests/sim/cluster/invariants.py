@@ -299,7 +299,7 @@ class Invariants:
             partition = self._registered(image, member, key)
             if member in cut or partition is None or partition.log is None:
                 continue
-            if member in state.unverified and (member, key) in self._world.forgetful:
+            if member in state.unverified and (member, key) in self._world.lossy_replicas:
                 continue
             log = partition.log
             # A replica that is not intact says so, and takes no part until it has left.

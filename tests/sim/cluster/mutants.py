@@ -53,7 +53,7 @@ class Mutant:
     """Or "sdk", where it is the SDK that something is wrong with, or that finds it."""
     has_group: bool = False
     has_queue: bool = False
-    story: Callable[[Run], None] | None = None
+    scenario: Callable[[Run], None] | None = None
     """What happens instead of faults."""
     also: tuple[Any, str, Any] | None = None
     """A second guard that would hide the bug: its owner, attribute and replacement."""
@@ -68,7 +68,7 @@ class Mutant:
             clients=self.clients,
             group=self.has_group,
             queue=self.has_queue,
-            story=self.story,
+            scenario=self.scenario,
         )
         if unmutated:
             return run(plan)
@@ -359,7 +359,7 @@ MUTANTS: Final = (
         _empties_at_once,
         ("isr-reaches-hw", "leader-completeness"),
         found_by=0,
-        story=_followers_find_damage,
+        scenario=_followers_find_damage,
     ),
     Mutant(
         "nobody is told what a start had to cut (rule 15)",

@@ -425,7 +425,7 @@ class Nemesis:
             for key, found in places.items():
                 if found and host.disk.exists(found[0][0]):
                     self.world.count("forgot")
-                    self.world.forgetful.add((host.broker_id, key))
+                    self.world.lossy_replicas.add((host.broker_id, key))
                     host.disk.cut(*self.random.choice(found))
 
     def _remove(self) -> None:

@@ -46,8 +46,8 @@ REAP_SECONDS: Final = 1.0
 COLD_EVERY: Final = 4
 """In one run of so many, readers that are behind need other threads, and no probe ever finds a page."""
 EVICTS_FROM: Final = 1000
-"""From this seed on, another run of COLD_EVERY empties page caches. Stories and planted bugs lie below."""
-CROWDED_EVERY: Final = 7
+"""From this seed on, another run of COLD_EVERY empties page caches. Scenarios and planted bugs lie below."""
+FEW_DESCRIPTORS_EVERY: Final = 7
 """In one world of so many, brokers are short of descriptors, so that idle logs close their files."""
 
 RESERVE_BYTES = 1 << 30
@@ -60,7 +60,7 @@ def _assemble(*arguments: Any, **ports: Any) -> Broker:
         return app.assemble(*arguments, **ports)
 
 
-class _Crowded(WatchedFiles):
+class _ShortOfDescriptors(WatchedFiles):
     def is_short_of_descriptors(self) -> bool:
         return True
 
@@ -177,7 +177,7 @@ class BrokerHost:
 
         broker = self.broker = _assemble(
             world.config_of(self.broker_id, world.scrub_pause_ms),
-            _Crowded(files) if world.seed % CROWDED_EVERY == 1 else files,
+            _ShortOfDescriptors(files) if world.seed % FEW_DESCRIPTORS_EVERY == 1 else files,
             syncs=SimBlocking(loop, owner, random, self.speed, threads=SYNC_THREADS),
             disk=disk,
             logs=SimBlocking(loop, owner, random, self.speed, threads=LOGS_AT_ONCE),

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.cluster.internal_topics import QUEUES
-from tests.sim.cluster.crowd import Crowd
+from tests.sim.cluster.client_pool import ClientPool
 from tests.sim.cluster.process import BrokerHost
 from tests.sim.cluster.queue_judge import GROUP, QueueJudge
-from tests.sim.cluster.queue_worker import Habits, WorkerProcess
+from tests.sim.cluster.queue_worker import Knobs, WorkerProcess
 from tests.sim.cluster.topics import STEADY
 from tests.sim.cluster.world import World
 
@@ -28,18 +28,18 @@ SLOW_SECONDS: Final = 0.03
 """For a message between two processes."""
 
 
-class WorkQueue(Crowd[WorkerProcess]):
+class WorkQueue(ClientPool[WorkerProcess]):
     """A work queue whose workers join, leave, die and pause. `next_id`: for the host of another client."""
 
     def __init__(self, world: World, judge: QueueJudge, next_id: Callable[[], int]) -> None:
         super().__init__(world, Random(f"queue {world.seed}"), next_id, "worker")
         self.judge = judge
-        self.common: Habits | None = None
+        self.common: Knobs | None = None
         """All workers work like that, but for the method that they call."""
         world.watch_workers = judge.watch
 
     def _make(self, number: int) -> WorkerProcess:
-        worker = WorkerProcess(self._world, self._next_id(), f"w{number}", self.judge, self._some_habits())
+        worker = WorkerProcess(self._world, self._next_id(), f"w{number}", self.judge, self._some_knobs())
         worker.sets_lease = number == 0
         worker.work()
         return worker
@@ -47,12 +47,12 @@ class WorkQueue(Crowd[WorkerProcess]):
     def _has_died(self, member: WorkerProcess) -> None:
         self.judge.died(member.worker_id)
 
-    def _some_habits(self) -> Habits:
+    def _some_knobs(self) -> Knobs:
         random = self._random
         takes = random.choice(("handler", "handler", "loop", "polls"))
         if self.common is not None:
             return self.common._replace(takes=takes)
-        return Habits(
+        return Knobs(
             takes=takes,
             concurrency=random.choice((1, 3, 20)),
             work_seconds=random.choice((0.0, 0.02, 0.2)),
@@ -80,7 +80,7 @@ class WorkQueue(Crowd[WorkerProcess]):
 
 
 def workers_come_and_go(run: Run) -> None:
-    """A story in which workers join and leave, one after the other, and nothing else happens."""
+    """A scenario in which workers join and leave, one after the other, and nothing else happens."""
     queue = _calm(run)
     queue.judge.is_swift = True
     for what in ("join", "leave", "join", "join", "leave"):
@@ -90,7 +90,7 @@ def workers_come_and_go(run: Run) -> None:
 
 
 def brokers_restart(run: Run) -> None:
-    """A story in which all brokers are restarted, one after the other, while workers work."""
+    """A scenario in which all brokers are restarted, one after the other, while workers work."""
     queue = _calm(run)
     queue.judge.is_quiet = True
     run.world.run(CALM_SECONDS)
@@ -103,7 +103,7 @@ def brokers_restart(run: Run) -> None:
 
 def _calm(run: Run) -> WorkQueue:
     assert run.queue is not None, "it is asked for"
-    run.queue.common = Habits(concurrency=5, work_seconds=0.02)
+    run.queue.common = Knobs(concurrency=5, work_seconds=0.02)
     run.queue.judge.is_quiet = True
     run.workload.begin()
     run.queue.begin(2, changes=())
@@ -111,12 +111,12 @@ def _calm(run: Run) -> WorkQueue:
 
 
 def leaders_die(run: Run) -> None:
-    """A story in which brokers die while workers are at work, and many messages fail: the one that hands out
-    messages, the one that keeps what becomes of them, both, or the one with the dead letters.
+    """A scenario in which brokers die while workers are at work, and many messages fail: the one that hands
+    out messages, the one that keeps what becomes of them, both, or the one with the dead letters.
     """
     assert run.queue is not None, "it is asked for"
     queue = run.queue
-    queue.common = Habits(concurrency=5, work_seconds=0.3, long_work=0.01, fails=0.3)
+    queue.common = Knobs(concurrency=5, work_seconds=0.3, long_work=0.01, fails=0.3)
     run.workload.begin()
     queue.begin(3, changes=())
     for number in range(DEATHS):
@@ -130,11 +130,11 @@ def leaders_die(run: Run) -> None:
 
 
 def workers_are_cut_off(run: Run) -> None:
-    """A story in which one worker after the other cannot reach the brokers, for a moment or for too long, and
-    goes on with its work.
+    """A scenario in which one worker after the other cannot reach the brokers, for a moment or for too long,
+    and goes on with its work.
     """
     assert run.queue is not None, "it is asked for"
-    run.queue.common = Habits(concurrency=5, work_seconds=0.2, long_work=0.2)
+    run.queue.common = Knobs(concurrency=5, work_seconds=0.2, long_work=0.2)
     run.workload.begin()
     run.queue.begin(3, changes=())
     for _ in range(CUTS):
@@ -146,12 +146,12 @@ def workers_are_cut_off(run: Run) -> None:
 
 
 def answers_are_lost(run: Run) -> None:
-    """A story in which many messages die, and the network is slow: some brokers die before it is stored that
-    they have produced a dead letter, and the next ones produce it again.
+    """A scenario in which many messages die, and the network is slow: some brokers die before it is stored
+    that they have produced a dead letter, and the next ones produce it again.
     """
     assert run.queue is not None, "it is asked for"
     queue = run.queue
-    queue.common = Habits(concurrency=5, work_seconds=0.02, fails=0.5)
+    queue.common = Knobs(concurrency=5, work_seconds=0.02, fails=0.5)
     run.workload.begin()
     queue.begin(2, changes=())
     run.world.run(CALM_SECONDS)

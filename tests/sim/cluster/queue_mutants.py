@@ -109,7 +109,7 @@ MUTANTS: Final = (
         "_store_step",
         _stores_nothing,
         ("settled-again", "two-workers"),
-        story=leaders_die,
+        scenario=leaders_die,
     ),
     _mutant(
         "a new leader does not wait for workers to return (rule Q3)",
@@ -118,7 +118,7 @@ MUTANTS: Final = (
         _does_not_wait,
         ("two-workers", "repeated"),
         found_by=7,
-        story=leaders_die,
+        scenario=leaders_die,
     ),
     _mutant(
         "a late outcome counts (rule Q2)",
@@ -127,7 +127,7 @@ MUTANTS: Final = (
         _takes_any_ticket,
         ("late-settlement",),
         found_by=10,
-        story=workers_are_cut_off,
+        scenario=workers_are_cut_off,
     ),
     _mutant(
         "a worker whose stream breaks loses its messages at once (rule Q2)",
@@ -135,7 +135,7 @@ MUTANTS: Final = (
         "disconnect",
         _gives_back_at_once,
         ("two-workers",),
-        story=workers_are_cut_off,
+        scenario=workers_are_cut_off,
     ),
     _mutant(
         "a worker that comes back does not name what it has (rule Q2)",
@@ -143,7 +143,7 @@ MUTANTS: Final = (
         "_held_ranges",
         lambda _partition: [],
         ("two-workers", "repeated"),
-        story=brokers_restart,
+        scenario=brokers_restart,
     ),
     _mutant(
         "what is given back counts as a failure (rule Q4)",
@@ -151,7 +151,7 @@ MUTANTS: Final = (
         "_released",
         _counts_what_is_given_back,
         ("charged",),
-        story=leaders_die,
+        scenario=leaders_die,
     ),
     _mutant(
         "the message behind one that is settled counts as settled, too",
@@ -159,7 +159,7 @@ MUTANTS: Final = (
         "settle",
         _settles_one_more,
         ("job-lost",),
-        story=leaders_die,
+        scenario=leaders_die,
     ),
     _mutant(
         "dead letters are produced again under another producer id (rule Q9)",
@@ -167,7 +167,7 @@ MUTANTS: Final = (
         "encode_dead_letters",
         _has_a_new_sequence,
         ("letter-repeated",),
-        story=answers_are_lost,
+        scenario=answers_are_lost,
     ),
     _mutant(
         "a dead letter is settled before it is produced (rule Q9)",
@@ -176,7 +176,7 @@ MUTANTS: Final = (
         _settles_before_it_produces,
         ("letter-lost",),
         found_by=8,
-        story=leaders_die,
+        scenario=leaders_die,
     ),
     _mutant(
         "workers pause when another one joins",
@@ -184,6 +184,6 @@ MUTANTS: Final = (
         "join",
         _stops_for_newcomers,
         ("paused",),
-        story=workers_come_and_go,
+        scenario=workers_come_and_go,
     ),
 )

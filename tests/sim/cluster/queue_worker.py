@@ -26,7 +26,7 @@ LONG_SECONDS: Final = 7.0
 """Longer than a worker may be away."""
 
 
-class Habits(NamedTuple):
+class Knobs(NamedTuple):
     """How a worker works."""
 
     takes: Literal["handler", "loop", "polls"] = "handler"
@@ -49,9 +49,9 @@ class Failed(Exception):
 class WorkerProcess(SdkProcess):
     """A process with the SDK's worker. It works until it is `stopping`, and then leaves."""
 
-    def __init__(self, world: World, host_id: int, name: str, judge: QueueJudge, habits: Habits) -> None:
+    def __init__(self, world: World, host_id: int, name: str, judge: QueueJudge, knobs: Knobs) -> None:
         super().__init__(world, host_id, name)
-        self.habits = habits
+        self.knobs = knobs
         self.worker_id = ""
         """As brokers know the present worker."""
         self.sets_lease = False
@@ -63,17 +63,17 @@ class WorkerProcess(SdkProcess):
         self.run(self._work)
 
     async def _work(self, client: SdkClient) -> None:
-        habits = self.habits
+        knobs = self.knobs
         while not self.stopping:
             try:
                 if self.sets_lease:
                     await client.admin.alter_queue(STEADY, GROUP, lease=LEASE_SECONDS)
                     self.sets_lease = False
                 async with client.worker(
-                    STEADY, group=GROUP, concurrency=habits.concurrency, retries=habits.retries
+                    STEADY, group=GROUP, concurrency=knobs.concurrency, retries=knobs.retries
                 ) as worker:
                     self.worker_id = worker._source._streams._worker.worker_id
-                    if habits.takes == "handler":
+                    if knobs.takes == "handler":
                         await self._handle_all(worker)
                     else:
                         await self._take_all(worker)
@@ -107,7 +107,7 @@ class WorkerProcess(SdkProcess):
     async def _take_all(self, worker: Worker[Any, Any]) -> None:
         while not self.stopping:
             taken: list[Message[Any, Any]] = []
-            if self.habits.takes == "polls":
+            if self.knobs.takes == "polls":
                 taken = await worker.poll(self.random.randint(1, 20), PATIENCE_SECONDS)
             else:
                 try:
@@ -126,7 +126,7 @@ class WorkerProcess(SdkProcess):
         else:
             self._judge.given_back(key, message.offset)
         settlement = message.reject("no") if outcome == "reject" else getattr(message, outcome)()
-        if self.habits.awaits:
+        if self.knobs.awaits:
             try:
                 await settlement
             except LeaseLost:
@@ -140,15 +140,15 @@ class WorkerProcess(SdkProcess):
 
     async def _do(self, message: Message[Any, Any]) -> str:
         """What becomes of it."""
-        habits, random = self.habits, self.random
-        if habits.long_work and random.random() < habits.long_work:
+        knobs, random = self.knobs, self.random
+        if knobs.long_work and random.random() < knobs.long_work:
             await asyncio.sleep(LONG_SECONDS)
-        elif habits.work_seconds:
-            await asyncio.sleep(random.uniform(0, 2 * habits.work_seconds))
-        if not habits.fails:
+        elif knobs.work_seconds:
+            await asyncio.sleep(random.uniform(0, 2 * knobs.work_seconds))
+        if not knobs.fails:
             return "ack"
         if crc32(message.value or b"") % POISONED == 0:
             return "nack"
         return (
-            random.choice(("nack", "nack", "release", "reject")) if random.random() < habits.fails else "ack"
+            random.choice(("nack", "nack", "release", "reject")) if random.random() < knobs.fails else "ack"
         )

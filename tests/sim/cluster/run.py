@@ -71,7 +71,7 @@ class Plan:
     seconds: float = RUN_SECONDS
     mix: Mix | None = None
     faults: tuple[str, ...] = ALL_FAULTS
-    story: Callable[[Run], None] | None = None
+    scenario: Callable[[Run], None] | None = None
     """What happens instead of faults that are drawn."""
     clients: str | None = None
     """"sdk" or "models"."""
@@ -168,9 +168,9 @@ class Run:
             self.queue = WorkQueue(world, queue_judge, self.workload.next_id)
 
     @property
-    def crowds(self) -> list[Any]:
+    def pools(self) -> list[Any]:
         """All that there are."""
-        return [crowd for crowd in (self.group, self.queue) if crowd is not None]
+        return [pool for pool in (self.group, self.queue) if pool is not None]
 
     def start(self) -> None:
         """All brokers run, and there is a topic."""
@@ -191,8 +191,8 @@ class Run:
         """Faults end: everything is answered, everybody in sync, and everything read. Raises Anomaly."""
         self.nemesis.heal()
         self.workload.stop()
-        for crowd in self.crowds:
-            crowd.stop()
+        for pool in self.pools:
+            pool.stop()
         self._until(HEAL_SECONDS, self.is_well, "stuck", "it does not get well")
         self._until(READ_SECONDS, self.workload.read_all(), "unread", "a reader does not get to the end")
         if self.group is not None:
@@ -250,14 +250,14 @@ def run(plan: Plan) -> Report:
         try:
             with watching_deferred_messages(world):
                 simulated.start()
-                if plan.story is None:
+                if plan.scenario is None:
                     simulated.workload.begin()
-                    for crowd in simulated.crowds:
-                        crowd.begin()
+                    for pool in simulated.pools:
+                        pool.begin()
                     simulated.nemesis.begin()
                     world.run(plan.seconds)
                 else:
-                    plan.story(simulated)
+                    plan.scenario(simulated)
                 simulated.settle()
         except Anomaly as found:
             anomaly = found

@@ -19,14 +19,14 @@ SECONDS_MAX = 10_000.0
 """In virtual time."""
 
 
-def play(story: Callable[[World, Client], Awaitable[None]], brokers: int = 3, voters: int = 3) -> None:
-    """Start the brokers, and run the story as a process that has a client."""
+def play(scenario: Callable[[World, Client], Awaitable[None]], brokers: int = 3, voters: int = 3) -> None:
+    """Start the brokers, and run the scenario as a process that has a client."""
     ended: list[BaseException | None] = []
 
     async def told(client: Client) -> None:
         try:
             async with client:
-                await story(world, client)
+                await scenario(world, client)
         except (Exception, pytest.fail.Exception) as error:  # raised below, with its traceback
             ended.append(error)
         else:
@@ -37,7 +37,7 @@ def play(story: Callable[[World, Client], Awaitable[None]], brokers: int = 3, vo
             host.start()
         assert world.run(30, lambda: world.is_whole() and world.image.feature_level == FEATURE_LEVEL)
         SdkProcess(world, 100, "story").run(told)
-        assert world.run(SECONDS_MAX, lambda: bool(ended)), "the story does not end"
+        assert world.run(SECONDS_MAX, lambda: bool(ended)), "the scenario does not end"
         if ended[0] is not None:
             ended[0].add_note("\n".join(world.told()[-20:]))
             raise ended[0]

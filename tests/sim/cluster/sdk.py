@@ -139,7 +139,7 @@ class _Ids:
         return uuid.UUID(int=random.getrandbits(128))
 
 
-class _Forgetful(WeakSet[Any]):
+class _AlwaysEmpty(WeakSet[Any]):
     def add(self, _item: Any) -> None:
         pass
 
@@ -189,7 +189,7 @@ def installed(world: World) -> Iterator[None]:
         (pipeline, "new_producer_id", lambda: random.getrandbits(pipeline.PRODUCER_ID_BITS)),
         (Tasks, "keep", _start_once),  # a process that ends cancels its tasks for good
         # What a process that died had open is not to be delivered at our end.
-        (process, "connections", _Forgetful()),
+        (process, "connections", _AlwaysEmpty()),
         (Connection, "_close_when_loop_ends", _stays_open),  # nor whenever the garbage collector finds it
         # Workers watch their event loops from a thread, and take signals: simulated processes have neither.
         (taking, "watch", lambda _what: None),

@@ -123,7 +123,7 @@ class _TunnelChannel(Channel):
         """No two calls share one."""
 
 
-class _Carried:
+class _MemberConnection:
     """A broker's connection to the client port of a member, as both a stream reader and a writer."""
 
     def __init__(self, end: End, port: int) -> None:
@@ -167,7 +167,7 @@ def tunnelling(world: World) -> Iterator[None]:
     def channel(address: str, *_options: Any) -> _TunnelChannel:
         return _TunnelChannel(network, *here(), address)
 
-    async def connect(addresses: list[str]) -> tuple[_Carried, _Carried]:
+    async def connect(addresses: list[str]) -> tuple[_MemberConnection, _MemberConnection]:
         owner, host_id = here()
         target = broker_of(addresses[0])
         if target == host_id:  # a host has no link to itself, and a client that gets here needs no tunnel
@@ -177,7 +177,7 @@ def tunnelling(world: World) -> Iterator[None]:
         except PeerUnreachable:
             raise ConnectionRefusedError from None
         world.count("tunnels carried")
-        carried = _Carried(end, next(ports))
+        carried = _MemberConnection(end, next(ports))
         return carried, carried
 
     sockets = SimpleNamespace(socketpair=_socket_pair, socket=_Socket)

@@ -90,7 +90,7 @@ class World:
         """The partitions, as (topic id, number), that rot has struck."""
         self.is_repaired: Callable[[], bool] = lambda: True
         """Whether all damage is gone that the brokers have to find by themselves."""
-        self.forgetful: set[tuple[int, tuple[bytes, int]]] = set()
+        self.lossy_replicas: set[tuple[int, tuple[bytes, int]]] = set()
         """The replicas, as (broker, partition), whose disks have forgotten confirmed writes."""
         self.network = Network(loop, Random(f"network {seed}"), self.note)
         if seed % CODECS_EVERY == 0:

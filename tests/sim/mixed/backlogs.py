@@ -31,10 +31,10 @@ from millpond.wire.errors import MillpondError
 from millpond.worker import Message
 from millpond_broker.core.cluster.internal_topics import QUEUES
 from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.context import Program, RunContext
 from tests.sim.mixed.jobs import SLOTS, Starts
-from tests.sim.mixed.model import Entry, Team, Told
-from tests.sim.mixed.readers import Hand
-from tests.sim.mixed.stage import Program, Stage
+from tests.sim.mixed.model import Entry, Subscription, Told
+from tests.sim.mixed.readers import QueueWorker
 
 TOPIC: Final = "backlog"
 KINDS: Final[dict[str, dict[str, Any]]] = {
@@ -55,28 +55,28 @@ RATE: Final = 12
 BURST: Final = 1 + RATE / 4
 
 
-def judge_order(team: Team, entry: Entry, excused: Collection[Entry] = ()) -> None:
+def judge_order(subscription: Subscription, entry: Entry, excused: Collection[Entry] = ()) -> None:
     """A worker of an ordered queue begins this message. Raises Anomaly."""
     for earlier in () if entry.is_lost else entry.log.by_key[entry.key]:
         is_owed = entry.log.start <= earlier.offset < entry.offset and earlier.is_visible
         is_owed = is_owed and not earlier.has_returned
-        if is_owed and not any(each in team.done or each in excused for each in earlier.lineage()):
+        if is_owed and not any(each in subscription.done or each in excused for each in earlier.lineage()):
             raise Anomaly("out-of-order", f"{entry} is begun before {earlier}")
 
 
 class Backlog:
     """What the programs of the queue know together."""
 
-    def __init__(self, stage: Stage) -> None:
-        random = Random(f"backlog {stage.world.seed}")
-        self.kind = stage.habit(random, "backlog", *KINDS)
-        self.team = Team("patient", (TOPIC,), is_queue=True, is_transactional=False)
-        may_filter = stage.world.seed >= 1000  # the stories of planted bugs have lower seeds
-        if stage.habit(Random(f"filter {stage.world.seed}"), "filter", False, may_filter):
-            self.team.rejected_key = FOREIGN
-        self.asks_demand = stage.habit(Random(f"demand {stage.world.seed}"), "demand", False, may_filter)
-        self.log = stage.model.living(TOPIC)[0].logs[0]
-        self.starts = Starts(stage)
+    def __init__(self, context: RunContext) -> None:
+        random = Random(f"backlog {context.world.seed}")
+        self.kind = context.knob(random, "backlog", *KINDS)
+        self.subscription = Subscription("patient", (TOPIC,), is_queue=True, is_transactional=False)
+        may_filter = context.world.seed >= 1000  # the scenarios of planted bugs have lower seeds
+        if context.knob(Random(f"filter {context.world.seed}"), "filter", False, may_filter):
+            self.subscription.rejected_key = FOREIGN
+        self.asks_demand = context.knob(Random(f"demand {context.world.seed}"), "demand", False, may_filter)
+        self.log = context.model.living(TOPIC)[0].logs[0]
+        self.starts = Starts(context)
         self.starts.is_all_kept = True
         self.failed: dict[Entry, tuple[int, int]] = {}
         """The ticket and the attempt of a confirmed failure."""
@@ -84,26 +84,26 @@ class Backlog:
         """The greatest ticket with which that was tried."""
         self.settled: set[Entry] = set()
         self.first_asked_at = inf
-        self._stage = stage
-        self._is_undisturbed = stage.habits.get("undisturbed", False)
-        self._sick_until = stage.model.now() + stage.habit(random, "sick for", 1.0, 3.0, 5.0)
-        stage.model.teams.append(self.team)
-        stage.awaited.append(self.held_up)
-        stage.world.count(f"backlogs: {self.kind}")
+        self._context = context
+        self._is_undisturbed = context.knobs.get("undisturbed", False)
+        self._sick_until = context.model.now() + context.knob(random, "sick for", 1.0, 3.0, 5.0)
+        context.model.subscriptions.append(self.subscription)
+        context.awaited.append(self.held_up)
+        context.world.count(f"backlogs: {self.kind}")
 
     def held_up(self) -> Iterator[Anomaly]:
         """The healthy jobs that are not done yet."""
         for entry in self.log.entries.values():
             if (
                 entry.key not in (SICK, FOREIGN)
-                and entry not in self.team.done
-                and entry.at <= self._stage.model.owed_until
+                and entry not in self.subscription.done
+                and entry.at <= self._context.model.owed_until
             ):
                 yield Anomaly("held-up", f"{entry} waits behind a backlog of the kind {self.kind}")
 
     @property
     def is_sick(self) -> bool:
-        return self._stage.model.now() < self._sick_until or any(self.held_up())
+        return self._context.model.now() < self._sick_until or any(self.held_up())
 
     def begin(self, entry: Entry, message: Message[Any, Any]) -> None:
         """A handler starts its work. Raises Anomaly."""
@@ -118,8 +118,8 @@ class Backlog:
         self.starts.begin(entry, 0 if self.kind == "slots" and entry.key == SICK else None, message)
         sick = sum(each.key == SICK for each in self.starts.begun)
         if self.kind == "order":
-            judge_order(self.team, entry)
-        elif self.kind == "rate" and sick and "clock" not in self._stage.faults:
+            judge_order(self.subscription, entry)
+        elif self.kind == "rate" and sick and "clock" not in self._context.faults:
             self._judge_rate(sick)
         elif (
             self.kind == "turns" and self._is_undisturbed and sick == len(self.starts.begun) > len(KEYS) // 2
@@ -137,24 +137,24 @@ class Backlog:
 
     def _judge_rate(self, begun: int) -> None:
         """Each new coordinator begins with a full bucket."""
-        states = self._stage.world.image.topics[QUEUES.topic_id].partitions
-        seconds = self._stage.model.now() - self.first_asked_at
+        states = self._context.world.image.topics[QUEUES.topic_id].partitions
+        seconds = self._context.model.now() - self.first_asked_at
         if begun > RATE * seconds + BURST * (1 + max(state.leader_epoch for state in states)):
             raise Anomaly("over-rate", f"{begun} jobs are begun in {seconds:.3f} s")
 
 
-class Flooder(Program):
+class BacklogProducer(Program):
     """It sends the backlog, and later some more jobs. It may cancel the last one."""
 
-    def __init__(self, stage: Stage, backlog: Backlog) -> None:
+    def __init__(self, context: RunContext, backlog: Backlog) -> None:
         self._backlog = backlog
         self._matches_sent = self._sent = 0
-        super().__init__(stage, "flooder")
+        super().__init__(context, "flooder")
 
     async def once(self, client: Client) -> None:
         outcomes = []
-        if self._backlog.team.rejected_key:
-            await client.admin.alter_queue(TOPIC, self._backlog.team.name, filter=FILTER)
+        if self._backlog.subscription.rejected_key:
+            await client.admin.alter_queue(TOPIC, self._backlog.subscription.name, filter=FILTER)
         while not self._backlog.log.entries:
             outcomes.append(await self._send(client, KEYS))
         await self.rest(2.5)
@@ -166,7 +166,7 @@ class Flooder(Program):
     async def _send(self, client: Client, keys: list[bytes]) -> Told:
         act = self.model.act(self.name)
         self._matches_sent += len(keys)
-        if self._backlog.team.rejected_key:
+        if self._backlog.subscription.rejected_key:
             keys = [each for at, key in enumerate(keys) for each in (key, *[FOREIGN] * (at % 3))]
         self._sent += len(keys)
         values = [self.model.write(act, TOPIC).name for _ in keys]
@@ -178,7 +178,7 @@ class Flooder(Program):
             self.heard(error)
         else:
             self.model.tell(act, Told.DONE)
-        if self._backlog.team.rejected_key:
+        if self._backlog.subscription.rejected_key:
             with suppress(MillpondError):
                 await self._judge_count(client)
         if self._backlog.asks_demand and act.told is Told.DONE:
@@ -190,34 +190,38 @@ class Flooder(Program):
     async def _judge_demand(self, client: Client) -> None:
         stored = list(self._backlog.log.entries.values())
         for queue in await client.admin.measure_demand(TOPIC):
-            if queue.group == self._backlog.team.name and queue.demand is not None:
+            if queue.group == self._backlog.subscription.name and queue.demand is not None:
                 self.world.count("demands")
                 self._backlog.judge_demand(queue.demand, stored, self._sent)
 
     async def _judge_count(self, client: Client) -> None:
-        counted = await client.admin.describe_queue(TOPIC, self._backlog.team.name)
+        counted = await client.admin.describe_queue(TOPIC, self._backlog.subscription.name)
         self.world.count("counts that are not final" if counted.unjudged else "final counts")
         judged = counted.ready - counted.unjudged + counted.leased + counted.waiting
         if judged > self._matches_sent:
             raise Anomaly("miscounted", f"{counted}, of {self._matches_sent} matches")
 
     async def _cancel(self, client: Client, entry: Entry) -> None:
-        team, starts, act = self._backlog.team, self._backlog.starts, self.model.act(self.name)
+        subscription, starts, act = (
+            self._backlog.subscription,
+            self._backlog.starts,
+            self.model.act(self.name),
+        )
         self.model.tell(act, Told.DONE)
-        self.model.did(team, entry, act)  # whatever the answer, it may be settled without being done
-        result = await client.admin.cancel_message(TOPIC, team.name, key=SICK, wait=0.5)
+        self.model.did(subscription, entry, act)  # whatever the answer, it may be settled without being done
+        result = await client.admin.cancel_message(TOPIC, subscription.name, key=SICK, wait=0.5)
         if result is not None and not result.may_have_run:
             starts.never_to_begin.add(entry)
             if entry in starts.begun:
                 raise Anomaly("cancelled-ran", f"{entry} was begun")
 
 
-class PatientHand(Hand):
+class BacklogWorker(QueueWorker):
     """A worker of the backlog."""
 
-    def __init__(self, stage: Stage, name: str, backlog: Backlog) -> None:
+    def __init__(self, context: RunContext, name: str, backlog: Backlog) -> None:
         self._backlog = backlog
-        super().__init__(stage, name, backlog.team)
+        super().__init__(context, name, backlog.subscription)
         self.options |= {"concurrency": 16, "retries": (DELAY_SECONDS,) * 100, **KINDS[backlog.kind]}
 
     async def _handle(self, message: Message[Any, Any]) -> None:
@@ -249,10 +253,10 @@ class PatientHand(Hand):
         backlog, ticket = self._backlog, lease_of(message).ticket
         if is_sick and (backlog.kind != "rate" or any(backlog.held_up())):
             await message.nack(reason=f"down {entry.offset % 3}")
-            if entry not in self.team.done:  # otherwise the answer may only mean that it is settled
+            if entry not in self.subscription.done:  # otherwise the answer may only mean that it is settled
                 backlog.failed[entry] = ticket, message.attempt
             return
-        self.model.did(self.team, entry, self._act)
+        self.model.did(self.subscription, entry, self._act)
         backlog.acknowledged[entry] = max(ticket, backlog.acknowledged.get(entry, 0))
         if entry.offset % 4 == 0:  # each wait costs a step
             await message.ack()

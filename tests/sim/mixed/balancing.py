@@ -19,8 +19,8 @@ from millpond_broker.core.metadata.commands import Command, ReassignPartitions
 from millpond_broker.core.metadata.image import MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.replicas import running
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.keepers import Keeper, remake
-from tests.sim.mixed.stage import Phase, Stage
+from tests.sim.mixed.admins import Admin, remake
+from tests.sim.mixed.context import Phase, RunContext
 
 BROKERS: Final = 4
 """The last one has no vote, and is the one that stays away."""
@@ -35,11 +35,11 @@ ROOM_BYTES: Final = 1 << 30
 """A broker with so much to spare can take any partition of a run."""
 
 
-class Replacer(Keeper):
+class Replacer(Admin):
     """It turns balancing on, keeps a broker off for a while, and turns balancing off when faults end."""
 
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage, "replacer", remake, 0.0)
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context, "replacer", remake, 0.0)
         plan = balancer.Balancer.plan
 
         def judged(
@@ -51,25 +51,25 @@ class Replacer(Keeper):
                     self._judge(image, live, command)
             return commands
 
-        stage.patches.enter_context(patch.object(balancer.Balancer, "plan", judged))
-        stage.patches.enter_context(patch.multiple(balancer, SETTLE_MS=SETTLE_MS, IDLE_PASS_MS=SETTLE_MS))
-        stage.patches.enter_context(patch.object(settings, "REPLACE_AFTER_MS_MIN", 0))
+        context.patches.enter_context(patch.object(balancer.Balancer, "plan", judged))
+        context.patches.enter_context(patch.multiple(balancer, SETTLE_MS=SETTLE_MS, IDLE_PASS_MS=SETTLE_MS))
+        context.patches.enter_context(patch.object(settings, "REPLACE_AFTER_MS_MIN", 0))
 
     async def once(self, client: Client) -> None:
-        throttle = self.habit("throttle", settings.RATE_MIN, 20 << 20)
+        throttle = self.knob("throttle", settings.RATE_MIN, 20 << 20)
         await self.insist(
             lambda: client.admin.balance(on=True, replace_after=REPLACE_AFTER_SECONDS, throttle=throttle)
         )
         await self.rest(1.0)
         self.world.loop.call_soon(self._take_away, context=Context())
-        await self.rest(self.habit("stays away for", 3.0, 6.0))
+        await self.rest(self.knob("stays away for", 3.0, 6.0))
         self.world.loop.call_soon(self._bring_back, context=Context())
         while self.goes_on:
             await self.rest(1.0)
         await self.insist(lambda: client.admin.balance(on=False))
 
     def _take_away(self) -> None:
-        if self.stage.phase is Phase.BUSY:
+        if self.context.phase is Phase.BUSY:
             host = self.world.hosts[BROKERS]
             host.is_off = True
             host.kill()

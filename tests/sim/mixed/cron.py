@@ -15,21 +15,21 @@ from typing import Final
 from millpond.client import Client
 from millpond.wire.companions import DUE, LAST_RUN
 from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.context import Phase, Program, RunContext
 from tests.sim.mixed.model import Model, Told, Topic
-from tests.sim.mixed.stage import Phase, Program, Stage
 
 ID: Final = "tick"
 
 
-class Ticker(Program):
+class CronClient(Program):
     """It declares its schedule again and again, as programs do at each start, and cancels it in the end."""
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage, "ticker")
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context, "ticker")
         act = self.model.act(self.name)
-        self._write = self.model.write(act, self.random.choice(list(stage.topics)), is_scheduled=True)
+        self._write = self.model.write(act, self.random.choice(list(context.topics)), is_scheduled=True)
         self._write.recurs_until = inf
         self.model.tell(act, Told.UNKNOWN)
         self._declared_in: Topic | None = None
@@ -48,15 +48,15 @@ class Ticker(Program):
         ):
             raise Anomaly("cron-ended", f"{write} is not scheduled in {topic}")
         async with client.producer() as producer:
-            if self.stage.phase is Phase.BUSY:
+            if self.context.phase is Phase.BUSY:
                 topic = self.known(client, write.topic)
                 await producer.schedule(write.topic, write.name, key=ID.encode(), every=1, id=ID)
                 self._declared_in = topic
-            elif not self.stage.away:  # again and again, since a declaration may still be on its way
+            elif not self.context.away:  # again and again, since a declaration may still be on its way
                 self._declared_in, write.recurs_until = None, min(write.recurs_until, self.model.now())
                 await producer.cancel(write.topic, ID)
                 self._is_cancelled = True
-        await self.rest(self.habit("ticker rests", 1.5))
+        await self.rest(self.knob("ticker rests", 1.5))
 
 
 def wrong_with_runs(model: Model) -> Iterator[Anomaly]:

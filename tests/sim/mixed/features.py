@@ -19,26 +19,26 @@ from random import Random
 from typing import Final, NamedTuple
 
 from tests.sim.mixed import (
+    admin_calls,
+    admins,
     backlogs,
     balancing,
     from_files,
-    keepers,
+    idempotency,
     ledger,
     orders,
     receivers,
-    repeaters,
     standby,
-    tourists,
-    travellers,
+    tunnels,
 )
-from tests.sim.mixed.cron import Ticker
-from tests.sim.mixed.jobs import Canceller, LimitedHand, Starts
-from tests.sim.mixed.lost_journals import JournalThief
-from tests.sim.mixed.model import Model, Team
-from tests.sim.mixed.queues import Operator, Pauses, PickyHand, Prioritizer
-from tests.sim.mixed.readers import Member, Reporter, Tabler
-from tests.sim.mixed.registers import Keyholder
-from tests.sim.mixed.stage import Program, Stage, Troupe
+from tests.sim.mixed.context import Program, ProgramPool, RunContext
+from tests.sim.mixed.cron import CronClient
+from tests.sim.mixed.jobs import Canceller, LimitedWorker, Starts
+from tests.sim.mixed.lost_journals import JournalFaults
+from tests.sim.mixed.model import Model, Subscription
+from tests.sim.mixed.queues import FailingWorker, Operator, Pauses, Prioritizer
+from tests.sim.mixed.readers import Member, Reporter, TableClient
+from tests.sim.mixed.registers import KeyClient
 from tests.sim.mixed.transactors import Transactor
 from tests.sim.mixed.writers import Scheduler, Writer
 
@@ -56,158 +56,174 @@ USUAL_WITH_STANDBY: Final = ("transactions", "groups", "schedules", "compaction"
 """These have state that a moment has to catch, so runs with a standby often have them."""
 
 
-def _nothing(_stage: Stage) -> None:
+def _nothing(_context: RunContext) -> None:
     return
 
 
 class Feature(NamedTuple):
-    """`shape` changes `Stage.topics` before they are made; `begin` starts programs. A run that has it has
-    those that it `needs`, too.
+    """`shape` changes `RunContext.topics` before they are made; `begin` starts programs. A run that has it
+    has those that it `needs`, too.
     """
 
     name: str
-    begin: Callable[[Stage], object] = _nothing
-    shape: Callable[[Stage], None] = _nothing
+    begin: Callable[[RunContext], object] = _nothing
+    shape: Callable[[RunContext], None] = _nothing
     needs: tuple[str, ...] = ()
 
 
-def _cast(stage: Stage, kind: str, make: Callable[[Stage, str], Program], *counts: int) -> None:
-    changes = stage.habits.get("changes", ("join", "leave", "die", "pause", "cut"))
-    count = stage.habit(stage.random, f"{kind}s", *counts)
+def _start_pool(
+    context: RunContext, kind: str, make: Callable[[RunContext, str], Program], *counts: int
+) -> None:
+    changes = context.knobs.get("changes", ("join", "leave", "die", "pause", "cut"))
+    count = context.knob(context.random, f"{kind}s", *counts)
     if count:
-        Troupe(stage, kind, partial(make, stage)).begin(count, changes=changes)
+        ProgramPool(context, kind, partial(make, context)).begin(count, changes=changes)
 
 
-def _transactions(stage: Stage) -> None:
-    """One kind of program does the work of both teams, or each team has its own."""
+def _transactions(context: RunContext) -> None:
+    """One kind of program does the work of both subscriptions, or each subscription has its own."""
     group = queue = None
-    if "groups" in stage.features:
-        group = stage.team("copy", is_queue=False, is_transactional=True)
-    if "queues" in stage.features:
-        queue = stage.team("jobs", is_queue=True, is_transactional=True)
-    kinds: dict[str, tuple[Team | None, Team | None]] = {"transactor": (group, queue)}
-    if group and queue and stage.habit(stage.random, "apart", False, True):
+    if "groups" in context.features:
+        group = context.subscription("copy", is_queue=False, is_transactional=True)
+    if "queues" in context.features:
+        queue = context.subscription("jobs", is_queue=True, is_transactional=True)
+    kinds: dict[str, tuple[Subscription | None, Subscription | None]] = {"transactor": (group, queue)}
+    if group and queue and context.knob(context.random, "apart", False, True):
         kinds = {"copier": (group, None), "jobber": (None, queue)}
     for kind, (reads, works) in kinds.items():
-        _cast(stage, kind, partial(Transactor, group=reads, queue=works), 2 // len(kinds), 2)
+        _start_pool(context, kind, partial(Transactor, group=reads, queue=works), 2 // len(kinds), 2)
 
 
-def _is_alone_too(stage: Stage) -> bool:
+def _is_alone_too(context: RunContext) -> bool:
     """Whether a feature that transactions use also has programs without them."""
-    return "transactions" not in stage.features or stage.habit(stage.random, "alone too", False, True)
+    return "transactions" not in context.features or context.knob(context.random, "alone too", False, True)
 
 
-def _groups(stage: Stage) -> None:
-    if _is_alone_too(stage):
-        team = stage.team(
+def _groups(context: RunContext) -> None:
+    if _is_alone_too(context):
+        subscription = context.subscription(
             "read",
             is_queue=False,
             is_transactional=False,
-            starts_at_end=stage.habit(stage.random, "starts at the end", False, True),
-            hears_of_gaps=stage.habit(stage.random, "hears of gaps", False, True),
+            starts_at_end=context.knob(context.random, "starts at the end", False, True),
+            hears_of_gaps=context.knob(context.random, "hears of gaps", False, True),
         )
-        _cast(stage, "member", partial(Member, team=team), 1, 1, 2)
+        _start_pool(context, "member", partial(Member, subscription=subscription), 1, 1, 2)
 
 
-def _queues(stage: Stage) -> None:
-    is_operated = not stage.features.isdisjoint(("letters", "pause"))
-    if _is_alone_too(stage) or is_operated:
-        team = stage.team("work", is_queue=True, is_transactional=False)
-        pauses = Pauses(stage, team)
-        _cast(stage, "hand", partial(PickyHand, team=team, pauses=pauses, refused=team.refused), 1)
+def _queues(context: RunContext) -> None:
+    is_operated = not context.features.isdisjoint(("letters", "pause"))
+    if _is_alone_too(context) or is_operated:
+        subscription = context.subscription("work", is_queue=True, is_transactional=False)
+        pauses = Pauses(context, subscription)
+        _start_pool(
+            context,
+            "hand",
+            partial(FailingWorker, subscription=subscription, pauses=pauses, refused=subscription.refused),
+            1,
+        )
         if is_operated:
-            Operator(stage, team, pauses)
+            Operator(context, subscription, pauses)
 
 
-def _priorities(stage: Stage) -> None:
-    if "restore" not in stage.features:  # the model follows the restore of one topic, without its companions
-        _cast(stage, "prioritizer", Prioritizer, 1)
+def _priorities(context: RunContext) -> None:
+    if (
+        "restore" not in context.features
+    ):  # the model follows the restore of one topic, without its companions
+        _start_pool(context, "prioritizer", Prioritizer, 1)
 
 
-def _slots(stage: Stage) -> None:
-    shared = {"team": stage.team("limited", is_queue=True, is_transactional=False), "starts": Starts(stage)}
-    _cast(stage, "limiter", partial(LimitedHand, **shared), 2)
-    _cast(stage, "canceller", partial(Canceller, **shared), 1)
+def _slots(context: RunContext) -> None:
+    shared = {
+        "subscription": context.subscription("limited", is_queue=True, is_transactional=False),
+        "starts": Starts(context),
+    }
+    _start_pool(context, "limiter", partial(LimitedWorker, **shared), 2)
+    _start_pool(context, "canceller", partial(Canceller, **shared), 1)
 
 
-def _backlogs(stage: Stage) -> None:
-    backlog = backlogs.Backlog(stage)
-    backlogs.Flooder(stage, backlog)
-    _cast(stage, "patient", partial(backlogs.PatientHand, backlog=backlog), 1, 2)
+def _backlogs(context: RunContext) -> None:
+    backlog = backlogs.Backlog(context)
+    backlogs.BacklogProducer(context, backlog)
+    _start_pool(context, "patient", partial(backlogs.BacklogWorker, backlog=backlog), 1, 2)
 
 
-def _ledger(stage: Stage) -> None:
-    _cast(stage, "teller", ledger.Teller, 1, 2)
-    _cast(stage, "auditor", ledger.Auditor, 1)
-    ledger.Registrar(stage)
+def _ledger(context: RunContext) -> None:
+    _start_pool(context, "teller", ledger.Teller, 1, 2)
+    _start_pool(context, "auditor", ledger.Auditor, 1)
+    ledger.BankBackupTaker(context)
 
 
-def _idempotency(stage: Stage) -> None:
-    calls = repeaters.Calls()
-    _cast(stage, "repeater", partial(repeaters.Repeater, calls=calls), 2)
-    repeaters.Counting(stage, calls)
+def _idempotency(context: RunContext) -> None:
+    calls = idempotency.Calls()
+    _start_pool(context, "repeater", partial(idempotency.IdempotentSender, calls=calls), 2)
+    idempotency.DuplicateChecker(context, calls)
 
 
-def _compacted(stage: Stage) -> None:
-    kept_ms = stage.habit(stage.random, "keeps deletions", 0, 86_400_000)
-    config = stage.topics[TOPICS[-1]]["config"]
+def _compacted(context: RunContext) -> None:
+    kept_ms = context.knob(context.random, "keeps deletions", 0, 86_400_000)
+    config = context.topics[TOPICS[-1]]["config"]
     config["delete_retention_ms"] = kept_ms
-    stage.compacted.append(TOPICS[-1])
-    if "growth" not in stage.features or stage.habit(stage.random, "compacted at once", False, False, True):
+    context.compacted.append(TOPICS[-1])
+    if "growth" not in context.features or context.knob(
+        context.random, "compacted at once", False, False, True
+    ):
         config["cleanup_policy"] = "compact"  # otherwise later, since it cannot grow any more then
-        config["compaction_lag_ms_max"] = stage.habit(stage.random, "erases within", -1, -1, 2000)
+        config["compaction_lag_ms_max"] = context.knob(context.random, "erases within", -1, -1, 2000)
 
 
-def _retained(stage: Stage) -> None:
-    for name in stage.random.sample(TOPICS, stage.random.randint(1, len(TOPICS))):
-        config = stage.topics[name]["config"]
-        config["retention_bytes"] = stage.habit(stage.random, "retains", 0, 2 * SEGMENT_BYTES)
+def _retained(context: RunContext) -> None:
+    for name in context.random.sample(TOPICS, context.random.randint(1, len(TOPICS))):
+        config = context.topics[name]["config"]
+        config["retention_bytes"] = context.knob(context.random, "retains", 0, 2 * SEGMENT_BYTES)
         if "cleanup_policy" in config:
             config["cleanup_policy"] = "both"
 
 
-def _indexed(stage: Stage) -> None:
+def _indexed(context: RunContext) -> None:
     """Such a topic has no retention. Growth and trims are tried, and refused."""
-    config = stage.topics[TOPICS[-1]]["config"]
+    config = context.topics[TOPICS[-1]]["config"]
     config.pop("retention_bytes", None)
     config |= {"cleanup_policy": "compact", "key_index": "true"}
 
 
-def _chore(name: str, chore: keepers.Chore, seconds: float) -> Feature:
-    return Feature(name, partial(keepers.Keeper, name=name, chore=chore, seconds=seconds))
+def _action(name: str, action: admins.Action, seconds: float) -> Feature:
+    return Feature(name, partial(admins.Admin, name=name, action=action, seconds=seconds))
 
 
 FEATURES: Final = (
     Feature("transactions", _transactions),
     Feature("groups", _groups),
     Feature("queues", _queues),
-    Feature("schedules", lambda stage: _cast(stage, "scheduler", Scheduler, 1)),
-    Feature("tables", lambda stage: _cast(stage, "tabler", Tabler, 1), needs=("compaction",)),
-    _chore("compaction", keepers.compact, 0.7)._replace(shape=_compacted),
+    Feature("schedules", lambda context: _start_pool(context, "scheduler", Scheduler, 1)),
+    Feature("tables", lambda context: _start_pool(context, "tabler", TableClient, 1), needs=("compaction",)),
+    _action("compaction", admins.compact, 0.7)._replace(shape=_compacted),
     Feature("retention", shape=_retained),
-    _chore("trimming", keepers.trim, 2.0),
-    _chore("growth", keepers.grow, 2.0),
-    _chore("reassignment", keepers.reassign, 2.0),
-    _chore("deletion", keepers.remake, 5.0),
-    Feature("backup", keepers.Archivist),
+    _action("trimming", admins.trim, 2.0),
+    _action("growth", admins.grow, 2.0),
+    _action("reassignment", admins.reassign, 2.0),
+    _action("deletion", admins.remake, 5.0),
+    Feature("backup", admins.BackupTaker),
     Feature("restore", needs=("backup",)),
-    Feature("keys", lambda stage: _cast(stage, "keyholder", Keyholder, 2, 3), _indexed, ("compaction",)),
+    Feature(
+        "keys", lambda context: _start_pool(context, "keyholder", KeyClient, 2, 3), _indexed, ("compaction",)
+    ),
     Feature("slots", _slots),
     Feature("letters", needs=("queues",)),
     Feature("pause", needs=("queues",)),
     Feature("priorities", _priorities),
-    Feature("cron", Ticker),
-    Feature("ledger", _ledger, lambda stage: stage.own_topics.update(ledger.TOPICS)),
+    Feature("cron", CronClient),
+    Feature("ledger", _ledger, lambda context: context.own_topics.update(ledger.TOPICS)),
     Feature(
-        "backlogs", _backlogs, lambda stage: stage.own_topics.update({backlogs.TOPIC: {"partitions": 1}})
+        "backlogs", _backlogs, lambda context: context.own_topics.update({backlogs.TOPIC: {"partitions": 1}})
     ),
-    Feature("balancing", balancing.Replacer, lambda stage: stage.own_topics.update(balancing.TOPICS)),
-    Feature("journal loss", JournalThief),
-    Feature("idempotency", _idempotency, lambda stage: stage.own_topics.update(repeaters.TOPICS)),
-    Feature("receipts", receivers.Receiver, lambda stage: stage.own_topics.update(receivers.TOPICS)),
-    Feature("tunnels", travellers.Traveller, lambda stage: stage.own_topics.update(travellers.TOPICS)),
+    Feature("balancing", balancing.Replacer, lambda context: context.own_topics.update(balancing.TOPICS)),
+    Feature("journal loss", JournalFaults),
+    Feature("idempotency", _idempotency, lambda context: context.own_topics.update(idempotency.TOPICS)),
+    Feature("receipts", receivers.Receiver, lambda context: context.own_topics.update(receivers.TOPICS)),
+    Feature("tunnels", tunnels.TunnelClient, lambda context: context.own_topics.update(tunnels.TOPICS)),
     Feature("sendfile", from_files.begin),
-    Feature("tour", tourists.Tourist, lambda stage: stage.own_topics.update(tourists.TOPICS)),
+    Feature("tour", admin_calls.AdminCaller, lambda context: context.own_topics.update(admin_calls.TOPICS)),
     Feature("tasks", orders.begin),
     Feature("standby", standby.begin, standby.shape),
 )
@@ -241,26 +257,26 @@ def whole(names: Iterable[str]) -> frozenset[str]:
     return chosen.union(*(feature.needs for feature in FEATURES if feature.name in chosen))
 
 
-def shape(stage: Stage) -> None:
+def shape(context: RunContext) -> None:
     """Decide how the topics are made."""
     for name in TOPICS:
-        stage.topics[name] = {
-            "partitions": stage.habit(stage.random, "partitions", 1, 2, 2, 3),
-            "replicas": stage.habit(stage.random, "replicas", 3, 3, 2),
+        context.topics[name] = {
+            "partitions": context.knob(context.random, "partitions", 1, 2, 2, 3),
+            "replicas": context.knob(context.random, "replicas", 3, 3, 2),
             "config": {"segment_bytes": SEGMENT_BYTES, "retention_ms": -1},
         }
     for feature in FEATURES:
-        if feature.name in stage.features:
-            feature.shape(stage)
+        if feature.name in context.features:
+            feature.shape(context)
 
 
-def begin(stage: Stage) -> None:
+def begin(context: RunContext) -> None:
     """Start the programs. Every run has plain writers and reports."""
-    _cast(stage, "writer", Writer, 1)
-    _cast(stage, "reporter", Reporter, 1)
+    _start_pool(context, "writer", Writer, 1)
+    _start_pool(context, "reporter", Reporter, 1)
     for feature in FEATURES:
-        if feature.name in stage.features:
-            feature.begin(stage)
+        if feature.name in context.features:
+            feature.begin(context)
 
 
 # --- meetings -------------------------------------------------------------------------------------------

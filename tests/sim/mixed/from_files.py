@@ -17,20 +17,20 @@ from millpond_broker.rpc.streams import Stream
 from millpond_broker.serving import fetch
 from millpond_broker.storage import in_file
 from millpond_broker.storage.in_file import BatchesInFile
-from tests.sim.mixed.stage import Stage
+from tests.sim.mixed.context import RunContext
 
 LARGE_BYTES: Final = 60
 ROOMS: Final = (None, 0, 300, 1 << 20, 1 << 20)
 """None: the stream is on gRPC or has TLS."""
 
 
-def begin(stage: Stage) -> None:
+def begin(context: RunContext) -> None:
     """For the rest of the run."""
-    random = Random(f"files {stage.world.seed}")
+    random = Random(f"files {context.world.seed}")
     read = BatchesInFile.read
 
     def counted(batches: BatchesInFile, start: int) -> list[bytes]:
-        stage.world.count("reads from files")
+        context.world.count("reads from files")
         return read(batches, start)
 
     for change in (
@@ -39,4 +39,4 @@ def begin(stage: Stage) -> None:
         (Stream, "room_for_files", lambda _stream: random.choice(ROOMS)),
         (BatchesInFile, "read", counted),
     ):
-        stage.patches.enter_context(patch.object(*change))
+        context.patches.enter_context(patch.object(*change))

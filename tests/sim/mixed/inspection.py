@@ -15,11 +15,11 @@ from millpond.wire.batch import decode_batch
 from millpond.wire.header import Attributes
 from millpond_broker.storage.scan import LogDamaged
 from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.context import Phase, Program, RunContext
 from tests.sim.mixed.judge import judge_read, judge_replica, judge_table
 from tests.sim.mixed.model import Entry, Log, Topic
 from tests.sim.mixed.queues import inspect_letters
 from tests.sim.mixed.readers import report
-from tests.sim.mixed.stage import Phase, Program, Stage
 
 END_SECONDS: Final = 10.0
 NIGHTLY: Final = "nightly"
@@ -31,13 +31,13 @@ class Inspector(Program):
 
     last_phase = Phase.OVER
 
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage, "inspector")
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context, "inspector")
         self._attempts = 0
 
     async def once(self, client: Client) -> None:
         self._attempts += 1
-        self.stage.watch.counts_compaction = False
+        self.context.watch.counts_compaction = False
         ends = self._ends()
         try:
             await self._inspect(client)
@@ -55,7 +55,7 @@ class Inspector(Program):
         for topic in self.model.living():
             await self._read(client, topic)
             await inspect_letters(self.model, client, topic)
-            if "groups" in self.stage.features and not topic.is_compacted:
+            if "groups" in self.context.features and not topic.is_compacted:
                 await self._look_at_lag(client, topic)
             if topic.is_compacted:
                 await self._look_at_compacted(client, topic)
@@ -75,7 +75,7 @@ class Inspector(Program):
         limit = asyncio.timeout(END_SECONDS)
         try:
             async with limit:
-                if "groups" in self.stage.features and self.chance("reads as a group", 0.3):
+                if "groups" in self.context.features and self.chance("reads as a group", 0.3):
                     await self._read_as_a_group(client, topic)
                 else:
                     await report(self, client, topic)
@@ -118,11 +118,11 @@ class Inspector(Program):
                 judge_replica(f"broker {broker_id}", log, stored, is_erased=is_erased)
 
     def _stored(self, broker_id: int, log: Log) -> Iterator[Entry]:
-        partition = self.stage.invariants._partition(broker_id, (log.topic.id, log.number))
+        partition = self.context.invariants._partition(broker_id, (log.topic.id, log.number))
         assert partition is not None, "it is in sync"
         assert partition.log is not None, "likewise"
         for stored in partition.log._segments.batches_from(partition.log.log_start):
-            if stored.batch.header.base_offset >= self.stage.invariants.committed_end(partition.key):
+            if stored.batch.header.base_offset >= self.context.invariants.committed_end(partition.key):
                 break  # a key has just expired; the model learns of its tombstone with the commit
             if not stored.batch.header.attributes & Attributes.CONTROL:
                 for record in decode_batch(stored.batch).records(log.topic.name, log.number):

@@ -15,9 +15,9 @@ from millpond.client import Client
 from millpond.wire.errors import MillpondError
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.model import Entry, Team, Told
-from tests.sim.mixed.readers import Hand
-from tests.sim.mixed.stage import Stage
+from tests.sim.mixed.context import RunContext
+from tests.sim.mixed.model import Entry, Subscription, Told
+from tests.sim.mixed.readers import QueueWorker
 from tests.sim.mixed.writers import Writing
 
 SLOTS: Final = 2
@@ -26,13 +26,13 @@ REMOVING: Final = frozenset(("retention", "trimming", "deletion", "restore", "co
 
 
 class Starts:
-    """What the programs of one team know together."""
+    """What the programs of one subscription know together."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, context: RunContext) -> None:
         self.begun: set[Entry] = set()
         self.never_to_begin: set[Entry] = set()
         self.running: dict[object, tuple[int, Message[Any, Any]]] = {}
-        self.is_all_kept = REMOVING.isdisjoint(stage.features)
+        self.is_all_kept = REMOVING.isdisjoint(context.features)
 
     def begin(self, entry: Entry, key: int | None, message: Message[Any, Any]) -> None:
         """A handler starts its work, with a slot of this key or without any. Raises Anomaly."""
@@ -48,13 +48,13 @@ class Starts:
                 raise Anomaly("over-limit", f"{sure} run at once")
 
 
-class LimitedHand(Hand):
+class LimitedWorker(QueueWorker):
     """A worker that takes slots for most messages, and gives some back after it has begun them."""
 
-    def __init__(self, stage: Stage, name: str, team: Team, starts: Starts) -> None:
+    def __init__(self, context: RunContext, name: str, subscription: Subscription, starts: Starts) -> None:
         self._starts = starts
-        super().__init__(stage, name, team)
-        self.options |= stage.placing(team.name, "fair")
+        super().__init__(context, name, subscription)
+        self.options |= context.placing(subscription.name, "fair")
 
     async def _handle(self, message: Message[Any, Any]) -> None:
         key = (None, 0, 0, 1)[message.offset % 4]
@@ -76,16 +76,16 @@ class LimitedHand(Hand):
 class Canceller(Writing):
     """It sends a message with a key of its own, and cancels it a moment later."""
 
-    def __init__(self, stage: Stage, name: str, team: Team, starts: Starts) -> None:
-        self._team, self._starts = team, starts
-        super().__init__(stage, name)
+    def __init__(self, context: RunContext, name: str, subscription: Subscription, starts: Starts) -> None:
+        self._subscription, self._starts = subscription, starts
+        super().__init__(context, name)
 
     async def once(self, client: Client) -> None:
-        await self.rest(self.habit("canceller rests", 0.3))
-        if not self.may_work(self._team):
+        await self.rest(self.knob("canceller rests", 0.3))
+        if not self.may_work(self._subscription):
             return
         act = self.model.act(self.name)
-        write = self.model.write(act, self.random.choice(self._team.topics))
+        write = self.model.write(act, self.random.choice(self._subscription.topics))
         try:
             async with client.producer() as producer:
                 await producer.send(write.topic, write.name, key=write.name, timeout=10)
@@ -94,11 +94,13 @@ class Canceller(Writing):
             raise
         self.model.tell(act, Told.DONE)
         await asyncio.sleep(self.random.choice((0.0, 0.02, 0.2)))
-        if not self.may_work(self._team):
+        if not self.may_work(self._subscription):
             return
         for entry in write.entries:  # whatever the answer, the message may be settled without being done
-            self.model.did(self._team, entry, act)
-        result = await client.admin.cancel_message(write.topic, self._team.name, key=write.name, wait=0.5)
+            self.model.did(self._subscription, entry, act)
+        result = await client.admin.cancel_message(
+            write.topic, self._subscription.name, key=write.name, wait=0.5
+        )
         if result is None and self._starts.is_all_kept:
             raise Anomaly("not-found", f"{write}")
         if result is not None and not result.may_have_run:

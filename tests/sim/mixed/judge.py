@@ -53,7 +53,7 @@ from math import inf
 from typing import Final
 
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.model import Act, Backup, Entry, Log, Model, Team, Told, Topic, Write, name_of
+from tests.sim.mixed.model import Act, Backup, Entry, Log, Model, Subscription, Told, Topic, Write, name_of
 
 HEARD_SECONDS: Final = 1.5
 """Within which everybody has heard of a deletion, where there are no faults."""
@@ -75,8 +75,8 @@ def outstanding(model: Model) -> Iterator[Anomaly]:
             yield Anomaly("stuck", f"{write.act} does not end")
         if write.is_scheduled and not (write.entries or write.is_lost) and _is_due(model, write):
             yield Anomaly("schedule-lost", f"{write}")
-    for team in model.teams:
-        yield from _undone(model, team)
+    for subscription in model.subscriptions:
+        yield from _undone(model, subscription)
 
 
 def wrong(model: Model, *, is_calm: bool) -> Iterator[Anomaly]:
@@ -86,9 +86,9 @@ def wrong(model: Model, *, is_calm: bool) -> Iterator[Anomaly]:
     for entry, who in model.given.items():
         if entry.part is not None and entry.part.is_committed is False and not entry.write.act.is_torn:
             yield Anomaly("aborted-read", f"{who} was given {entry}")
-    for team in model.teams:
-        if team.is_transactional:
-            yield from _done_twice(team)
+    for subscription in model.subscriptions:
+        if subscription.is_transactional:
+            yield from _done_twice(subscription)
 
 
 # --- writes ---------------------------------------------------------------------------------------------
@@ -159,29 +159,31 @@ def _is_due(model: Model, write: Write) -> bool:
 # --- groups and queues ----------------------------------------------------------------------------------
 
 
-def _undone(model: Model, team: Team) -> Iterator[Anomaly]:
+def _undone(model: Model, subscription: Subscription) -> Iterator[Anomaly]:
     for topic in model.living():
-        named = topic.main if team.is_queue else topic
-        if named.name not in team.topics or named.is_deleted:
+        named = topic.main if subscription.is_queue else topic
+        if named.name not in subscription.topics or named.is_deleted:
             continue
-        if team.is_queue and named.is_compacted and team.name not in named.image.queues:
+        if subscription.is_queue and named.is_compacted and subscription.name not in named.image.queues:
             continue  # it was compacted first, and the queue is refused
         for log in topic.logs:
             for entry in log.entries.values():
                 if (
                     entry.is_visible
-                    and not _is_done(model, team, entry)
-                    and (name := _missed(model, team, entry))
+                    and not _is_done(model, subscription, entry)
+                    and (name := _missed(model, subscription, entry))
                 ):
-                    yield Anomaly(name, f"{team.name} has not done {entry}: {team.done.get(entry, [])}")
+                    yield Anomaly(
+                        name, f"{subscription.name} has not done {entry}: {subscription.done.get(entry, [])}"
+                    )
 
 
-def _is_done(model: Model, team: Team, entry: Entry) -> bool:
+def _is_done(model: Model, subscription: Subscription, entry: Entry) -> bool:
     """Or may be, by a transaction that has ended without a trace."""
     return any(
         act.counts or (act.counts is None and act.told_at < inf and _leaves_no_trace(model, act))
         for each in entry.lineage()
-        for act in team.done.get(each, ())
+        for act in subscription.done.get(each, ())
     )
 
 
@@ -195,24 +197,28 @@ def _leaves_no_trace(model: Model, act: Act) -> bool:
     )
 
 
-def _missed(model: Model, team: Team, entry: Entry) -> str | None:
+def _missed(model: Model, subscription: Subscription, entry: Entry) -> str | None:
     """What it is called if this record is never done. None: it need not be."""
     log = entry.log
-    if entry.at > model.owed_until or (team.starts_at_end and entry.at <= team.began_at):
+    if entry.at > model.owed_until or (subscription.starts_at_end and entry.at <= subscription.began_at):
         return None
     if any(each.has_returned for each in entry.lineage()):
         return None
-    if entry in team.refused and entry.at < model.letters_lost_at:
+    if entry in subscription.refused and entry.at < model.letters_lost_at:
         return None
-    if team.rejected_key is not None and entry.key == team.rejected_key:
+    if subscription.rejected_key is not None and entry.key == subscription.rejected_key:
         return None
-    if log.topic.is_compacted and not team.is_queue and (entry.value is None or _is_replaced(entry)):
+    if log.topic.is_compacted and not subscription.is_queue and (entry.value is None or _is_replaced(entry)):
         return None
-    if any(gone is each.log and each.offset in gap for gone, gap in team.gaps for each in entry.lineage()):
+    if any(
+        gone is each.log and each.offset in gap for gone, gap in subscription.gaps for each in entry.lineage()
+    ):
         return None
     if entry.offset >= log.start:
-        return "job-lost" if team.is_queue else "skipped"
-    is_owed = team.hears_of_gaps and entry.at > team.began_at and log.topic.restored_from is None
+        return "job-lost" if subscription.is_queue else "skipped"
+    is_owed = (
+        subscription.hears_of_gaps and entry.at > subscription.began_at and log.topic.restored_from is None
+    )
     return "silent-gap" if is_owed else None
 
 
@@ -221,25 +227,29 @@ def _is_replaced(entry: Entry) -> bool:
     return bool(entry.log.after(entry) or entry.log.lost_after(entry))
 
 
-def _done_twice(team: Team) -> Iterator[Anomaly]:
-    for entry, acts in team.done.items():
+def _done_twice(subscription: Subscription) -> Iterator[Anomaly]:
+    for entry, acts in subscription.done.items():
         counted = [act for act in acts if act.counts]
         backup = entry.log.topic.restored_from
         if entry.origin is not None and backup is not None:
-            before = team.done.get(entry.origin, ())
+            before = subscription.done.get(entry.origin, ())
             counted += [act for act in before if act.told is Told.DONE and act.told_at < backup.began_at]
         if len(counted) > 1:
-            yield Anomaly("job-twice" if team.is_queue else "processed-twice", f"{entry} by {counted}")
+            yield Anomaly(
+                "job-twice" if subscription.is_queue else "processed-twice", f"{entry} by {counted}"
+            )
 
 
-def judge_gap(team: Team, log: Log, gap: range) -> None:
+def judge_gap(subscription: Subscription, log: Log, gap: range) -> None:
     """A group is told that it has missed these offsets. Raises Anomaly."""
-    team.gaps.append((log, gap))
+    subscription.gaps.append((log, gap))
     entries = [log.entries[offset] for offset in gap if offset in log.entries]
     if log.topic.restored_from is None and all(
         each.part and each.part.is_committed is False for each in entries
     ):
-        raise Anomaly("false-gap", f"{team.name} is told of {gap} in {log}, which has no record for it")
+        raise Anomaly(
+            "false-gap", f"{subscription.name} is told of {gap} in {log}, which has no record for it"
+        )
 
 
 # --- readers --------------------------------------------------------------------------------------------

@@ -23,9 +23,9 @@ from millpond.producer import Producer
 from tests.sim.cluster.run import HEAL_SECONDS, START_SECONDS
 from tests.sim.cluster.sdk import SdkProcess, installed
 from tests.sim.cluster.world import Anomaly, World, running
-from tests.sim.mixed.keepers import MemoryStore
+from tests.sim.mixed.admins import MemoryStore
+from tests.sim.mixed.context import SESSION_SECONDS, Program, RunContext
 from tests.sim.mixed.readers import RETRIES
-from tests.sim.mixed.stage import SESSION_SECONDS, Program, Stage
 from tests.sim.mixed.transactors import TIMEOUT_SECONDS
 from tests.sim.mixed.watch import UNWATCHED
 
@@ -56,8 +56,8 @@ async def _read(client: Client, topic: str, **options: Any) -> list[Any]:
 class Teller(Program):
     """It has accounts of its own. After an error it does not know their balances, and writes them all."""
 
-    def __init__(self, stage: Stage, name: str) -> None:
-        super().__init__(stage, name)
+    def __init__(self, context: RunContext, name: str) -> None:
+        super().__init__(context, name)
         self._names = (f"{name}.{number}".encode() for number in count())
         self._balances = {next(self._names): 0 for _ in range(ACCOUNTS)}
         self._unwritten: dict[bytes, None] = {}
@@ -72,7 +72,7 @@ class Teller(Program):
                 ORDERS, group="tellers", producer=producer, session_timeout=SESSION_SECONDS
             ) as orders,
             client.worker(
-                JOBS, group="clerks", retries=RETRIES, **self.stage.placing("clerks", "fair")
+                JOBS, group="clerks", retries=RETRIES, **self.context.placing("clerks", "fair")
             ) as jobs,
         ):
             while self.goes_on:
@@ -85,7 +85,7 @@ class Teller(Program):
                     await self._transfer(producer)
                 self._unwritten.clear()
                 self.world.count("transfers")
-                await self.rest(self.habit("teller rests", 0.0, 0.8))
+                await self.rest(self.knob("teller rests", 0.0, 0.8))
 
     async def _transfer(self, producer: Producer[Any, Any]) -> None:
         balances = self._balances
@@ -100,7 +100,7 @@ class Teller(Program):
         self._unwritten |= dict.fromkeys((payer, payee))
         for key in self._unwritten:
             await producer.enqueue(BALANCES, b"%d" % balances[key] if key in balances else None, key=key)
-            await asyncio.sleep(self.habit("teller hesitates", 0.0, 0.0, 0.2))
+            await asyncio.sleep(self.knob("teller hesitates", 0.0, 0.0, 0.2))
 
 
 class Auditor(Program):
@@ -121,14 +121,14 @@ class Auditor(Program):
                 if self.chance("falls behind", 0.3):
                     await self._fall_behind(client, table)
                 else:
-                    await self.rest(self.habit("auditor rests", 1.0))
+                    await self.rest(self.knob("auditor rests", 1.0))
                     judge_sum(self.name, {each.key: each.value for each in await _read(client, BALANCES)})
 
     async def _fall_behind(self, client: Client, table: Any) -> None:
         """Its table gets nothing, as behind a slow link, until deletions have expired."""
         reader = table._consumer
         reader.pause()
-        for _ in range(self.habit("compactions", 1, 2)):
+        for _ in range(self.knob("compactions", 1, 2)):
             await self.rest(0.5)
             await client.admin.compact_topic(BALANCES, timeout=5)
         if reader is table._consumer:
@@ -136,21 +136,21 @@ class Auditor(Program):
         await table.catch_up()
 
 
-class Registrar(Program):
+class BankBackupTaker(Program):
     """It makes snapshots of the bank, and notes the complete ones for `judge_restore`."""
 
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage, "registrar")
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context, "registrar")
         self.store = MemoryStore()
         self.complete: list[str] = []
 
     async def once(self, client: Client) -> None:
-        await self.rest(self.habit("registrar rests", 3.0))
+        await self.rest(self.knob("registrar rests", 3.0))
         if self.goes_on and not (saved := await back_up(client, self.store, topics=[*TOPICS])).missing:
             self.complete.append(saved.id)
 
 
-def judge_restore(registrar: Registrar) -> None:
+def judge_restore(registrar: BankBackupTaker) -> None:
     """Restore a snapshot in another world, after the first has ended. Raises Anomaly."""
     snapshot, ended = registrar.random.choice(registrar.complete), asyncio.Event()
 

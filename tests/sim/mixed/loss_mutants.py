@@ -12,23 +12,23 @@ from millpond_broker.replication.log_tasks import Delete, LogWork
 from millpond_broker.replication.partition import Partition
 from tests.sim.mixed.losses import FORGET, POWER, UNCLEAN
 from tests.sim.mixed.planting import Mutant, around
-from tests.sim.mixed.stories import Story, story
+from tests.sim.mixed.scenarios import Scenario, scenario
 
 
-def losing(kind: str, *features: str, seconds: float, **habits: Any) -> Story:
-    """A story with one early loss of this kind."""
+def losing(kind: str, *features: str, seconds: float, **knobs: Any) -> Scenario:
+    """A scenario with one early loss of this kind."""
     usual = {
         "loses_at": 1.5,
         "loses_again": False,
         "syncs_every": 5000,
-        "teams_stay_away": False,
-        "teams_leave_before": 0.0,
+        "subscribers_stay_away": False,
+        "subscribers_leave_before": 0.0,
         "replaces_the_absent": False,
         "filters_what_may_be_lost": False,
         "partitions": 1,
         "writer_rests": 0.1,
     }
-    plan = story(*features, seconds=seconds, **usual | habits)
+    plan = scenario(*features, seconds=seconds, **usual | knobs)
     return partial(plan, loss=kind, patience_seconds=15.0)
 
 
@@ -51,8 +51,8 @@ FILTERED: Final = losing(
     seconds=7,
     loses_at=5.0,
     syncs_every=3000,
-    teams_stay_away=True,
-    teams_leave_before=4.0,
+    subscribers_stay_away=True,
+    subscribers_leave_before=4.0,
     filters_what_may_be_lost=True,
 )
 REPLACED: Final = losing(FORGET, seconds=9, replaces_the_absent=True)
@@ -69,7 +69,9 @@ LOSSES: Final = (
         "a queue is counted without comparing leader epochs (rule Q1)",
         ("miscounted-jobs",),
         (READS_WITHOUT_EPOCHS,),
-        losing(POWER, "queues", seconds=4, loses_at=2.0, teams_stay_away=True, teams_leave_before=0.7),
+        losing(
+            POWER, "queues", seconds=4, loses_at=2.0, subscribers_stay_away=True, subscribers_leave_before=0.7
+        ),
     ),
     Mutant(
         "a load overlooks lost records that were settled without a lease (rule Q1)",
@@ -81,7 +83,7 @@ LOSSES: Final = (
         "a group's lag is counted without its leader epoch (rule G8)",
         ("miscounted-lag",),
         ((Partition, "resumed_at", lambda _partition, offset, _epoch: offset),),
-        losing(POWER, "groups", seconds=4, teams_stay_away=True),
+        losing(POWER, "groups", seconds=4, subscribers_stay_away=True),
     ),
     Mutant(
         "a replica that was replaced meanwhile deletes the only whole copy (rule 5)",

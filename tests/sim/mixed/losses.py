@@ -27,8 +27,8 @@ from tests.sim.cluster.disks import STAYS_FULL, forgettable
 from tests.sim.cluster.nemesis import BAD_DISKS
 from tests.sim.cluster.process import DATA_DIR, BrokerHost
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.model import Entry, Log, Team, Topic
-from tests.sim.mixed.stage import Phase, Program, Stage
+from tests.sim.mixed.context import Phase, Program, RunContext
+from tests.sim.mixed.model import Entry, Log, Subscription, Topic
 from tests.sim.names import DirectoryNode, FileNode, walk
 
 POWER: Final = "power"
@@ -36,7 +36,7 @@ UNCLEAN: Final = "unclean"
 FORGET: Final = "forget"
 KINDS: Final = (POWER, UNCLEAN, FORGET)
 FIRST_SEED: Final = 1000
-"""Stories and planted bugs lie below."""
+"""Scenarios and planted bugs lie below."""
 SHARE: Final = 0.25
 """Of the random runs, those that lose records."""
 EXTRA_SECONDS: Final = 6.0
@@ -91,23 +91,23 @@ class _Loss:
 class Losses:
     """Brings the losses about, and judges what brokers do about them."""
 
-    def __init__(self, stage: Stage, kind: str) -> None:
-        self._stage = stage
-        self._world = stage.world
+    def __init__(self, context: RunContext, kind: str) -> None:
+        self._context = context
+        self._world = context.world
         self._kind = kind
-        self._random = Random(f"losing {stage.world.seed}")
+        self._random = Random(f"losing {context.world.seed}")
         self._losses: list[_Loss] = []
         self._warned: set[str] = set()
         self.absent: BrokerHost | None = None
         """The broker that has the only whole copies, while it is off."""
-        stage.invariants.may_lose = True
-        stage.watch.on_lost = self._lost
-        stage.world.on_warning.append(self._hear)
+        context.invariants.may_lose = True
+        context.watch.on_lost = self._lost
+        context.world.on_warning.append(self._hear)
 
     def shape(self) -> None:
         """Give the topics the settings with which the loss can happen."""
-        interval_ms = self._stage.habit(self._random, "syncs every", 1500, 5000)
-        for made in self._stage.topics.values():
+        interval_ms = self._context.knob(self._random, "syncs every", 1500, 5000)
+        for made in self._context.topics.values():
             if self._kind == POWER:
                 made["config"] |= {"flush": "interval", "flush_interval_ms": interval_ms}
                 made["config"]["segment_bytes"] *= 8  # a full segment is synced
@@ -119,14 +119,16 @@ class Losses:
 
     def begin(self) -> None:
         """Plan the losses, and start the program that counts."""
-        stage = self._stage
-        loses_at = stage.habit(self._random, "loses at", 1.5, 2.5, 4.0)
+        context = self._context
+        loses_at = context.knob(self._random, "loses at", 1.5, 2.5, 4.0)
         self._after(loses_at, self._strike)
-        if stage.habit(self._random, "teams stay away", False, True):
-            self._after(loses_at - stage.habit(self._random, "teams leave before", 0.0, 1.0), self._send_away)
-        if self._kind == POWER and stage.habit(self._random, "loses again", False, True):
+        if context.knob(self._random, "subscribers stay away", False, True):
+            self._after(
+                loses_at - context.knob(self._random, "subscribers leave before", 0.0, 1.0), self._send_away
+            )
+        if self._kind == POWER and context.knob(self._random, "loses again", False, True):
             self._after(self._random.uniform(6.0, 9.0), self._strike)
-        Accountant(stage, self)
+        BacklogChecker(context, self)
 
     def _hear(self, event: str, fields: Mapping[str, Any]) -> None:
         if event in WARNINGS:
@@ -136,13 +138,13 @@ class Losses:
 
     def _after(self, seconds: float, action: Callable[[], None]) -> None:
         def unless_over() -> None:
-            if self._stage.phase is Phase.BUSY:
+            if self._context.phase is Phase.BUSY:
                 action()
 
         self._world.loop.call_later(seconds, unless_over)
 
     def _strike(self) -> None:
-        topics = [topic for topic in self._stage.model.living() if topic.name in self._stage.topics]
+        topics = [topic for topic in self._context.model.living() if topic.name in self._context.topics]
         states = [state for topic in topics for state in topic.image.partitions if len(state.isr) > 1]
         if self._kind == POWER:
             self._power_fails()
@@ -160,13 +162,13 @@ class Losses:
         for host in self._world.hosts.values():
             host.kill(power=True)
 
-    def _forget(self, forgetful: BrokerHost, whole: BrokerHost) -> None:
+    def _forget(self, lossy: BrokerHost, whole: BrokerHost) -> None:
         """Only writes since a log's last checkpoint go without a trace, so this waits for some."""
-        held = () if forgetful.broker is None else forgetful.broker._partitions or ()
+        held = () if lossy.broker is None else lossy.broker._partitions or ()
         places = {
             each.key: forgettable(each.log)
             for each in held
-            if each.log is not None and each.name.topic in self._stage.topics
+            if each.log is not None and each.name.topic in self._context.topics
             if each.high_watermark == each.log.log_end and whole.broker_id in self._replicas(each.key)
         }
         if not any(places.values()):
@@ -175,9 +177,9 @@ class Losses:
         self._lose_the_whole_copy(whole)
         self._power_fails()
         for key, found in places.items():
-            if found and forgetful.disk.exists(found[0][0]):
-                self._world.note(f"broker {forgetful.broker_id} forgets the end of {key}")
-                forgetful.disk.cut(*found[self._random.randrange(len(found)) // 2])
+            if found and lossy.disk.exists(found[0][0]):
+                self._world.note(f"broker {lossy.broker_id} forgets the end of {key}")
+                lossy.disk.cut(*found[self._random.randrange(len(found)) // 2])
 
     def _replicas(self, key: tuple[bytes, int]) -> tuple[int, ...]:
         topic = self._world.image.topics.get(key[0])
@@ -199,7 +201,7 @@ class Losses:
 
     def _send_away(self) -> None:
         """Until the faults end, so that counts, retention and backups have only what is stored."""
-        self._stage.teams_are_away = True
+        self._context.subscriptions_are_away = True
 
     # --- judging ----------------------------------------------------------------------------------------
 
@@ -237,35 +239,39 @@ def _contents(host: BrokerHost, directory: Path) -> list[bytes]:
     return [bytes(each.pages.cached) for each in walk(node) if isinstance(each, FileNode)]
 
 
-class Accountant(Program):
-    """It counts the backlogs of teams that stay away, and moves partitions off the absent broker."""
+class BacklogChecker(Program):
+    """It counts the backlogs of subscriptions that stay away, and moves partitions off the absent broker."""
 
-    def __init__(self, stage: Stage, losses: Losses) -> None:
+    def __init__(self, context: RunContext, losses: Losses) -> None:
         self._losses = losses
-        super().__init__(stage, "accountant")
-        self._moves = self.habit("replaces the absent", False, True)
-        self._filters = self.habit("filters what may be lost", False, True)
+        super().__init__(context, "accountant")
+        self._moves = self.knob("replaces the absent", False, True)
+        self._filters = self.knob("filters what may be lost", False, True)
 
     async def once(self, client: Client) -> None:
         await self.rest(0.7)
         for topic in self.model.living():
-            if topic.name not in self.stage.topics or topic.name in self.stage.away:
+            if topic.name not in self.context.topics or topic.name in self.context.away:
                 continue
             if self._filters:
                 await self._set_filters(client, topic)
             if self._moves:
                 await self._move_away(client, topic)
-            for team in self.model.teams if self.stage.teams_are_away else ():
-                if topic.name in team.topics and not team.is_transactional and not team.starts_at_end:
-                    await self._count(client, team, topic)
+            for subscription in self.model.subscriptions if self.context.subscriptions_are_away else ():
+                if (
+                    topic.name in subscription.topics
+                    and not subscription.is_transactional
+                    and not subscription.starts_at_end
+                ):
+                    await self._count(client, subscription, topic)
 
     async def _set_filters(self, client: Client, topic: Topic) -> None:
         """A filter settles records that were never leased, even while no worker runs."""
-        for team in self.model.teams:
-            settings = topic.image.queues.get(team.name)
-            if settings is not None and not settings.filter and not team.is_transactional:
-                team.rejected_key = REJECTED_KEY
-                await client.admin.alter_queue(topic.name, team.name, filter=FILTER)
+        for subscription in self.model.subscriptions:
+            settings = topic.image.queues.get(subscription.name)
+            if settings is not None and not settings.filter and not subscription.is_transactional:
+                subscription.rejected_key = REJECTED_KEY
+                await client.admin.alter_queue(topic.name, subscription.name, filter=FILTER)
 
     async def _move_away(self, client: Client, topic: Topic) -> None:
         absent = self._losses.absent
@@ -275,29 +281,31 @@ class Accountant(Program):
                 if state.leader is not None:
                     await client.admin.reassign(topic.name, {log.number: [state.leader, others[0]]})
 
-    async def _count(self, client: Client, team: Team, topic: Topic) -> None:
+    async def _count(self, client: Client, subscription: Subscription, topic: Topic) -> None:
         if topic.is_compacted or topic.restored_from is not None:
             return
         committed = [entry for log in topic.logs for entry in log.entries.values() if entry.part is None]
-        if team.is_queue:
-            queue = await client.admin.describe_queue(topic.name, team.name)
+        if subscription.is_queue:
+            queue = await client.admin.describe_queue(topic.name, subscription.name)
             counted = queue.ready + queue.leased + queue.waiting + queue.dead
         else:
-            offsets = (await client.admin.describe_group(team.name)).offsets
+            offsets = (await client.admin.describe_group(subscription.name)).offsets
             known = {each.partition for each in offsets if each.topic == topic.name}
             committed = [entry for entry in committed if entry.log.number in known]
             counted = sum(each.lag_records for each in offsets if each.topic == topic.name)
         owed = [
             entry
             for entry in committed
-            if entry not in team.done and entry.key != team.rejected_key
+            if entry not in subscription.done and entry.key != subscription.rejected_key
             if not (entry.is_lost or entry.has_returned)
             if entry.offset >= entry.log.start and not _is_behind_open(entry)
         ]
         self.world.count("backlogs counted after a loss")
         if counted < len(owed) and not topic.is_deleted:
-            name = "miscounted-jobs" if team.is_queue else "miscounted-lag"
-            raise Anomaly(name, f"{team.name} has {counted} in {topic}, and lacks {len(owed)}: {owed[:3]}")
+            name = "miscounted-jobs" if subscription.is_queue else "miscounted-lag"
+            raise Anomaly(
+                name, f"{subscription.name} has {counted} in {topic}, and lacks {len(owed)}: {owed[:3]}"
+            )
 
 
 def _is_behind_open(entry: Entry) -> bool:

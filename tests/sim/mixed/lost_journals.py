@@ -21,7 +21,7 @@ from tests.sim.cluster.disks import STAYS_FULL
 from tests.sim.cluster.nemesis import BAD_DISKS
 from tests.sim.cluster.process import DATA_DIR
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.stage import Phase, Stage
+from tests.sim.mixed.context import Phase, RunContext
 
 NOT_BESIDE: Final = frozenset({*BAD_DISKS, STAYS_FULL, "disk full", "sync fails"})
 """The first may corrupt the other copies. With the rest, a broker cannot mark the loss, and does
@@ -30,35 +30,35 @@ not start.
 EVERY_SECONDS: Final = 2.5
 
 
-class JournalThief:
+class JournalFaults:
     """Strikes now and then until faults end."""
 
-    def __init__(self, stage: Stage) -> None:
-        self._stage = stage
-        self._world = stage.world
-        self._random = Random(f"journal thief {stage.world.seed}")
-        self._victim = self._random.choice(list(stage.world.hosts.values()))
+    def __init__(self, context: RunContext) -> None:
+        self._context = context
+        self._world = context.world
+        self._random = Random(f"journal thief {context.world.seed}")
+        self._victim = self._random.choice(list(context.world.hosts.values()))
         self._unreported: str | None = None
         """What was last done to the journal, until the broker has reported it."""
-        if NOT_BESIDE.isdisjoint(stage.faults):
-            stage.patches.enter_context(patch.multiple(group_sync, OWN_ROUNDS_MAX=0, JOURNAL_LOGS_MIN=1))
-            stage.awaited.append(self._outstanding)
+        if NOT_BESIDE.isdisjoint(context.faults):
+            context.patches.enter_context(patch.multiple(group_sync, OWN_ROUNDS_MAX=0, JOURNAL_LOGS_MIN=1))
+            context.awaited.append(self._outstanding)
             self._plan()
 
     def _plan(self) -> None:
         self._world.loop.call_later(self._random.uniform(0.5, 1.5) * EVERY_SECONDS, self._strike)
 
     def _strike(self) -> None:
-        if self._stage.phase is not Phase.BUSY:
+        if self._context.phase is not Phase.BUSY:
             return
         self._plan()
         victim = self._victim
         if not victim.is_ready or victim.disk._crashed or any(self._outstanding()):
             return
-        is_everywhere = self._stage.habit(self._random, "power fails everywhere", False, True)
+        is_everywhere = self._context.knob(self._random, "power fails everywhere", False, True)
         for host in self._world.hosts.values() if is_everywhere else [victim]:
             host.kill(power=True)
-        self._world.forgetful.update(
+        self._world.lossy_replicas.update(
             (victim.broker_id, (topic_id, number))
             for topic_id, topic in self._world.image.topics.items()
             for number in range(len(topic.partitions))
@@ -73,7 +73,7 @@ class JournalThief:
         disk = self._victim.disk
         listed_bytes = read_listed(disk, DATA_DIR).synced_bytes.get(number, 0)
         is_listed = listed_bytes > 0 and not path.suffix
-        how = self._stage.habit(self._random, "journal is", "removed", "cut", "damaged")
+        how = self._context.knob(self._random, "journal is", "removed", "cut", "damaged")
         if how == "removed" or not is_listed:
             disk.unlink(path)
             disk.sync_directory(DATA_DIR)

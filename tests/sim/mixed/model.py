@@ -270,7 +270,7 @@ class Backup(NamedTuple):
 
 
 @dataclass(eq=False)
-class Team:
+class Subscription:
     """A consumer group, or the workers of a queue: together they are to do every record of their topics."""
 
     name: str
@@ -328,12 +328,12 @@ class Model:
         self.topics: dict[bytes, Topic] = {}
         self.acts: list[Act] = []
         self.writes: dict[bytes, Write] = {}
-        self.teams: list[Team] = []
+        self.subscriptions: list[Subscription] = []
         self.key_calls: list[KeyCall] = []
         self.given: dict[Entry, str] = {}
         """Whatever a reader was given, with one who was."""
         self.owed_until = inf
-        """Teams end at some time. A write whose outcome was unknown may come later."""
+        """Subscriptions end at some time. A write whose outcome was unknown may come later."""
         self.letters_lost_at = -inf
         """When a topic of dead letters last lost records."""
         self.restoring: dict[str, Backup] = {}
@@ -381,11 +381,11 @@ class Model:
                         return entry
         raise Anomaly("phantom-read", f"{who} was given {record}, which no log has there")
 
-    def did(self, team: Team, entry: Entry, act: Act) -> None:
+    def did(self, subscription: Subscription, entry: Entry, act: Act) -> None:
         """A member has done a record, if that act counts."""
-        team.done.setdefault(entry, []).append(act)
-        act.features.add(team.feature)
-        entry.log.topic.features |= {team.feature, *(["transactions"] if act.is_transaction else [])}
+        subscription.done.setdefault(entry, []).append(act)
+        act.features.add(subscription.feature)
+        entry.log.topic.features |= {subscription.feature, *(["transactions"] if act.is_transaction else [])}
 
 
 def name_of(key: bytes, value: bytes | None) -> bytes:

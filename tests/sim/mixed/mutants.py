@@ -1,6 +1,6 @@
 """Planted bugs: production code with one thing wrong, which the judge has to find by name.
 
-Each comes with a story that makes it likely to show. That story is clean without it.
+Each comes with a scenario that makes it likely to show. That scenario is clean without it.
 """
 
 from __future__ import annotations
@@ -67,11 +67,8 @@ from millpond_broker.transactions.coordinator import Transactions
 from tests.sim.mixed.loss_mutants import LOSSES
 from tests.sim.mixed.path_mutants import PATHS
 from tests.sim.mixed.planting import Mutant, around
-from tests.sim.mixed.setting_mutants import SETTINGS
-from tests.sim.mixed.standby_mutants import STANDBY
-from tests.sim.mixed.storage_mutants import STORAGE
-from tests.sim.mixed.stories import (
-    Story,
+from tests.sim.mixed.scenarios import (
+    Scenario,
     a_disk_is_slow,
     a_week_passes,
     all_brokers_die,
@@ -80,11 +77,14 @@ from tests.sim.mixed.stories import (
     coordinators_die_as_they_decide,
     leaders_change_between_clocks,
     members_come_and_go,
-    story,
+    scenario,
     the_backup_is_slow,
     the_leader_of_the_keys_is_cut_off,
     the_members_are_replaced,
 )
+from tests.sim.mixed.setting_mutants import SETTINGS
+from tests.sim.mixed.standby_mutants import STANDBY
+from tests.sim.mixed.storage_mutants import STORAGE
 
 
 def _nothing(*_arguments: Any, **_options: Any) -> None:
@@ -132,56 +132,56 @@ async def _under_a_new_name(original: Any, self: Any, batch: Any) -> Any:
     return await original(self, await self._reopen_with_new_producer_id(batch))
 
 
-_ABORTS: Final = story("transactions", aborts=0.5, reporters=1, reporter_rests=0.3)
+_ABORTS: Final = scenario("transactions", aborts=0.5, reporters=1, reporter_rests=0.3)
 
 TRANSACTIONS: Final = (
     Mutant(
         "a transaction keeps one partition of each queue",
         ("job-twice",),
         ((state, "merge_parts", _last_of_each),),
-        story("transactions", "queues", seconds=5, partitions=3, then=coordinators_die_as_they_decide),
+        scenario("transactions", "queues", seconds=5, partitions=3, then=coordinators_die_as_they_decide),
     ),
     Mutant(
         "a block ends without an exception after its producer was closed",
         ("false-commit",),
         (around(Transaction, "__aexit__", _leaves_quietly),),
-        story("transactions", closes=0.5),
+        scenario("transactions", closes=0.5),
     ),
     Mutant(
         "retention passes an open transaction",
         ("cut-transaction",),
         ((LogTransactions, "kept_from", lambda _self, high_watermark, _now_ms: high_watermark),),
-        story("transactions", "retention", retains=0, lingers=1, lingers_for=2.0, writer_rests=0.1),
+        scenario("transactions", "retention", retains=0, lingers=1, lingers_for=2.0, writer_rests=0.1),
     ),
     Mutant(
         "a trim passes an open transaction",
         ("cut-transaction",),
         (around(deletion, "trim", _trims_what_is_open),),
-        story("transactions", "trimming", trims_to="end", trimming_every=0.3, lingers=1, lingers_for=1.0),
+        scenario("transactions", "trimming", trims_to="end", trimming_every=0.3, lingers=1, lingers_for=1.0),
     ),
     Mutant(
         "what another task sends joins the open transaction",
         ("lost-write",),
         (around(Pipeline, "check_writable", _takes_from_anybody),),
-        story("transactions", has_company=1, aborts=0.7),
+        scenario("transactions", has_company=1, aborts=0.7),
     ),
     Mutant(
         "a transaction schedules at once",
         ("schedule-undone",),
         ((Transactional, "staging", _nothing),),
-        story("transactions", "schedules", schedulers=0, aborts=0.7),
+        scenario("transactions", "schedules", schedulers=0, aborts=0.7),
     ),
     Mutant(
         "a transaction commits into a topic that was deleted",
         ("commit-into-nothing",),
         ((Transactions, "has_topics", lambda _self, _topic_ids: True),),
-        story("transactions", "deletion", seconds=3, deletion_every=0.5, lingers=1, lingers_for=2.5),
+        scenario("transactions", "deletion", seconds=3, deletion_every=0.5, lingers=1, lingers_for=2.5),
     ),
     Mutant(
         "a producer whose id was forgotten is fenced",
         ("false-fence",),
         (around(machine, "TransactionAborted", _fences_the_forgotten),),
-        story("transactions", seconds=7, writers=0, transactor_rests=4.0, then=a_week_passes),
+        scenario("transactions", seconds=7, writers=0, transactor_rests=4.0, then=a_week_passes),
     ),
     Mutant(
         "aborted records are read (rule 21)",
@@ -193,19 +193,19 @@ TRANSACTIONS: Final = (
         "readers do not wait for open transactions (rule 21)",
         ("aborted-read",),
         ((Partition, "stable_end", property(lambda self: self.high_watermark)),),
-        story("transactions", "groups", alone_too=True, aborts=0.5),
+        scenario("transactions", "groups", alone_too=True, aborts=0.5),
     ),
     Mutant(
         "partitions are not told of a commit (rule 20)",
         ("false-commit", "lost-write", "torn-transaction"),
         (around(Partition, "mark", _forgets_commits),),
-        story("transactions", seconds=1),
+        scenario("transactions", seconds=1),
     ),
     Mutant(
         "scheduled messages are produced again under another producer id (rule S1)",
         ("schedule-repeated",),
         (around(TargetWriter, "_send", _under_a_new_name),),
-        story("schedules", seconds=6, faults=("kill", "delay"), writers=0, scheduler_rests=0.03),
+        scenario("schedules", seconds=6, faults=("kill", "delay"), writers=0, scheduler_rests=0.03),
     ),
 )
 
@@ -246,49 +246,49 @@ GROUPS: Final = (
         "a bound consumer does not go back at an abort",
         ("skipped",),
         ((Binding, "on_aborted", _goes_on_after_aborts),),
-        story("transactions", "groups", aborts=0.5),
+        scenario("transactions", "groups", aborts=0.5),
     ),
     Mutant(
         "an abort before commit_offsets is forgotten",
         ("skipped",),
         (around(Binding, "asked", lambda _original, self: self._aborted.clear()),),
-        story("transactions", "groups", offsets="last", aborts=0.5),
+        scenario("transactions", "groups", offsets="last", aborts=0.5),
     ),
     Mutant(
         "a partition moves in the middle of a transaction",
         ("processed-twice",),
         ((Binding, "holds", lambda *_: False), around(Share, "release", _forgets_what_it_gave_up)),
-        story("transactions", "groups", seconds=3, polls=8, then=members_come_and_go),
+        scenario("transactions", "groups", seconds=3, polls=8, then=members_come_and_go),
     ),
     Mutant(
         "a bound consumer commits by itself",
         ("skipped", "processed-twice"),
         (around(Binding, "bind", _commits_by_itself),),
-        story("transactions", "groups", seconds=3, polls=8, closes=0.7),
+        scenario("transactions", "groups", seconds=3, polls=8, closes=0.7),
     ),
     Mutant(
         "what a cancelled task had in hand is committed",
         ("skipped",),
         ((Share, "put_back", Share.finish_all),),
-        story("groups", stays=0.5, stays_away=0.1, works_for=0.1),
+        scenario("groups", stays=0.5, stays_away=0.1, works_for=0.1),
     ),
     Mutant(
         "a group that starts at the end skips the beginning of new partitions",
         ("skipped",),
         ((rebalance, "_start_new_partitions", lambda *_: ()),),
-        story("groups", "growth", seconds=5, starts_at_the_end=True, members=1, stays=1.0, stays_away=2.5),
+        scenario("groups", "growth", seconds=5, starts_at_the_end=True, members=1, stays=1.0, stays_away=2.5),
     ),
     Mutant(
         "a group that starts at the end skips the beginning of a topic that was made anew",
         ("skipped",),
         (around(rebalance, "_start_new_partitions", _forgets_names),),
-        story("groups", "deletion", seconds=3, starts_at_the_end=True, members=1, deletion_every=1.5),
+        scenario("groups", "deletion", seconds=3, starts_at_the_end=True, members=1, deletion_every=1.5),
     ),
     Mutant(
         "a record of a deleted topic is committed in the next one of its name",
         ("skipped",),
         (around(Share, "offset_after", _commits_by_name), (Share, "offsets_past_known_end", lambda *_: {})),
-        story(
+        scenario(
             *("groups", "deletion"),
             seconds=4,
             members=1,
@@ -307,7 +307,7 @@ GROUPS: Final = (
         "where a group began in a quiet partition is not stored",
         ("silent-gap",),
         (around(Beginnings, "_find", _stores_no_beginning),),
-        story(
+        scenario(
             *("groups", "trimming"),
             seconds=5,
             partitions=3,
@@ -335,14 +335,14 @@ ENDS: Final = (
         "a reader stops at the first open transaction",
         ("short-read",),
         ((whole_ends, "find_ends", list_offsets),),
-        story("transactions", lingers=1, lingers_for=1.0, reporters=1, reporter_rests=0.3),
+        scenario("transactions", lingers=1, lingers_for=1.0, reporters=1, reporter_rests=0.3),
         found_by=2,
     ),
     Mutant(
         "a backup does not read on when compaction has passed its end",
         ("backup-lacks",),
         ((Cut, "check", _nothing),),
-        story(
+        scenario(
             *("backup", "compaction"),
             seconds=4,
             partitions=1,
@@ -356,7 +356,7 @@ ENDS: Final = (
         "a backup follows a compacted log although a tombstone has expired unread",
         ("backup-revives",),
         ((chains, "may_lack_tombstone", _nothing), (chains, "is_spent", _nothing)),
-        story(
+        scenario(
             *("backup", "compaction"),
             seconds=4,
             partitions=1,
@@ -371,7 +371,7 @@ ENDS: Final = (
         "a backup leaves out partitions that were added while it began",
         ("torn-backup",),
         ((backup_calls, "read_grown", _nothing_awaited),),
-        story(
+        scenario(
             *("transactions", "backup", "growth"),
             partitions=1,
             polls=3,
@@ -389,7 +389,7 @@ ENDS: Final = (
         "a restore ends before followers know where an empty log begins",
         ("isr-reaches-hw", "leader-completeness"),
         ((Partition, "wait_until_isr_trimmed", _nothing_awaited),),
-        story(
+        scenario(
             *("restore", "trimming"),
             then=a_disk_is_slow,
             seconds=3,
@@ -407,7 +407,7 @@ ENDS: Final = (
         "markers count as records in a gap",
         ("false-gap",),
         ((fetch, "hidden_offset_counter", lambda _partition: lambda _start, _end: 0),),
-        story(
+        scenario(
             *("transactions", "groups", "trimming"),
             seconds=4,
             alone_too=True,
@@ -424,13 +424,13 @@ ENDS: Final = (
         "markers count as records in the lag",
         ("false-lag",),
         ((LogTransactions, "count_hidden", lambda _self, _start, _end: 0),),
-        story("transactions", "groups", seconds=1, writers=0),
+        scenario("transactions", "groups", seconds=1, writers=0),
     ),
     Mutant(
         "members wait for each other to commit markers",
         ("no-end",),
         ((GroupEnd, "_fully_read_partitions", _only_by_offsets),),
-        story("transactions", "groups", seconds=1, writers=0, reads_as_a_group=1),
+        scenario("transactions", "groups", seconds=1, writers=0, reads_as_a_group=1),
     ),
 )
 
@@ -447,7 +447,7 @@ COMPACTION: Final = (
         "a topic with a work queue can be compacted",
         ("job-lost",),
         ((topics, "check_no_queue", _nothing), (admin_topics, "check_no_queue", _nothing)),
-        story(
+        scenario(
             "queues",
             "compaction",
             seconds=3,
@@ -461,25 +461,27 @@ COMPACTION: Final = (
         "a table takes the keys of a topic that has grown in any order",
         ("stale-table",),
         ((TableValues, "track_newest", lambda *_: True),),
-        story("compaction", "growth", seconds=3, compacted_at_once=False, growth_every=1.0, writer_rests=0.1),
+        scenario(
+            "compaction", "growth", seconds=3, compacted_at_once=False, growth_every=1.0, writer_rests=0.1
+        ),
     ),
     Mutant(
         "only leaders are compacted by command",
         ("not-erased",),
         ((topic_calls, "_compact_followers", _nothing_awaited),),
-        story("compaction", seconds=1, writer_rests=0.1, compaction_every=9.0),
+        scenario("compaction", seconds=1, writer_rests=0.1, compaction_every=9.0),
     ),
     Mutant(
         "nothing bounds how long an old value stays",
         ("not-erased",),
         ((cleaning_planner, "is_full_compaction_due", lambda *_: False),),
-        story("compaction", seconds=1, writer_rests=0.1, compaction_every=9.0, erases_within=2000),
+        scenario("compaction", seconds=1, writer_rests=0.1, compaction_every=9.0, erases_within=2000),
     ),
     Mutant(
         "deletions go before every replica has them (rule 43)",
         ("compacted-returned",),
         (around(Compaction, "_remainder_of", _removes_deletions_at_once),),
-        story(
+        scenario(
             "compaction",
             seconds=6,
             faults=("kill",),
@@ -506,14 +508,14 @@ PROGRAMS: Final = (
         "a table lacks what its own program has committed",
         ("stale-table",),
         ((Table, "_take_own", _nothing),),
-        story("transactions", "tables", tablers=0),
+        scenario("transactions", "tables", tablers=0),
         found_by=2,
     ),
     Mutant(
         "a table catches up only to the first open transaction",
         ("stale-table",),
         ((millpond.table, "find_ends", list_offsets),),
-        story(
+        scenario(
             "transactions",
             "tables",
             seconds=3,
@@ -530,7 +532,7 @@ PROGRAMS: Final = (
         "the transaction of a second task is refused",
         ("refused",),
         (around(Transactional, "begin", _one_at_a_time),),
-        story("transactions", style="tasks"),
+        scenario("transactions", style="tasks"),
     ),
 )
 
@@ -541,10 +543,10 @@ def _nothing_was_written(_round: Any, _producers: Any, first_id: int, count: int
     return [KeyResult(first_id, KeyOutcome.AGAIN, more=count - 1)]
 
 
-_BUSY_KEYS: Final = story(
+_BUSY_KEYS: Final = scenario(
     "keys", seconds=1, keyholders=2, keyholder_rests=0.02, keys_live=0.1, keys_are="read written", writers=0
 )
-LOCKS_BETWEEN_CLOCKS: Final = story(
+LOCKS_BETWEEN_CLOCKS: Final = scenario(
     "keys",
     seconds=4,
     keyholders=2,
@@ -554,7 +556,7 @@ LOCKS_BETWEEN_CLOCKS: Final = story(
     replicas=3,
     then=leaders_change_between_clocks,
 )
-_LOCKED_KEYS: Final = story(
+_LOCKED_KEYS: Final = scenario(
     "transactions",
     "keys",
     keyholders=2,
@@ -577,7 +579,7 @@ KEYS: Final = (
         "a leader answers reads without a roll call (rule K2)",
         ("stale-key",),
         ((Partition, "confirm", lambda _self, answer: answer.settle(None)),),
-        story(
+        scenario(
             "keys",
             seconds=3,
             partitions=1,
@@ -613,7 +615,7 @@ KEYS: Final = (
         "writes whose results were lost are sent again (rule K4)",
         ("refused-write", "duplicate"),
         ((Round, "results", _nothing_was_written),),
-        story(
+        scenario(
             "keys",
             seconds=1,
             keyholders=2,
@@ -639,11 +641,11 @@ KEYS: Final = (
         "a waiting read is not woken by a producer's record",
         ("missed-change",),
         ((PartitionKeys, "wake", _nothing),),
-        story("keys", seconds=3, keyholders=4, keys_are="awaited", writer_rests=0.2),
+        scenario("keys", seconds=3, keyholders=4, keys_are="awaited", writer_rests=0.2),
     ),
 )
 
-_BUSY_SLOTS: Final = story(
+_BUSY_SLOTS: Final = scenario(
     "slots", seconds=2, writer_rests=0.1, works_for=0.1, canceller_rests=0.05, gives_back=0.4
 )
 
@@ -701,7 +703,7 @@ def _declared_from_now(original: Any, self: Any, message: Any, now_ms: int) -> A
     return original(self, message, now_ms)._replace(due_ms=message.due_ms)
 
 
-TICKS_BETWEEN_CLOCKS: Final = story(
+TICKS_BETWEEN_CLOCKS: Final = scenario(
     "cron", seconds=6, writers=0, replicas=3, ticker_rests=0.3, then=leaders_change_between_clocks
 )
 
@@ -710,31 +712,31 @@ QUEUES: Final = (
         "a dead message is settled without its letter (rule Q9)",
         ("job-lost",),
         ((DeadLetters, "produce", _nothing_awaited),),
-        story("letters"),
+        scenario("letters"),
     ),
     Mutant(
         "a letter is produced again under another producer id (rule Q9)",
         ("letter-twice",),
         (around(DeadLetters, "produce", _produces_twice),),
-        story("letters"),
+        scenario("letters"),
     ),
     Mutant(
         "a leader does not heed a pause",
         ("paused-lease",),
         (around(LeaseTable, "follow", _never_paused),),
-        story("pause", pauses=1, writer_rests=0.1),
+        scenario("pause", pauses=1, writer_rests=0.1),
     ),
     Mutant(
         "workers do not find the topic of a priority (rule Q8)",
         ("job-lost",),
         ((queue_topics, "companion", lambda topic, _priority: topic),),
-        story("queues", "priorities"),
+        scenario("queues", "priorities"),
     ),
     Mutant(
         "a run is produced without the next one (rule S3)",
         ("cron-ended",),
         ((TargetWriter, "_next_runs", lambda *_: []),),
-        story("cron", writers=0),
+        scenario("cron", writers=0),
     ),
     Mutant(
         "a schedule that is declared again goes back with the coordinator's clock (rule S3)",
@@ -751,7 +753,7 @@ def _only_note_starts(self: TableValues, log_starts: Any) -> list[Any]:
 
 
 _bank = partial(
-    story, "ledger", writers=0, tellers=2, teller_rests=0.0, teller_hesitates=0.0, opens_the_table_again=0
+    scenario, "ledger", writers=0, tellers=2, teller_rests=0.0, teller_hesitates=0.0, opens_the_table_again=0
 )
 WHOLENESS: Final = (
     Mutant(
@@ -790,7 +792,7 @@ WHOLENESS: Final = (
         "a table keeps what was trimmed (rule 63)",
         ("table-keeps",),
         ((TableValues, "drop_before", _only_note_starts),),
-        story("tables", "trimming", seconds=3, trimming_every=0.3, tabler_sets=0, opens_the_table_again=0),
+        scenario("tables", "trimming", seconds=3, trimming_every=0.3, tabler_sets=0, opens_the_table_again=0),
     ),
 )
 
@@ -810,9 +812,9 @@ def _with_one_key(original: Any, self: InTurns, records: Any, _key: int, *rest: 
     return original(self, records, 2, *rest)
 
 
-def backlog_of(kind: str, **more: Any) -> Story:
-    """A story with nothing but a backlog of this kind."""
-    return story("backlogs", backlog=kind, writers=0, sick_for=1.0, undisturbed=not more, **more)
+def backlog_of(kind: str, **more: Any) -> Scenario:
+    """A scenario with nothing but a backlog of this kind."""
+    return scenario("backlogs", backlog=kind, writers=0, sick_for=1.0, undisturbed=not more, **more)
 
 
 RESTARTED_BACKLOG: Final = backlog_of("outage", then=all_brokers_die)

@@ -42,8 +42,8 @@ from millpond.tasks.handling import attempt
 from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError, TopicExists, UnknownJob
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.keepers import Keeper, MemoryStore
-from tests.sim.mixed.stage import POLL_SECONDS, Phase, Program, Stage, Troupe
+from tests.sim.mixed.admins import Admin, MemoryStore
+from tests.sim.mixed.context import POLL_SECONDS, Phase, Program, ProgramPool, RunContext
 from tests.sim.mixed.watch import UNWATCHED
 from tests.sim.tasks.steps import the_app
 from tests.support.output import shown
@@ -59,7 +59,7 @@ def emits(job: str) -> bool:
 
 
 @dataclass
-class Book:
+class AppHistory:
     """What the programs of one app have been told."""
 
     app: str
@@ -87,9 +87,9 @@ class Book:
     def outstanding(self) -> Iterator[Anomaly]:
         return (Anomaly("job-unfinished", f"job {job} of {self.app}") for job in self.unfinished)
 
-    def as_of(self, time: float) -> Book:
+    def as_of(self, time: float) -> AppHistory:
         """Return what a copy of the app has to have, if that has all from before this time."""
-        return Book(
+        return AppHistory(
             self.app,
             unfinished=[job for job, at in self.ordered_at.items() if at < time],
             charges={job: self.charges[job] for job, at in self.charged_at.items() if at < time},
@@ -104,8 +104,8 @@ class Book:
 class _Port(ClusterPort):
     """Its ids follow from the seed."""
 
-    def __init__(self, program: Program, client: Client, book: Book) -> None:
-        super().__init__(client, book.name)
+    def __init__(self, program: Program, client: Client, app_history: AppHistory) -> None:
+        super().__init__(client, app_history.name)
         self._random = program.random
 
     def new_id(self) -> str:
@@ -113,13 +113,13 @@ class _Port(ClusterPort):
 
 
 class _User(Program):
-    def __init__(self, stage: Stage, name: str, book: Book) -> None:
-        self.book = book
+    def __init__(self, context: RunContext, name: str, app_history: AppHistory) -> None:
+        self.app_history = app_history
         self._jobs: Jobs | None = None
-        super().__init__(stage, name)
+        super().__init__(context, name)
 
     def jobs(self, client: Client) -> Jobs:
-        self._jobs = self._jobs or Jobs(_Port(self, client, self.book))
+        self._jobs = self._jobs or Jobs(_Port(self, client, self.app_history))
         return self._jobs
 
     def new_call(self, jobs: Jobs, task: str, number: int) -> TaskCall:
@@ -135,9 +135,9 @@ class Customer(_User):
         task = "unique" if kind == "unique" else "plain"
         call = self.new_call(jobs, task, self.random.randrange(3) if kind == "unique" else 0)
         job = await jobs.enqueue(call, is_named=kind == "named")
-        if job.id not in self.book.unfinished:
-            self.book.unfinished.append(job.id)
-        self.book.ordered_at.setdefault(job.id, self.model.now())
+        if job.id not in self.app_history.unfinished:
+            self.app_history.unfinished.append(job.id)
+        self.app_history.ordered_at.setdefault(job.id, self.model.now())
         self.world.count("orders")
         await self.rest(0.4)
 
@@ -149,50 +149,50 @@ class Approver(_User):
 
     async def once(self, client: Client) -> None:
         await self.rest(0.5)
-        for job in self.book.unfinished[:] if self.book.is_open else ():
+        for job in self.app_history.unfinished[:] if self.app_history.is_open else ():
             await self._approve(self.jobs(client), job)
 
     async def _approve(self, jobs: Jobs, job: str) -> None:
-        book = self.book
+        app_history = self.app_history
         try:
             with suppress(InvalidRequest):  # it has ended
                 await jobs.signal(job, "default", name="approved", value=b"true")
             status = (await jobs.inspect(job, "default")).status
         except UnknownJob:
-            raise Anomaly("job-lost", f"job {job} of {book.app} is unknown") from None
+            raise Anomaly("job-lost", f"job {job} of {app_history.app} is unknown") from None
         if emits(job):
             await self._read_on(jobs, job, to_the_end=status.is_final)
         if not status.is_final:
             return
         if status.phase == "done":
-            book.charged(job, bytes(status.result))
+            app_history.charged(job, bytes(status.result))
             if emits(job):
                 self._check_output(job, int(bytes(status.result)))
             if self.random.random() < LISTED_SHARE:
                 await self._check_listed(jobs, status.call)
-        elif not (book.may_be_purged and status.phase == "expired"):
-            raise Anomaly("job-lost", f"job {job} of {book.app} is {status.phase}")
-        book.unfinished.remove(job)
-        self.world.count(f"orders {status.phase} in {book.app}")
+        elif not (app_history.may_be_purged and status.phase == "expired"):
+            raise Anomaly("job-lost", f"job {job} of {app_history.app} is {status.phase}")
+        app_history.unfinished.remove(job)
+        self.world.count(f"orders {status.phase} in {app_history.app}")
 
     async def _read_on(self, jobs: Jobs, job: str, *, to_the_end: bool) -> None:
-        items = self.book.items.setdefault(job, [])
+        items = self.app_history.items.setdefault(job, [])
         reader = OutputReader(job, "default", parse_cursor(items[-1].cursor) if items else None)
         while reader.state is None:
             try:
                 await reader.read(jobs, jobs.port.now_ms() + 50)
             except (InvalidRequest, InvalidRecord, UnknownJob) as error:
-                raise Anomaly("output-wrong", f"job {job} of {self.book.app}: {error}") from None
+                raise Anomaly("output-wrong", f"job {job} of {self.app_history.app}: {error}") from None
             items += reader.items
             reader.items.clear()
             if not to_the_end:
                 return
 
     def _check_output(self, job: str, charge: int) -> None:
-        values = shown(self.book.items.pop(job))
+        values = shown(self.app_history.items.pop(job))
         if values != ["charging", charge, LONG_WORD, "shipped"]:
-            raise Anomaly("output-wrong", f"job {job} of {self.book.app} shows {values!r:.200}")
-        self.world.count(f"outputs read in {self.book.app}")
+            raise Anomaly("output-wrong", f"job {job} of {self.app_history.app} shows {values!r:.200}")
+        self.world.count(f"outputs read in {self.app_history.app}")
 
     async def _check_listed(self, jobs: Jobs, call: TaskCall) -> None:
         """A page is short if an owner has to wait for its disk, and other jobs may have the same time."""
@@ -202,19 +202,19 @@ class Approver(_User):
             page, has_more = await newest_in_catalogs(jobs.port, wanted, found[-1], 10)
             found += page
         if Position.of(call) not in found:
-            raise Anomaly("job-unlisted", f"job {call.id} of {self.book.app} is not among {found}")
+            raise Anomaly("job-unlisted", f"job {call.id} of {self.app_history.app} is not among {found}")
 
 
-class Clerk(_User):
+class OrderWorker(_User):
     """A worker."""
 
     last_phase = Phase.FINISHING
 
     async def once(self, client: Client) -> None:
-        if not self.book.is_open:
+        if not self.app_history.is_open:
             await self.rest(POLL_SECONDS)
             return
-        jobs, queue = self.jobs(client), self.book.topic()
+        jobs, queue = self.jobs(client), self.app_history.topic()
         handle = partial(self._handle, jobs, Attempts(jobs, self.name))
         async with client.worker(queue, group=queue, concurrency=5, retries=LOST_WAITS) as worker:
             running = asyncio.create_task(worker.run(handle))
@@ -237,8 +237,8 @@ class Clerk(_User):
 
     async def _run(self, jobs: Jobs, _task: object, job: Current, admission: Admission) -> AttemptOutcome:
         if (call := job.message).task == "child":
-            if self.book.children.setdefault(json.decode(call.arguments)["key"], call.id) != call.id:
-                raise Anomaly("child-doubled", f"job {call.id} of {self.book.app} is a second child")
+            if self.app_history.children.setdefault(json.decode(call.arguments)["key"], call.id) != call.id:
+                raise Anomaly("child-doubled", f"job {call.id} of {self.app_history.app} is a second child")
             return AttemptOutcome("done", b"1")
         steps = Pass(admission, job.attempt, is_redelivery=job.delivery > 0)
         try:
@@ -271,8 +271,8 @@ class Clerk(_User):
             await emit(Emitted(json.encode(LONG_WORD), "charge", None))
             steps.pending.append(Entry("charge", "done", jobs.port.now_ms(), value=value))
             await steps.flush(jobs)
-        self.book.charged(job, charge := bytes(steps.history.steps["charge"].value))
-        self.book.charged_at.setdefault(job, self.model.now())
+        self.app_history.charged(job, charge := bytes(steps.history.steps["charge"].value))
+        self.app_history.charged_at.setdefault(job, self.model.now())
 
         child = self.new_call(jobs, "child", int(charge))
         waits = (
@@ -289,13 +289,13 @@ class Clerk(_User):
         return True
 
 
-class Manager(Keeper):
+class OrderAdmin(Admin):
     """In some runs it purges the queue. In the others it restores a backup of the app under another name."""
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage, shop: Book, copy: Book) -> None:
-        super().__init__(stage, "manager", self._nothing, 0.0)
+    def __init__(self, context: RunContext, shop: AppHistory, copy: AppHistory) -> None:
+        super().__init__(context, "manager", self._nothing, 0.0)
         self._shop, self._copy = shop, copy
         self._purges = self.chance("purges", 0.3)
 
@@ -303,7 +303,7 @@ class Manager(Keeper):
 
     async def once(self, client: Client) -> None:
         await self.rest(3.0)
-        if self.stage.phase is not Phase.BUSY:
+        if self.context.phase is not Phase.BUSY:
             self.stopping = True
         elif self._purges:
             self._shop.may_be_purged, queue = True, self._shop.topic()
@@ -332,14 +332,14 @@ class Manager(Keeper):
         copy.is_open = self.stopping = True
 
 
-def begin(stage: Stage) -> None:
-    """Start the programs of both apps. Use it as the `story` of a plan."""
-    shop, copy = Book("shop"), Book("copy", is_open=False)
+def begin(context: RunContext) -> None:
+    """Start the programs of both apps. Use it as the `scenario` of a plan."""
+    shop, copy = AppHistory("shop"), AppHistory("copy", is_open=False)
     changes = ("join", "leave", "die", "pause", "cut")
-    Troupe(stage, "customer", partial(Customer, stage, book=shop)).begin(2, changes=changes)
-    Troupe(stage, "clerk", partial(Clerk, stage, book=shop)).begin(2, changes=changes)
-    Clerk(stage, "copier", copy)
-    Manager(stage, shop, copy)
-    for book in (shop, copy):
-        Approver(stage, f"approver of {book.app}", book)
-        stage.awaited.append(book.outstanding)
+    ProgramPool(context, "customer", partial(Customer, context, app_history=shop)).begin(2, changes=changes)
+    ProgramPool(context, "clerk", partial(OrderWorker, context, app_history=shop)).begin(2, changes=changes)
+    OrderWorker(context, "copier", copy)
+    OrderAdmin(context, shop, copy)
+    for app_history in (shop, copy):
+        Approver(context, f"approver of {app_history.app}", app_history)
+        context.awaited.append(app_history.outstanding)

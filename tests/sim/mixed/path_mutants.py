@@ -11,7 +11,7 @@ from millpond._transport.producer import topic
 from millpond.wire.ranges import OffsetSet
 from millpond_broker.storage import log
 from tests.sim.mixed.planting import Mutant, around
-from tests.sim.mixed.stories import story
+from tests.sim.mixed.scenarios import scenario
 
 
 def _only_into_tunnels(original: Any, self: Link, dial: Any) -> None:
@@ -23,14 +23,14 @@ def _knows_no_aborts(original: Any, segment: Any, offsets: range, bytes_max: int
     return original(segment, offsets, bytes_max, OffsetSet())
 
 
-_TUNNELS: Final = story("tunnels", writers=0)
+_TUNNELS: Final = scenario("tunnels", writers=0)
 
 PATHS: Final = (
     Mutant(
         "an idempotency key counts for one call only (rule 71)",
         ("named-elsewhere", "named-twice"),
         (around(topic, "IdempotencyKey", lambda original, text: original(f"{text} {random.random()}")),),
-        story("idempotency", writers=0),
+        scenario("idempotency", writers=0),
     ),
     Mutant(
         "a client looks for no tunnel (rule N3)",
@@ -48,6 +48,6 @@ PATHS: Final = (
         "aborted batches are sent from their file (rules 15 and 21)",
         ("aborted-read",),
         (around(log, "find_in_file", _knows_no_aborts),),
-        story("transactions", "sendfile", aborts=0.5, reporters=1, reporter_rests=0.3),
+        scenario("transactions", "sendfile", aborts=0.5, reporters=1, reporter_rests=0.3),
     ),
 )

@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import patch
 
 from tests.sim.mixed.run import MixedReport, run
-from tests.sim.mixed.stories import Story
+from tests.sim.mixed.scenarios import Scenario
 
 Change = tuple[Any, str, Any]
 """A class or module, an attribute of it, and what is put there."""
@@ -16,7 +16,7 @@ Change = tuple[Any, str, Any]
 
 @dataclass(frozen=True)
 class Mutant:
-    """A planted bug, and a story that makes it show.
+    """A planted bug, and a scenario that makes it show.
 
     `anomalies`: the names by which it may be found. `found_by`: a seed that did.
     """
@@ -24,15 +24,15 @@ class Mutant:
     name: str
     anomalies: tuple[str, ...]
     changes: tuple[Change, ...]
-    story: Story
+    scenario: Scenario
     found_by: int = 0
 
     def run(self, seed: int) -> MixedReport:
-        """One seed of its story."""
+        """One seed of its scenario."""
         with ExitStack() as stack:
             for change in self.changes:
                 stack.enter_context(patch.object(*change))
-            return run(self.story(seed))
+            return run(self.scenario(seed))
 
 
 def around(owner: Any, attribute: str, wrong: Any) -> Change:

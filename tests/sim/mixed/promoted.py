@@ -29,11 +29,11 @@ from millpond.wire.companions import DEAD_LETTERS, DUE, EXPIRES
 from millpond.wire.errors import UnknownGroup
 from tests.sim.cluster.world import Anomaly, World
 from tests.sim.mixed import cron, ledger, orders
-from tests.sim.mixed.carried import may_be_sending
+from tests.sim.mixed.context import Phase, Program, RunContext
 from tests.sim.mixed.judge import acknowledged, judge_deleted, judge_read, judge_whole
-from tests.sim.mixed.model import EXPIRING, Backup, Entry, Team, Told, Topic, Write, name_of
+from tests.sim.mixed.model import EXPIRING, Backup, Entry, Subscription, Told, Topic, Write, name_of
 from tests.sim.mixed.queues import inspect_letters
-from tests.sim.mixed.stage import Phase, Program, Stage
+from tests.sim.mixed.standby_state import may_be_sending
 
 WHO: Final = "the standby"
 FIRING_SECONDS: Final = 8.0
@@ -51,46 +51,50 @@ class Promotion(NamedTuple):
     ended_at: float
 
 
-def orders_as_of(stage: Stage, time: float) -> orders.Book | None:
+def orders_as_of(context: RunContext, time: float) -> orders.AppHistory | None:
     """Return the orders that a standby has to finish, or None in a run without tasks."""
-    customers = (each for each in stage.programs if isinstance(each, orders.Customer))
-    return next((customer.book.as_of(time) for customer in customers), None)
+    customers = (each for each in context.programs if isinstance(each, orders.Customer))
+    return next((customer.app_history.as_of(time) for customer in customers), None)
 
 
-def go_on_with_orders(stage: Stage, cluster: World, book: orders.Book | None) -> list[Program]:
+def go_on_with_orders(
+    context: RunContext, cluster: World, app_history: orders.AppHistory | None
+) -> list[Program]:
     """Start the programs that finish orders in a promoted cluster."""
-    if book is None:
+    if app_history is None:
         return []
     programs: list[Program] = [
-        orders.Clerk(stage, f"clerk in {cluster.domain}", book),
-        orders.Approver(stage, f"approver in {cluster.domain}", book),
+        orders.OrderWorker(context, f"clerk in {cluster.domain}", app_history),
+        orders.Approver(context, f"approver in {cluster.domain}", app_history),
     ]
     for program in programs:
         program.neighbour = cluster
     return programs
 
 
-class Examiner(Program):
-    """It reads the promoted standby, and lets clerks work there."""
+class StandbyChecker(Program):
+    """It reads the promoted standby, and lets workers run there."""
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage, cluster: World, promotion: Promotion, book: orders.Book | None) -> None:
-        super().__init__(stage, "examiner")
+    def __init__(
+        self, context: RunContext, cluster: World, promotion: Promotion, app_history: orders.AppHistory | None
+    ) -> None:
+        super().__init__(context, "examiner")
         self.neighbour = cluster
         self._promotion = promotion
-        self._has_judged_books = "ledger" not in stage.features
-        stage.awaited_in_standby.append(self._outstanding)
-        go_on_with_orders(stage, cluster, book)
-        if book is not None:
-            stage.awaited_in_standby.append(book.outstanding)
+        self._has_judged_books = "ledger" not in context.features
+        context.awaited_in_standby.append(self._outstanding)
+        go_on_with_orders(context, cluster, app_history)
+        if app_history is not None:
+            context.awaited_in_standby.append(app_history.outstanding)
 
     def _outstanding(self) -> list[Anomaly]:
         return [] if self.stopping else [Anomaly("stuck", "the standby cannot be read")]
 
     async def once(self, client: Client) -> None:
         assert self.neighbour is not None, "it is set at the start"
-        if self.stage.phase is Phase.BUSY or not self.neighbour.is_whole():
+        if self.context.phase is Phase.BUSY or not self.neighbour.is_whole():
             await asyncio.sleep(0.25)
             return
         if not self._has_judged_books:
@@ -179,48 +183,56 @@ class Examiner(Program):
             yield entry
 
     async def _judge_positions(self, client: Client, backup: Backup) -> None:
-        for team in self.model.teams:
-            if team.is_queue or team.starts_at_end or backup.topic.name not in team.topics:
+        for subscription in self.model.subscriptions:
+            if (
+                subscription.is_queue
+                or subscription.starts_at_end
+                or backup.topic.name not in subscription.topics
+            ):
                 continue
             try:
-                offsets = (await client.admin.describe_group(team.name)).offsets
+                offsets = (await client.admin.describe_group(subscription.name)).offsets
             except UnknownGroup:
                 continue
             committed = {
                 each.partition: each.committed for each in offsets if each.topic == backup.topic.name
             }
             for (number, offset), entry in backup.entries.items():
-                if offset < (committed.get(number) or 0) and _is_skipped(team, entry, backup):
-                    raise Anomaly("standby-skips", f"{team.name} is at {committed}, and has not done {entry}")
+                if offset < (committed.get(number) or 0) and _is_skipped(subscription, entry, backup):
+                    raise Anomaly(
+                        "standby-skips", f"{subscription.name} is at {committed}, and has not done {entry}"
+                    )
 
     async def _judge_letters(self, client: Client, backup: Backup) -> None:
         topic = backup.topic
         has_lost = any(log.was_cut for log in topic.logs) or self.model.letters_lost_at > -inf
-        if "letters" not in self.stage.features or has_lost or topic.restored_from is not None:
+        if "letters" not in self.context.features or has_lost or topic.restored_from is not None:
             return
-        for team in self.model.teams:
-            if not team.refused or topic.name not in team.topics:
+        for subscription in self.model.subscriptions:
+            if not subscription.refused or topic.name not in subscription.topics:
                 continue
-            dead = await _dead_places(client, topic.name, team.name)
+            dead = await _dead_places(client, topic.name, subscription.name)
             try:
-                pending = await _pending_places(client, topic.name, team.name)
+                pending = await _pending_places(client, topic.name, subscription.name)
             except UnknownGroup:  # it began after the moment
                 pending = set(backup.entries)
             if twice := dead & pending:
                 raise Anomaly(
-                    "standby-letter", f"{team.name} still has {min(twice)} of {topic}, which is dead"
+                    "standby-letter", f"{subscription.name} still has {min(twice)} of {topic}, which is dead"
                 )
             owed = {
                 place
                 for place, entry in backup.entries.items()
-                if entry in team.refused and not team.done.get(entry) and entry.offset >= entry.log.start
+                if entry in subscription.refused
+                and not subscription.done.get(entry)
+                and entry.offset >= entry.log.start
             }
             until = self.model.now() + LETTERS_SECONDS
-            while lost := owed - pending - await _dead_places(client, topic.name, team.name):
+            while lost := owed - pending - await _dead_places(client, topic.name, subscription.name):
                 if topic.is_compacted or topic.image.config.retention_bytes is not None:
                     break
                 if self.model.now() > until:
-                    raise Anomaly("standby-letter", f"{team.name} has lost {min(lost)} of {topic}")
+                    raise Anomaly("standby-letter", f"{subscription.name} has lost {min(lost)} of {topic}")
                 await asyncio.sleep(ON_ITS_WAY_SECONDS)
             self.world.count(f"queues in standbys with dead letters: {bool(dead)}")
         await asyncio.sleep(ON_ITS_WAY_SECONDS)
@@ -242,7 +254,7 @@ class Examiner(Program):
                 raise Anomaly("standby-schedule", f"{WHO} has {write} {found[write.name]} times")
 
     def _judge_runs(self, records: list[Any]) -> None:
-        if "wrong clock" in self.stage.faults:
+        if "wrong clock" in self.context.faults:
             return
         runs = Counter(record.headers[DUE] for record in records if record.key == cron.ID.encode())
         if repeated := [due for due, count in runs.items() if count > 1]:
@@ -280,10 +292,10 @@ def _may_be_its_own(write: Write) -> bool:
     return write.is_scheduled or write.name in {name_of(key, None) for key in EXPIRING}
 
 
-def _is_skipped(team: Team, entry: Entry, backup: Backup) -> bool:
+def _is_skipped(subscription: Subscription, entry: Entry, backup: Backup) -> bool:
     log = entry.log
     may_be_gone = entry.offset < log.start or log.was_cut or backup.topic.is_compacted
-    return not (may_be_gone or any(team.done.get(each) for each in entry.lineage()))
+    return not (may_be_gone or any(subscription.done.get(each) for each in entry.lineage()))
 
 
 async def _dead_places(client: Client, topic: str, group: str) -> set[tuple[int, int]]:

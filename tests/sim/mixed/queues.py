@@ -19,9 +19,9 @@ from millpond.wire.errors import MillpondError
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.backlogs import judge_order
-from tests.sim.mixed.model import Entry, Model, Team, Told, Topic, name_of
-from tests.sim.mixed.readers import Hand
-from tests.sim.mixed.stage import Phase, Program, Stage
+from tests.sim.mixed.context import Phase, Program, RunContext
+from tests.sim.mixed.model import Entry, Model, Subscription, Told, Topic, name_of
+from tests.sim.mixed.readers import QueueWorker
 from tests.sim.mixed.writers import Writing
 
 REFUSES_EVERY: Final = 4
@@ -32,11 +32,11 @@ class Prioritizer(Writing):
     """It sends messages of one priority, whose topic the first of them creates."""
 
     async def once(self, client: Client) -> None:
-        topic = next(iter(self.stage.topics))
+        topic = next(iter(self.context.topics))
         priority = ("critical", "high", "low", "background")[self.world.seed % 4]
         async with client.producer() as producer:
             while self.goes_on:
-                await self.rest(self.habit("prioritizer rests", 0.7))
+                await self.rest(self.knob("prioritizer rests", 0.7))
                 act = self.model.act(self.name)
                 _, key, value = self.draft(act, companion(topic, priority))
                 try:
@@ -48,20 +48,20 @@ class Prioritizer(Writing):
 
 
 class Pauses:
-    """Watches since when all brokers have known that a team's queues are paused."""
+    """Watches since when all brokers have known that a subscription's queues are paused."""
 
-    def __init__(self, stage: Stage, team: Team) -> None:
+    def __init__(self, context: RunContext, subscription: Subscription) -> None:
         self.topics: dict[Topic, int] = {}
         """The paused ones, each with the version of the metadata from which it is."""
         self._known_at: dict[Topic, float] = {}
-        self._stage, self._team, self._version = stage, team, 0
-        stage.world.on_round.append(self._look)
+        self._context, self._subscription, self._version = context, subscription, 0
+        context.world.on_round.append(self._look)
 
     def _look(self) -> None:
-        world, model = self._stage.world, self._stage.model
+        world, model = self._context.world, self._context.model
         if self._version != world.image.version:
             self._version = world.image.version
-            queues = {topic: topic.image.queues.get(self._team.name) for topic in model.living()}
+            queues = {topic: topic.image.queues.get(self._subscription.name) for topic in model.living()}
             paused = [topic for topic, queue in queues.items() if queue is not None and queue.is_paused]
             self.topics = {topic: self.topics.get(topic, self._version) for topic in paused}
             self._known_at = {topic: at for topic, at in self._known_at.items() if topic in paused}
@@ -78,13 +78,15 @@ class Pauses:
             raise Anomaly("paused-lease", f"{entry} is begun, though paused since {known_at:.3f}")
 
 
-class PickyHand(Hand):
+class FailingWorker(QueueWorker):
     """A worker that fails some messages once, and refuses others until they are redriven, or longer."""
 
-    def __init__(self, stage: Stage, name: str, team: Team, pauses: Pauses, refused: set[Entry]) -> None:
+    def __init__(
+        self, context: RunContext, name: str, subscription: Subscription, pauses: Pauses, refused: set[Entry]
+    ) -> None:
         self._pauses, self._refused = pauses, refused
-        super().__init__(stage, name, team)
-        self.options |= stage.placing(team.name, "order", "fair")
+        super().__init__(context, name, subscription)
+        self.options |= context.placing(subscription.name, "order", "fair")
 
     async def _handle(self, message: Message[Any, Any]) -> None:
         if message.is_redriven and message.value is None:
@@ -93,7 +95,7 @@ class PickyHand(Hand):
             entry = self.model.entry(self.name, None, message) if message.is_redriven else self.given(message)
             self._pauses.begin(entry)
             if "order" in self.options and not message.is_redriven:
-                judge_order(self.team, entry, self._refused)
+                judge_order(self.subscription, entry, self._refused)
         except Anomaly as found:  # the worker would take it for a failure of the message
             self.world.client_failed(self.owner, found)
             return
@@ -102,41 +104,41 @@ class PickyHand(Hand):
             self.world.count("letters redriven")
             refuses = self.chance("refuses again", 0.2)
         else:
-            refuses = "letters" in self.stage.features and message.offset % REFUSES_EVERY == 0
-        if refuses and self.stage.phase is Phase.BUSY:
+            refuses = "letters" in self.context.features and message.offset % REFUSES_EVERY == 0
+        if refuses and self.context.phase is Phase.BUSY:
             self._refused.add(entry)
             message.reject("not now")
-        elif self.stage.phase is Phase.BUSY and message.attempt == 1 and self.chance("stumbles", 0.2):
+        elif self.context.phase is Phase.BUSY and message.attempt == 1 and self.chance("stumbles", 0.2):
             message.nack(STUMBLE_SECONDS)
         else:
             await self.do(entry)
 
 
 class Operator(Program):
-    """It pauses and resumes a team's queues, and redrives their dead letters, until all is done."""
+    """It pauses and resumes a subscription's queues, and redrives their dead letters, until all is done."""
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage, team: Team, pauses: Pauses) -> None:
-        self._team, self._pauses = team, pauses
-        super().__init__(stage, "operator")
+    def __init__(self, context: RunContext, subscription: Subscription, pauses: Pauses) -> None:
+        self._subscription, self._pauses = subscription, pauses
+        super().__init__(context, "operator")
 
     async def once(self, client: Client) -> None:
-        await self.rest(self.habit("operator rests", 1.0))
-        team, features = self._team, self.stage.features
+        await self.rest(self.knob("operator rests", 1.0))
+        subscription, features = self._subscription, self.context.features
         for topic in self.model.living():
             if (
-                team.name not in topic.image.queues
-                or topic.name not in team.topics
-                or not self.may_work(team)
+                subscription.name not in topic.image.queues
+                or topic.name not in subscription.topics
+                or not self.may_work(subscription)
             ):
                 continue
             if topic in self._pauses.topics:
-                await client.admin.resume_queue(topic.name, team.name)
-            elif "pause" in features and self.stage.phase is Phase.BUSY and self.chance("pauses", 0.5):
-                await client.admin.pause_queue(topic.name, team.name)
+                await client.admin.resume_queue(topic.name, subscription.name)
+            elif "pause" in features and self.context.phase is Phase.BUSY and self.chance("pauses", 0.5):
+                await client.admin.pause_queue(topic.name, subscription.name)
             if "letters" in features:
-                await client.admin.redrive(topic.name, team.name)
+                await client.admin.redrive(topic.name, subscription.name)
 
 
 async def inspect_letters(model: Model, client: Client, topic: Topic) -> None:

@@ -16,15 +16,15 @@ SMALL_RUNS_MAX: Final = 20
 WHOLE_RUNS_MAX: Final = 3
 
 
-def _plan(*features: str, faults: tuple[str, ...] = (), habits: Mapping[str, Any] | None = None) -> Plan:
-    """`habits`: only values that programs also draw by themselves."""
-    return Plan(0, features=features, mix=Mix(faults, 0.5), habits=habits or {})
+def _plan(*features: str, faults: tuple[str, ...] = (), knobs: Mapping[str, Any] | None = None) -> Plan:
+    """`knobs`: only values that programs also draw by themselves."""
+    return Plan(0, features=features, mix=Mix(faults, 0.5), knobs=knobs or {})
 
 
 _LIKELY: Final = (
     (_plan(faults=("rolling",)), {"command StopBroker", "command FenceBroker", "command AlterPartitions"}),
     (_plan(faults=("sync fails",)), {"command GiveUpPartitions"}),
-    (_plan("reassignment", habits={"replicas": 2}), {"command FinishReassignments"}),
+    (_plan("reassignment", knobs={"replicas": 2}), {"command FinishReassignments"}),
     (replace(_plan(), loss=losses.POWER), {"topic setting flush"}),
     (replace(_plan(), loss=losses.UNCLEAN), {"topic setting unclean_election"}),
     (_plan("balancing"), {"method AdminService/Balance", "command SetBalancing"}),
@@ -32,7 +32,7 @@ _LIKELY: Final = (
     (_plan("deletion"), {"method AdminService/DeleteTopic", "command DeleteTopic"}),
     (_plan("growth"), {"command AddPartitions", "topic setting has_grown"}),
     (
-        _plan("compaction", habits={"erases within": 2000}),
+        _plan("compaction", knobs={"erases within": 2000}),
         {"method AdminService/CompactTopic", "topic setting compaction_lag_ms_max"},
     ),
     (_plan("transactions", faults=("kill",)), {"method TransactionService/End"}),
@@ -46,7 +46,7 @@ _LIKELY: Final = (
         },
     ),
     (
-        _plan("standby", "schedules", habits={"standby brokers": 1}),
+        _plan("standby", "schedules", knobs={"standby brokers": 1}),
         {"command SetRole", "method BackupService/ReadStaged", "method BackupService/HoldScheduled"},
     ),
     (

@@ -14,9 +14,9 @@ from millpond.wire.errors import CommitFenced, MillpondError, OffsetOutOfRange
 from millpond.wire.record import TopicPartition
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.context import POLL_SECONDS, SESSION_SECONDS, Phase, Program, RunContext
 from tests.sim.mixed.judge import acknowledged, judge_gap, judge_read, judge_table, judge_trimmed
-from tests.sim.mixed.model import Entry, Team, Told, Topic
-from tests.sim.mixed.stage import POLL_SECONDS, SESSION_SECONDS, Phase, Program, Stage
+from tests.sim.mixed.model import Entry, Subscription, Told, Topic
 from tests.sim.mixed.writers import Writing
 
 RETRIES: Final = (0.1,) * 30
@@ -24,56 +24,56 @@ RETRIES: Final = (0.1,) * 30
 WORK_SECONDS: Final = 0.02
 
 
-class Teammate(Program):
+class Subscriber(Program):
     """It does each record at least once, together with the others."""
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage, name: str, team: Team) -> None:
-        super().__init__(stage, name)
-        self.team = team
+    def __init__(self, context: RunContext, name: str, subscription: Subscription) -> None:
+        super().__init__(context, name)
+        self.subscription = subscription
         self._act = self.model.act(name)
         self.model.tell(self._act, Told.DONE)
 
     async def do(self, entry: Entry) -> None:
         """Work on a record."""
-        if self.stage.phase is Phase.BUSY:
-            await asyncio.sleep(self.random.uniform(0, 2 * self.habit("works for", WORK_SECONDS)))
+        if self.context.phase is Phase.BUSY:
+            await asyncio.sleep(self.random.uniform(0, 2 * self.knob("works for", WORK_SECONDS)))
         if not self.owner.is_dead:
-            self.model.did(self.team, entry, self._act)
+            self.model.did(self.subscription, entry, self._act)
 
 
-class Member(Teammate):
+class Member(Subscriber):
     """It polls in a task. Now and then it cancels that, as a service does when it shuts down, and stays away
     for a while.
     """
 
-    def __init__(self, stage: Stage, name: str, team: Team) -> None:
-        super().__init__(stage, name, team)
-        self._commits_each = self.habit("commits each", False, False, True)
+    def __init__(self, context: RunContext, name: str, subscription: Subscription) -> None:
+        super().__init__(context, name, subscription)
+        self._commits_each = self.knob("commits each", False, False, True)
 
     async def once(self, client: Client) -> None:
-        team = self.team
-        if self.may_work(team):
+        subscription = self.subscription
+        if self.may_work(subscription):
             async with client.consumer(
-                *team.topics,
-                group=team.name,
-                start="end" if team.starts_at_end else "beginning",
-                on_gap="raise" if team.hears_of_gaps else "warn",
+                *subscription.topics,
+                group=subscription.name,
+                start="end" if subscription.starts_at_end else "beginning",
+                on_gap="raise" if subscription.hears_of_gaps else "warn",
                 commit="manual" if self._commits_each else "auto",
                 commit_interval=0.3,
                 session_timeout=SESSION_SECONDS,
             ) as consumer:
                 await self._read_for_a_while(consumer)
-        if self.stage.phase is Phase.BUSY or not self.may_work(team):
-            await self.rest(self.habit("stays away", 0.1, 2.0))
+        if self.context.phase is Phase.BUSY or not self.may_work(subscription):
+            await self.rest(self.knob("stays away", 0.1, 2.0))
 
     async def _read_for_a_while(self, consumer: Consumer[Any, Any]) -> None:
-        until = self.model.now() + self.habit("stays", 1.0, 4.0, 20.0) * self.random.uniform(0.5, 1.5)
+        until = self.model.now() + self.knob("stays", 1.0, 4.0, 20.0) * self.random.uniform(0.5, 1.5)
         reading = asyncio.create_task(self._read(consumer))
         try:
-            while self.may_work(self.team) and not reading.done():
-                if self.stage.phase is Phase.BUSY and self.model.now() >= until:
+            while self.may_work(self.subscription) and not reading.done():
+                if self.context.phase is Phase.BUSY and self.model.now() >= until:
                     break
                 await asyncio.wait((reading,), timeout=POLL_SECONDS)
         finally:
@@ -97,37 +97,37 @@ class Member(Teammate):
 
     async def _note_beginning(self, consumer: Consumer[Any, Any]) -> None:
         """A member that has read all partitions has committed: the cluster knows where the group began."""
-        topics = [topic for topic in self.model.living() if topic.name in self.team.topics]
+        topics = [topic for topic in self.model.living() if topic.name in self.subscription.topics]
         wanted = {(topic.name, log.number) for topic in topics for log in topic.logs}
-        if self.team.began_at > self.model.now() and wanted == set(consumer.assignment):
+        if self.subscription.began_at > self.model.now() and wanted == set(consumer.assignment):
             await consumer.commit()
-            self.team.began_at = min(self.team.began_at, self.model.now())
+            self.subscription.began_at = min(self.subscription.began_at, self.model.now())
 
     async def _pass_over(self, consumer: Consumer[Any, Any], gap: OffsetOutOfRange) -> None:
         cursor = consumer._fetcher.cursors.get(TopicPartition(gap.topic, gap.partition))
         if cursor is None or gap.offset >= gap.log_start:
             raise gap
         log = self.model.topics[cursor.topic_id].logs[gap.partition]
-        judge_gap(self.team, log, range(gap.offset, gap.log_start))
+        judge_gap(self.subscription, log, range(gap.offset, gap.log_start))
         self.world.count("gaps")
         await consumer.seek(gap.topic, gap.partition, offset=gap.log_start)
 
 
-class Hand(Teammate):
+class QueueWorker(Subscriber):
     """A worker whose handler acknowledges by returning."""
 
-    def __init__(self, stage: Stage, name: str, team: Team) -> None:
-        super().__init__(stage, name, team)
+    def __init__(self, context: RunContext, name: str, subscription: Subscription) -> None:
+        super().__init__(context, name, subscription)
         self.options: dict[str, Any] = {"concurrency": 5, "retries": RETRIES}
 
     async def once(self, client: Client) -> None:
-        team = self.team
-        if not self.may_work(team):
+        subscription = self.subscription
+        if not self.may_work(subscription):
             await self.rest(POLL_SECONDS)
             return
-        async with client.worker(*team.topics, group=team.name, **self.options) as worker:
+        async with client.worker(*subscription.topics, group=subscription.name, **self.options) as worker:
             running = asyncio.create_task(worker.run(self._handle))
-            while self.may_work(team) and not running.done():
+            while self.may_work(subscription) and not running.done():
                 await asyncio.wait((running,), timeout=POLL_SECONDS)
             await worker.close()
             await running
@@ -146,14 +146,14 @@ async def report(program: Program, client: Client, topic: Topic) -> None:
     began_at = program.model.now()
     promised, got = acknowledged(topic, began_at), set[Entry]()
     async with client.consumer(
-        topic.name, stop="end", buffer_bytes=program.habit("buffer", 2000, 1 << 20)
+        topic.name, stop="end", buffer_bytes=program.knob("buffer", 2000, 1 << 20)
     ) as made:
         async for record in made:
             entry = program.given(record, made)
             if entry in got:
                 raise Anomaly("duplicate", f"{program.name} is given {entry} again")
             got.add(entry)
-            if program.stage.phase is Phase.BUSY and program.chance("dawdles", 0.03):
+            if program.context.phase is Phase.BUSY and program.chance("dawdles", 0.03):
                 await asyncio.sleep(0.5)
     if not topic.is_deleted:
         owed = [entry for entry in promised if not _was_replaced_by_lost(entry, began_at)]
@@ -171,18 +171,18 @@ class Reporter(Program):
     """It reads one topic after the other up to its end."""
 
     async def once(self, client: Client) -> None:
-        await self.rest(self.habit("reporter rests", 2.0))
-        topic = self.known(client, self.random.choice(list(self.stage.topics)))
+        await self.rest(self.knob("reporter rests", 2.0))
+        topic = self.known(client, self.random.choice(list(self.context.topics)))
         if topic is not None and self.goes_on:
             await report(self, client, topic)
 
 
-class Tabler(Writing):
+class TableClient(Writing):
     """It has a table, which it changes, and lets catch up with what others have written."""
 
     async def once(self, client: Client) -> None:
         await self.rest(0.5)
-        topic = self.known(client, self.random.choice(self.stage.compacted))
+        topic = self.known(client, self.random.choice(self.context.compacted))
         if topic is None or not topic.is_compacted:
             return
         began_at = self.model.now()

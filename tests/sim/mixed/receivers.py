@@ -31,7 +31,7 @@ from millpond.receipts import Outcome, Received
 from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, QueueFull, RecordTooLarge
 from tests.sim.cluster.world import Anomaly
 from tests.sim.loop import OWNER
-from tests.sim.mixed.stage import Program, Stage
+from tests.sim.mixed.context import Program, RunContext
 from tests.sim.mixed.watch import UNWATCHED
 
 TOPIC: Final = UNWATCHED + "desk"
@@ -48,8 +48,8 @@ CLOCK_FAULTS: Final = frozenset(("clock", "wrong clock"))
 class Receiver(Program):
     """The only user of its topic, so that it knows what each call must answer."""
 
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage, "receiver")
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context, "receiver")
         self._numbers = count()
         self._sent: set[bytes] = set()
         """The acknowledged values. Each begins with its kind."""
@@ -72,18 +72,18 @@ class Receiver(Program):
                     self._is_in_doubt = True
                 raise
 
-        self.stage.patches.enter_context(patch.object(Link, "call", watched))
+        self.context.patches.enter_context(patch.object(Link, "call", watched))
 
     async def once(self, client: Client) -> None:
         if not self._is_stocked:
             await self._stock(client)
         for queue in await client.admin.list_queues(TOPIC):
             await client.admin.delete_queue(TOPIC, queue.group)
-        await self.rest(self.habit("receiver rests", 0.6))
+        await self.rest(self.knob("receiver rests", 0.6))
         if not self.goes_on:
             return
         self._trials = self._trials or self.random.sample(TRIALS, len(TRIALS))
-        trial = self.habit("trial", self._trials.pop())
+        trial = self.knob("trial", self._trials.pop())
         self._group = f"desk{next(self._numbers)}"
         self._settled.clear()
         self._is_in_doubt = False
@@ -94,7 +94,7 @@ class Receiver(Program):
     async def _stock(self, client: Client) -> None:
         for partition in range(PARTITIONS):
             await self._send(client, STOCK, partition=partition)
-        if self.habit("has priorities", False, False, True):
+        if self.knob("has priorities", False, False, True):
             await self._send(client, "a", priority="high")
         self._is_stocked = True
 
@@ -156,7 +156,7 @@ class Receiver(Program):
         await asyncio.sleep(0.1)
         await self._settle(client, again, "nack")
         is_final = not await self._receive(client, 1)
-        if epochs == self._leader_epochs() and CLOCK_FAULTS.isdisjoint(self.stage.faults):
+        if epochs == self._leader_epochs() and CLOCK_FAULTS.isdisjoint(self.context.faults):
             self._expect(is_final, "not-given-up", f"{value!r} comes a third time")
 
     async def _try_order(self, client: Client) -> None:
@@ -237,7 +237,7 @@ class Receiver(Program):
     async def _drain(self, client: Client, owed: set[bytes]) -> set[bytes]:
         """Receive and acknowledge until nothing comes. Return the values."""
         values: set[bytes] = set()
-        while got := await self._receive(client, self.habit("receives", 3, 100, 100)):
+        while got := await self._receive(client, self.knob("receives", 3, 100, 100)):
             values.update(message.value or b"" for message in got)
             if self.chance("extends", 0.5):
                 receipts = [message.receipt for message in got]

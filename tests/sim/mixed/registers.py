@@ -27,8 +27,8 @@ from millpond.client import Client
 from millpond.wire.errors import MillpondError, OperationTimeout, PartialDelivery
 from millpond.wire.partitioner import partition_for
 from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.context import Program, RunContext
 from tests.sim.mixed.model import EXPIRING, Entry, KeyCall, Log, Model, Told, name_of
-from tests.sim.mixed.stage import Program, Stage
 from tests.sim.mixed.writers import KEYS, VALUE_BYTES
 
 SHARED: Final = tuple(b"k%d" % number for number in range(KEYS))
@@ -39,21 +39,21 @@ ROUNDING_SECONDS: Final = 0.01
 """Clocks count whole milliseconds, and a jump of a few passes unnoticed."""
 
 
-class Keyholder(Program):
+class KeyClient(Program):
     """It reads, waits for and writes a few keys at a time, mostly on the version that it saw last."""
 
-    def __init__(self, stage: Stage, name: str) -> None:
-        super().__init__(stage, name)
-        self._topic = stage.compacted[0]
+    def __init__(self, context: RunContext, name: str) -> None:
+        super().__init__(context, name)
+        self._topic = context.compacted[0]
         self._versions: dict[bytes, int] = {}
 
     async def once(self, client: Client) -> None:
-        steps = self.habit("keys are", "read written written awaited", "read written").split()
+        steps = self.knob("keys are", "read written written awaited", "read written").split()
         doing = {"read": self._read, "written": self._write, "awaited": self._wait}
         await asyncio.gather(
             *(doing[self.random.choice(steps)](client) for _ in range(self.random.randint(1, 4)))
         )
-        await self.rest(self.habit("keyholder rests", 0.15))
+        await self.rest(self.knob("keyholder rests", 0.15))
 
     def _begin(self, client: Client, key: bytes | None = None) -> KeyCall:
         key = key or self.random.choice((*SHARED, *EXPIRING))
@@ -77,7 +77,7 @@ class Keyholder(Program):
             self._saw(
                 call,
                 await client.table(self._topic, lazy=True).get(
-                    call.key, timeout=self.habit("reads within", 0.2, 5)
+                    call.key, timeout=self.knob("reads within", 0.2, 5)
                 ),
             )
         except MillpondError as error:
@@ -90,7 +90,7 @@ class Keyholder(Program):
         try:
             self._saw(call, await client.table(self._topic, lazy=True).wait(call.key, call.named, timeout=1))
         except OperationTimeout:
-            call.has_waited = self.stage.habits.get("changes") == ()  # otherwise it may have been cut off
+            call.has_waited = self.context.knobs.get("changes") == ()  # otherwise it may have been cut off
         except MillpondError as error:
             self.heard(error)
         self._end(client, call)
@@ -102,7 +102,7 @@ class Keyholder(Program):
             call.deletes = True
             return millpond.Write(call.key, None, call.named)
         call.write = self.model.write(self.model.act(self.name), self._topic)
-        call.ttl = self.habit("keys live", None, 0.1, 0.5, 3.0) if is_expiring else None
+        call.ttl = self.knob("keys live", None, 0.1, 0.5, 3.0) if is_expiring else None
         value = call.write.name.ljust(self.random.choice(VALUE_BYTES))
         return millpond.Write(call.key, value, call.named, call.ttl)
 

@@ -26,12 +26,12 @@ from tests.sim.cluster.sdk import installed
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
 from tests.sim.mixed import features, judge, ledger, losses, reach
+from tests.sim.mixed.admins import TopicCreator
+from tests.sim.mixed.context import Phase, RunContext
 from tests.sim.mixed.cron import wrong_with_runs
 from tests.sim.mixed.inspection import Inspector
-from tests.sim.mixed.keepers import Founder
 from tests.sim.mixed.model import Told
 from tests.sim.mixed.registers import wrong_with_keys
-from tests.sim.mixed.stage import Phase, Stage
 from tests.support.small_bounds import busy_journal, small_bounds
 
 RUN_SECONDS: Final = 8.0
@@ -42,7 +42,7 @@ CLOCKS_APART_SHARE: Final = 0.4
 SKEW_MS: Final = 3000
 """In that share of the other runs, each broker's clock is off by up to this from the start."""
 PATIENCE_SECONDS: Final = 45.0
-"""For which teams may get nothing done once faults have ended. Clocks may be half a minute apart."""
+"""For which subscriptions may get nothing done once faults have ended. Clocks may be half a minute apart."""
 POLL_SECONDS: Final = 0.25
 LINGER_SECONDS: Final = 1.0
 """For what comes twice, or should not come."""
@@ -56,9 +56,9 @@ class Plan:
     seconds: float = RUN_SECONDS
     features: tuple[str, ...] | None = None
     mix: Mix | None = None
-    habits: Mapping[str, Any] = field(default_factory=dict)
-    """See `Stage`."""
-    story: Callable[[Stage], None] | None = None
+    knobs: Mapping[str, Any] = field(default_factory=dict)
+    """See `RunContext`."""
+    scenario: Callable[[RunContext], None] | None = None
     """Called as the programs begin, to bring about more."""
     patience_seconds: float = PATIENCE_SECONDS
     loss: str | None = None
@@ -97,18 +97,18 @@ class Run:
         mix = plan.mix or _mix_of(plan.seed)
         if plan.loss is not None:
             mix = replace(mix, kinds=tuple(it for it in mix.kinds if it not in losses.LEFT_OUT_FAULTS))
-        self.stage = Stage(world, _features_of(plan), dict(plan.habits))
-        self.stage.source_vanishes = plan.source_vanishes
-        self._losses = None if plan.loss is None else losses.Losses(self.stage, plan.loss)
+        self.context = RunContext(world, _features_of(plan), dict(plan.knobs))
+        self.context.source_vanishes = plan.source_vanishes
+        self._losses = None if plan.loss is None else losses.Losses(self.context, plan.loss)
         self._nemesis = Nemesis(world, mix)
-        self.stage.faults = mix.kinds if plan.loss is None else (*mix.kinds, "a loss")
+        self.context.faults = mix.kinds if plan.loss is None else (*mix.kinds, "a loss")
         self._nemesis.on_client_crash = self._crash_one
         world.may_be_logged = self._is_table_of_deleted
 
     def play(self) -> None:
         """Raises Anomaly."""
-        stage, world = self.stage, self._world
-        world.note(f"features {sorted(stage.features)}, {self._nemesis.mix}")
+        context, world = self.context, self._world
+        world.note(f"features {sorted(context.features)}, {self._nemesis.mix}")
         clocks = Random(f"clocks {world.seed}")
         are_apart = (
             self._plan.mix is None and self._nemesis.mix.kinds and clocks.random() < CLOCKS_APART_SHARE
@@ -118,18 +118,18 @@ class Run:
                 host.clock.skew_ms = clocks.randint(-SKEW_MS, SKEW_MS)
             host.start()
         self._until(START_SECONDS, world.is_ready, "brokers do not start")
-        features.shape(stage)
+        features.shape(context)
         if self._losses is not None:
             self._losses.shape()
-        founder = Founder(stage)
-        self._until(START_SECONDS, lambda: founder.has_ended, "the topics are not made")
-        features.begin(stage)
+        creator = TopicCreator(context)
+        self._until(START_SECONDS, lambda: creator.has_ended, "the topics are not made")
+        features.begin(context)
         if self._nemesis.mix.kinds:
             self._nemesis.begin()
         if self._losses is not None:
             self._losses.begin()
-        if self._plan.story is not None:
-            self._plan.story(stage)
+        if self._plan.scenario is not None:
+            self._plan.scenario(context)
         if self._plan.source_vanishes:
             self._finish_in_standby()
         else:
@@ -137,56 +137,58 @@ class Run:
             self._finish()
 
     def _finish_in_standby(self) -> None:
-        stage, world = self.stage, self._world
-        world.run(self._plan.seconds, lambda: stage.is_standby_settled)
+        context, world = self.context, self._world
+        world.run(self._plan.seconds, lambda: context.is_standby_settled)
         self._nemesis.heal()
-        for troupe in stage.troupes:
-            troupe.stop()
-        stage.phase = Phase.FINISHING
-        self._until(HEAL_SECONDS, lambda: stage.is_standby_settled, "the standby is not promoted")
+        for pool in context.pools:
+            pool.stop()
+        context.phase = Phase.FINISHING
+        self._until(HEAL_SECONDS, lambda: context.is_standby_settled, "the standby is not promoted")
         self._judge()
-        for program in stage.programs:
+        for program in context.programs:
             if program.neighbour in (None, world) and not program.owner.is_dead:
                 program.crash()
         for host in world.hosts.values():
             host.is_kept_off = True
             host.kill()
-        self._wait_while(lambda: [each for awaited in stage.awaited_in_standby for each in awaited()])
+        self._wait_while(lambda: [each for awaited in context.awaited_in_standby for each in awaited()])
 
     def _finish(self) -> None:
-        stage, world = self.stage, self._world
+        context, world = self.context, self._world
         self._nemesis.heal()
-        for troupe in stage.troupes:
-            troupe.stop()
+        for pool in context.pools:
+            pool.stop()
         self._enter(Phase.FINISHING)
         self._wait_for_the_rest()
-        stage.model.owed_until = stage.model.now()
+        context.model.owed_until = context.model.now()
         world.run(LINGER_SECONDS)
         self._enter(Phase.OVER)
         self._wait_for_the_rest()
-        inspector = Inspector(stage)
+        inspector = Inspector(context)
         self._until(HEAL_SECONDS, lambda: inspector.has_ended, "the inspection does not end")
         self._judge()
         for anomaly in () if self._losses is None else self._losses.wrong():
             raise anomaly
-        if "backlogs" in stage.features and not world.counts.get("messages woken"):
+        if "backlogs" in context.features and not world.counts.get("messages woken"):
             raise Anomaly("within-bounds", "no message was deferred and woken")
 
     def _enter(self, phase: Phase) -> None:
         self._world.note(f"phase {phase.name}")
-        self.stage.phase = phase
+        self.context.phase = phase
         self._until(HEAL_SECONDS, lambda: not self._lingering() and self._world.is_whole(), "it is not well")
 
     def _lingering(self) -> list[str]:
-        stage = self.stage
-        return [each.name for each in stage.programs if each.last_phase < stage.phase and not each.has_ended]
+        context = self.context
+        return [
+            each.name for each in context.programs if each.last_phase < context.phase and not each.has_ended
+        ]
 
     def _wait_for_the_rest(self) -> None:
         def outstanding() -> list[Anomaly]:
             self._judge()
-            stage = self.stage
-            left = [each for awaited in (*stage.awaited, *stage.awaited_in_standby) for each in awaited()]
-            return [*left, *judge.outstanding(stage.model)]
+            context = self.context
+            left = [each for awaited in (*context.awaited, *context.awaited_in_standby) for each in awaited()]
+            return [*left, *judge.outstanding(context.model)]
 
         self._wait_while(outstanding)
 
@@ -204,12 +206,12 @@ class Run:
             self._world.run(POLL_SECONDS + (loop.time() - since) / 4)
 
     def _judge(self) -> None:
-        is_calm = self.stage.is_faultless and self._plan.story is None
-        for anomaly in judge.wrong(self.stage.model, is_calm=is_calm):
+        is_calm = self.context.is_faultless and self._plan.scenario is None
+        for anomaly in judge.wrong(self.context.model, is_calm=is_calm):
             raise anomaly
-        for anomaly in wrong_with_runs(self.stage.model):
+        for anomaly in wrong_with_runs(self.context.model):
             raise anomaly
-        for anomaly in wrong_with_keys(self.stage.model, is_calm=is_calm):
+        for anomaly in wrong_with_keys(self.context.model, is_calm=is_calm):
             raise anomaly
 
     def _until(self, seconds: float, done: Callable[[], bool], what: str) -> None:
@@ -222,11 +224,11 @@ class Run:
             world.run(0.05)
 
     def _crash_one(self) -> None:
-        if self.stage.troupes:
-            self.stage.random.choice(self.stage.troupes).change(("die",))
+        if self.context.pools:
+            self.context.random.choice(self.context.pools).change(("die",))
 
     def _is_table_of_deleted(self, logged: str) -> bool:
-        gone = {topic.name for topic in self.stage.model.topics.values() if topic.is_deleted}
+        gone = {topic.name for topic in self.context.model.topics.values() if topic.is_deleted}
         reasons = ("UnknownTopic", "InvalidRequest")  # the next one of its name may not be compacted
         return any(
             logged.startswith(f"table {name} is no longer updated: {why}") for name in gone for why in reasons
@@ -271,12 +273,12 @@ def run(plan: Plan) -> MixedReport:
         reach.watching(world) as reached,
     ):
         simulated, started_at = Run(plan, world), world.loop.time()
-        model = simulated.stage.model
+        model = simulated.context.model
         try:
             with (
-                simulated.stage.watch.installed(),
+                simulated.context.watch.installed(),
                 watching_deferred_messages(world),
-                simulated.stage.patches,
+                simulated.context.patches,
             ):
                 simulated.play()
         except Anomaly as found:
@@ -296,8 +298,8 @@ def run(plan: Plan) -> MixedReport:
             met=features.meetings(model),
             reached=reached(),
         )
-    for program in simulated.stage.programs if anomaly is None and not plan.source_vanishes else ():
-        if isinstance(program, ledger.Registrar) and program.complete:
+    for program in simulated.context.programs if anomaly is None and not plan.source_vanishes else ():
+        if isinstance(program, ledger.BankBackupTaker) and program.complete:
             report = replace(report, counts={**report.counts, "restores to a new cluster": 1})
             try:
                 ledger.judge_restore(program)

@@ -14,25 +14,25 @@ from millpond_broker.queues.dispatcher import Dispatcher
 from millpond_broker.queues.dispatchers import Dispatchers
 from millpond_broker.queues.service import WorkQueues
 from tests.sim.mixed import receivers
+from tests.sim.mixed.context import RunContext
 from tests.sim.mixed.planting import Mutant, around
-from tests.sim.mixed.stage import Stage
-from tests.sim.mixed.stories import Story, story
+from tests.sim.mixed.scenarios import Scenario, scenario
 
 
-def trial_of(trial: str, receiver_rests: float = 0.1, **more: Any) -> Story:
-    """A story with nothing but trials of this kind."""
-    return story("receipts", trial=trial, writers=0, receiver_rests=receiver_rests, **more)
+def trial_of(trial: str, receiver_rests: float = 0.1, **more: Any) -> Scenario:
+    """A scenario with nothing but trials of this kind."""
+    return scenario("receipts", trial=trial, writers=0, receiver_rests=receiver_rests, **more)
 
 
-def brokers_learn_late(stage: Stage) -> None:
+def brokers_learn_late(context: RunContext) -> None:
     """Of changes of the metadata, each at its own time."""
-    stage.world.voters.lag_seconds = 0.2
+    context.world.voters.lag_seconds = 0.2
 
 
-def a_leader_refuses_the_receiver(stage: Stage) -> None:
+def a_leader_refuses_the_receiver(context: RunContext) -> None:
     """From before the first trial, and for longer than one partition is waited for."""
-    world = stage.world
-    (receiver,) = (program for program in stage.programs if isinstance(program, receivers.Receiver))
+    world = context.world
+    (receiver,) = (program for program in context.programs if isinstance(program, receivers.Receiver))
 
     def refuse() -> None:
         leader = world.image.topics[world.image.topic_ids[receivers.TOPIC]].partitions[0].leader

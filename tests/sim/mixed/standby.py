@@ -24,11 +24,11 @@ from tests.sim.cluster.nemesis import FAR_SECONDS, Mix, Nemesis
 from tests.sim.cluster.ports import EPOCH_MS
 from tests.sim.cluster.run import ALL_FAULTS, START_SECONDS
 from tests.sim.cluster.world import Anomaly, Neighbour, World
-from tests.sim.mixed.carried import compare_at_promotions
-from tests.sim.mixed.keepers import Keeper
-from tests.sim.mixed.orders import Book
-from tests.sim.mixed.promoted import Examiner, Promotion, go_on_with_orders, orders_as_of
-from tests.sim.mixed.stage import Phase, Program, Stage
+from tests.sim.mixed.admins import Admin
+from tests.sim.mixed.context import Phase, Program, RunContext
+from tests.sim.mixed.orders import AppHistory
+from tests.sim.mixed.promoted import Promotion, StandbyChecker, go_on_with_orders, orders_as_of
+from tests.sim.mixed.standby_state import compare_at_promotions
 
 FAULTS: Final = tuple(kind for kind in ALL_FAULTS if kind not in (ROT, "clock", "wrong clock", "client dies"))
 """Of the standby. Rot may take all replicas of a record, and the clocks would make the judgement wait."""
@@ -42,9 +42,11 @@ RETURN_SECONDS: Final = 3.0
 class Site:
     """The standby's machines, and whoever keeps a mirror running for them."""
 
-    def __init__(self, stage: Stage, source: World, cluster: World, may_strike: Callable[[], bool]) -> None:
+    def __init__(
+        self, context: RunContext, source: World, cluster: World, may_strike: Callable[[], bool]
+    ) -> None:
         """Faults end for good once `may_strike` returns False."""
-        self.stage = stage
+        self.context = context
         self.random = Random(f"standby {source.seed}")
         self.source = source
         self.cluster = cluster
@@ -52,7 +54,7 @@ class Site:
         self.is_promoted = False
         self._mirrors: list[Mirror] = []
         is_replicated = len(self.cluster.hosts) > 1
-        count = self.random.choice((1, 2, 4)) if stage.faults else 0
+        count = self.random.choice((1, 2, 4)) if context.faults else 0
         kinds = self.random.sample(FAULTS if is_replicated else ("kill", "power", "stop", "pause"), count)
         self._nemesis = Nemesis(self.cluster, Mix(tuple(kinds), self.random.choice((1.0, 3.0))))
         if kinds:
@@ -64,7 +66,7 @@ class Site:
         if self._has_faults and not self._may_strike():
             self._has_faults = False
             self._nemesis.heal()
-        self.stage.world.loop.call_later(LOOK_SECONDS, self._look)
+        self.context.world.loop.call_later(LOOK_SECONDS, self._look)
         if self.is_promoted:
             return
         running = [each for each in self._mirrors if not each.has_ended]
@@ -77,7 +79,7 @@ class Site:
         self._mirrors.append(Mirror(self, f"mirror{len(self._mirrors)} to {self.cluster.domain}"))
 
     def _strike(self, victim: Mirror, mishap: str) -> None:
-        self.stage.world.count(f"mirror {mishap}")
+        self.context.world.count(f"mirror {mishap}")
         seconds = self.random.choice((0.3, 1.5, 5.0))
         if mishap == "dies":
             victim.crash()
@@ -130,11 +132,11 @@ class Mirror(Program):
 
     def __init__(self, site: Site, name: str) -> None:
         self._site = site
-        super().__init__(site.stage, name)
+        super().__init__(site.context, name)
         self.neighbour = site.source
 
     async def once(self, client: Client) -> None:
-        every = self.habit("mirrors every", 0.3, 1.0, 2.0)
+        every = self.knob("mirrors every", 0.3, 1.0, 2.0)
         async with await self.connect_to(self._site.cluster) as standby:
             try:
                 await mirror.run(client, standby, every=every, on_status=self._count)
@@ -148,18 +150,18 @@ class Mirror(Program):
         self.world.count("mirror's problems" if status.problem else "mirror's moments")
 
 
-class Promoter(Keeper):
+class Promoter(Admin):
     """It promotes the standby once, and insists on that."""
 
     last_phase = Phase.FINISHING
 
     def __init__(self, site: Site) -> None:
         self._site = site
-        self.drains = site.stage.habit(site.random, "drains", False, False, True)
+        self.drains = site.context.knob(site.random, "drains", False, False, True)
         self.drains &= (
-            "receipts" not in site.stage.features
+            "receipts" not in site.context.features
         )  # those are promised a message while one is ready
-        super().__init__(site.stage, f"promoter of {site.cluster.domain}", self._nothing, 0.0)
+        super().__init__(site.context, f"promoter of {site.cluster.domain}", self._nothing, 0.0)
         self.neighbour = site.source
 
     async def _nothing(self, *_given: object) -> None: ...
@@ -168,7 +170,7 @@ class Promoter(Keeper):
         return [] if self.stopping else [Anomaly("not-promoted", "the standby cannot be promoted")]
 
     async def once(self, client: Client) -> None:
-        await asyncio.sleep(self.habit("promotes after", self.random.uniform(1.0, PROMOTED_WITHIN_SECONDS)))
+        await asyncio.sleep(self.knob("promotes after", self.random.uniform(1.0, PROMOTED_WITHIN_SECONDS)))
         async with await self.connect_to(self._site.cluster) as standby:
             promotion = None
             while promotion is None:
@@ -181,21 +183,21 @@ class Promoter(Keeper):
                     await self._end_drain(client)
                     self._site.is_promoted = self.stopping = True
                     await self.insist(lambda: mirror.reset(standby))
-                    self.stage.is_standby_settled = True
+                    self.context.is_standby_settled = True
                     return
         self._site.is_promoted = True
         self.world.count("drains" if self.drains else "promotions")
-        self.stage.is_standby_settled = True
+        self.context.is_standby_settled = True
         await self._after_promotion(client, promotion)
         self.stopping = True
 
     async def _after_promotion(self, client: Client, promotion: Promotion) -> None:
-        stage = self.stage
-        book = orders_as_of(stage, promotion.moment_at)
-        if self.drains and _moves_back(stage):
-            Returner(stage, self._site.cluster, promotion, book)
+        context = self.context
+        app_history = orders_as_of(context, promotion.moment_at)
+        if self.drains and _moves_back(context):
+            Failback(context, self._site.cluster, promotion, app_history)
         else:
-            Examiner(stage, self._site.cluster, promotion, book)
+            StandbyChecker(context, self._site.cluster, promotion, app_history)
             await self._end_drain(client)
 
     async def _promote(self, client: Client, standby: Client) -> Promotion | None:
@@ -207,7 +209,7 @@ class Promoter(Keeper):
             await asyncio.sleep(LOOK_SECONDS)
             return None
         self._moment = status.moment.timestamp()
-        options = {"drain_source": client, "drain_timeout": self.habit("waits for jobs", 0.0, 1.0)}
+        options = {"drain_source": client, "drain_timeout": self.knob("waits for jobs", 0.0, 1.0)}
         promoted = await mirror.promote(standby, **options if self.drains else {})
         if promoted.missing:
             raise Anomaly("standby-lacks", f"{promoted.missing}")
@@ -223,26 +225,28 @@ class Promoter(Keeper):
             await self.insist(lambda: mirror.reopen(client, force=True))
 
 
-def _moves_back(stage: Stage) -> bool:
+def _moves_back(context: RunContext) -> bool:
     """Whether the first cluster is to be promoted again. One that has lost data may never be whole."""
-    has_lost = stage.world.rotted or "a loss" in stage.faults or "journal loss" in stage.features
-    is_wanted = stage.habit(Random(f"return {stage.world.seed}"), "moves back", False, True, True)
-    return stage.source_vanishes and is_wanted and not has_lost
+    has_lost = context.world.rotted or "a loss" in context.faults or "journal loss" in context.features
+    is_wanted = context.knob(Random(f"return {context.world.seed}"), "moves back", False, True, True)
+    return context.source_vanishes and is_wanted and not has_lost
 
 
-class Returner(Program):
+class Failback(Program):
     """It lets the promoted cluster work for a while, and then drains it into the first one."""
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage, successor: World, first: Promotion, book: Book | None) -> None:
-        super().__init__(stage, "returner")
+    def __init__(
+        self, context: RunContext, successor: World, first: Promotion, app_history: AppHistory | None
+    ) -> None:
+        super().__init__(context, "returner")
         self.neighbour = successor
         self._first = first
-        self._book = book
-        self._workers = go_on_with_orders(stage, successor, book)
+        self._app_history = app_history
+        self._workers = go_on_with_orders(context, successor, app_history)
         self._site: Site | None = None
-        stage.awaited_in_standby.append(self._outstanding)
+        context.awaited_in_standby.append(self._outstanding)
 
     def _outstanding(self) -> list[Anomaly]:
         return [] if self.stopping else [Anomaly("not-promoted", "the first cluster cannot take over again")]
@@ -262,7 +266,9 @@ class Returner(Program):
         self.world.count("moves back")
         for worker in self._workers:
             worker.crash()
-        Examiner(self.stage, self.world, self._first._replace(ended_at=self.model.now()), self._book)
+        StandbyChecker(
+            self.context, self.world, self._first._replace(ended_at=self.model.now()), self._app_history
+        )
         self.stopping = True
 
     async def _begin(self) -> None:
@@ -271,33 +277,33 @@ class Returner(Program):
         hosts = self.world.hosts.values()
         while not all(host.is_kept_off for host in hosts):
             await asyncio.sleep(LOOK_SECONDS)
-        self.stage.watch.stop()
+        self.context.watch.stop()
         for host in hosts:
             host.is_kept_off = False
             host.start()
         until = self.model.now() + RETURN_SECONDS
-        self._site = Site(self.stage, self.neighbour, self.world, lambda: self.model.now() < until)
+        self._site = Site(self.context, self.neighbour, self.world, lambda: self.model.now() < until)
 
 
-def shape(stage: Stage) -> None:
+def shape(context: RunContext) -> None:
     """Start the second cluster, and wait for it."""
-    random = Random(f"second cluster {stage.world.seed}")
-    brokers = stage.habit(random, "standby brokers", 1, 3, 3)
-    cluster = Neighbour(stage.world, brokers)
+    random = Random(f"second cluster {context.world.seed}")
+    brokers = context.knob(random, "standby brokers", 1, 3, 3)
+    cluster = Neighbour(context.world, brokers)
     for host in cluster.hosts.values():
         host.start()
-    stage.world.run(START_SECONDS, cluster.is_ready)
-    if stage.habit(random, "standby was in use", False, False, True):
-        predecessor = Predecessor(stage, "predecessor")
+    context.world.run(START_SECONDS, cluster.is_ready)
+    if context.knob(random, "standby was in use", False, False, True):
+        predecessor = Predecessor(context, "predecessor")
         predecessor.neighbour = cluster
-        stage.world.run(START_SECONDS, lambda: predecessor.stopping)
+        context.world.run(START_SECONDS, lambda: predecessor.stopping)
 
 
-def begin(stage: Stage) -> None:
+def begin(context: RunContext) -> None:
     """Start its faults and programs."""
-    (cluster,) = stage.world.neighbours
-    promoter = Promoter(Site(stage, stage.world, cluster, lambda: stage.phase is Phase.BUSY))
-    stage.awaited.append(promoter.outstanding)
+    (cluster,) = context.world.neighbours
+    promoter = Promoter(Site(context, context.world, cluster, lambda: context.phase is Phase.BUSY))
+    context.awaited.append(promoter.outstanding)
     if promoter.drains:
-        stage.faults = (*stage.faults, "a drain")
-        compare_at_promotions(stage)
+        context.faults = (*context.faults, "a drain")
+        compare_at_promotions(context)

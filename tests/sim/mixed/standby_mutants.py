@@ -10,13 +10,13 @@ from millpond.backup import _moment
 from millpond.backup._letters import LetterWatch
 from millpond.mirror import _draining, _promoting
 from tests.sim.mixed.planting import Mutant
-from tests.sim.mixed.stories import Story, story
+from tests.sim.mixed.scenarios import Scenario, scenario
 
 
-def promotion(*features: str, drains: bool = False, **habits: Any) -> Story:
+def promotion(*features: str, drains: bool = False, **knobs: Any) -> Scenario:
     """A short run without faults, with a standby of one broker."""
-    habits |= {"drains": drains, "promotes_after": 2.0, "mirrors_every": 0.3, "standby_brokers": 1}
-    return story("standby", *features, seconds=2.5, **{"standby_was_in_use": False} | habits)
+    knobs |= {"drains": drains, "promotes_after": 2.0, "mirrors_every": 0.3, "standby_brokers": 1}
+    return scenario("standby", *features, seconds=2.5, **{"standby_was_in_use": False} | knobs)
 
 
 async def _no_notes(*_given: object) -> list[str]:

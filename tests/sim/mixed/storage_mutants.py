@@ -9,11 +9,11 @@ from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage import journal
 from millpond_broker.storage.journal_ends import NOTHING_LISTED
 from tests.sim.mixed.planting import Mutant
-from tests.sim.mixed.stories import story
+from tests.sim.mixed.scenarios import scenario
 
-LOST_JOURNAL: Final = story("journal loss", seconds=5.0)
-REPLACED_BROKER: Final = story("balancing", seconds=5.0, stays_away_for=6.0)
-TRIMMED_AND_MOVED: Final = story(
+LOST_JOURNAL: Final = scenario("journal loss", seconds=5.0)
+REPLACED_BROKER: Final = scenario("balancing", seconds=5.0, stays_away_for=6.0)
+TRIMMED_AND_MOVED: Final = scenario(
     "trimming", "reassignment", seconds=6.0, replicas=1, trims_to="end", changes=("join", "leave")
 )
 

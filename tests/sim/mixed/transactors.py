@@ -23,10 +23,10 @@ from millpond.wire.errors import InvalidRequest, MillpondError, Outcome, Produce
 from millpond.wire.record import Record
 from millpond.worker import Message, Worker
 from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.context import POLL_SECONDS, SESSION_SECONDS, Phase, RunContext
 from tests.sim.mixed.judge import judge_table
-from tests.sim.mixed.model import Act, Entry, Team, Told, Topic
+from tests.sim.mixed.model import Act, Entry, Subscription, Told, Topic
 from tests.sim.mixed.readers import RETRIES
-from tests.sim.mixed.stage import POLL_SECONDS, SESSION_SECONDS, Phase, Stage
 from tests.sim.mixed.writers import Writing
 
 TIMEOUT_SECONDS: Final = 3.0
@@ -65,18 +65,20 @@ class Transactor(Writing):
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage, name: str, group: Team | None, queue: Team | None) -> None:
-        super().__init__(stage, name)
+    def __init__(
+        self, context: RunContext, name: str, group: Subscription | None, queue: Subscription | None
+    ) -> None:
+        super().__init__(context, name)
         self._group, self._queue = group, queue
-        self._offsets = self.habit("offsets", "bound", "bound", "first", "last")
-        self._style = self.habit("style", "loop", "loop", "loop", "process", "tasks")
+        self._offsets = self.knob("offsets", "bound", "bound", "first", "last")
+        self._style = self.knob("style", "loop", "loop", "loop", "process", "tasks")
         self._id = name
-        if stage.producers_by_id and self.chance("takes an id", 0.3):
-            self._id = self.random.choice(list(stage.producers_by_id))
+        if context.producers_by_id and self.chance("takes an id", 0.3):
+            self._id = self.random.choice(list(context.producers_by_id))
 
     @property
     def _may_work(self) -> bool:
-        has_work = self.stage.phase is Phase.BUSY or (self._group or self._queue) is not None
+        has_work = self.context.phase is Phase.BUSY or (self._group or self._queue) is not None
         return has_work and self.may_work(self._group) and self.may_work(self._queue)
 
     @property
@@ -85,7 +87,7 @@ class Transactor(Writing):
         it. In the end the program goes on without that queue, since its group's records are still owed.
         """
         queue = self._queue
-        if queue is None or self._group is None or self.stage.phase is Phase.BUSY:
+        if queue is None or self._group is None or self.context.phase is Phase.BUSY:
             return queue is not None
         topics = [topic for name in queue.topics for topic in self.model.living(name)]
         return not any(topic.is_compacted and queue.name not in topic.image.queues for topic in topics)
@@ -94,7 +96,7 @@ class Transactor(Writing):
         if not self._may_work:
             await self.rest(POLL_SECONDS)
             return
-        self.stage.producers_by_id[self._id] += 1
+        self.context.producers_by_id[self._id] += 1
         try:
             async with AsyncExitStack() as stack:
                 tools = await self._open(client, stack)
@@ -111,15 +113,15 @@ class Transactor(Writing):
             client.producer(transactional_id=self._id, transaction_timeout=TIMEOUT_SECONDS)
         )
         tools = Tools(client, producer)
-        if "tables" in self.stage.features and self.stage.phase is Phase.BUSY:
-            topic = tools.table_topic = self.known(client, self.random.choice(self.stage.compacted))
+        if "tables" in self.context.features and self.context.phase is Phase.BUSY:
+            topic = tools.table_topic = self.known(client, self.random.choice(self.context.compacted))
             if topic is not None and topic.is_compacted:
                 tools.table = await enter(client.table(topic.name))
         if self._queue is not None and self._wants_worker:
             worker = client.worker(
                 *self._queue.topics,
                 group=self._queue.name,
-                **self.stage.placing(self._queue.name, "fair"),
+                **self.context.placing(self._queue.name, "fair"),
                 concurrency=4 if self._style == "process" else 10,
                 retries=RETRIES,
             )
@@ -144,7 +146,7 @@ class Transactor(Writing):
 
     async def _work(self, tools: Tools) -> None:
         is_bound = tools.consumer is not None and self._offsets == "bound"
-        if self._style == "process" and self.stage.phase is Phase.BUSY:
+        if self._style == "process" and self.context.phase is Phase.BUSY:
             if is_bound and tools.worker is None:
                 return await self._process(tools, tools.consumer, self._group)
             if tools.worker is not None and tools.consumer is None:
@@ -159,8 +161,8 @@ class Transactor(Writing):
     async def _loop(self, tools: Tools, tasks: int) -> None:
         while self._may_work and (tools.worker is not None or not self._wants_worker):
             await self._transact(tools)
-            if self.stage.phase is Phase.BUSY:
-                await self.rest(tasks * self.habit("transactor rests", 0.3))
+            if self.context.phase is Phase.BUSY:
+                await self.rest(tasks * self.knob("transactor rests", 0.3))
 
     # --- one transaction --------------------------------------------------------------------------------
 
@@ -194,7 +196,7 @@ class Transactor(Writing):
             self._look_at_table(tools, act)
 
     def _judge_refusal(self, error: MillpondError, *, has_begun: bool) -> None:
-        if isinstance(error, ProducerFenced) and self.stage.producers_by_id[self._id] == 1:
+        if isinstance(error, ProducerFenced) and self.context.producers_by_id[self._id] == 1:
             raise Anomaly("false-fence", f"{self.name} is told {error!r}, and has its id alone")
         if isinstance(error, InvalidRequest) and not has_begun:
             raise Anomaly("refused", f"{self.name} is told {error!r}")
@@ -204,7 +206,7 @@ class Transactor(Writing):
     ) -> None:
         if tools.consumer is not None and self._offsets == "first":
             await transaction.commit_offsets(tools.consumer)
-        for _ in range(self.habit("polls", 1, 1, 2, 3)):
+        for _ in range(self.knob("polls", 1, 1, 2, 3)):
             if tools.consumer is not None and self._offsets != "first":
                 await self._poll(tools, act)
             if tools.worker is not None and self._queue is not None:
@@ -212,28 +214,28 @@ class Transactor(Writing):
                     messages.append(message)
                     self.model.did(self._queue, self.given(message), act)
                     transaction.ack(message)
-            if self.stage.phase is Phase.BUSY:
+            if self.context.phase is Phase.BUSY:
                 await self._write(tools, transaction, act)
-        if self.stage.phase is Phase.BUSY:
+        if self.context.phase is Phase.BUSY:
             await self._stray(tools)
         if tools.consumer is not None and self._offsets == "last":
             await transaction.commit_offsets(tools.consumer)
-        if self.stage.phase is Phase.BUSY and self.chance("closes", 0.02):
+        if self.context.phase is Phase.BUSY and self.chance("closes", 0.02):
             await asyncio.create_task(tools.producer.close())
 
     @property
     def _patience(self) -> float:
-        return 0.1 if self.stage.phase is Phase.BUSY else POLL_SECONDS
+        return 0.1 if self.context.phase is Phase.BUSY else POLL_SECONDS
 
     async def _poll(self, tools: Tools, act: Act) -> None:
         assert tools.consumer is not None, "it reads"
         assert self._group is not None, "in a group"
-        most = self.random.randint(1, 20) if self.stage.phase is Phase.BUSY else 500
+        most = self.random.randint(1, 20) if self.context.phase is Phase.BUSY else 500
         for record in await tools.consumer.poll(most, self._patience):
             self.model.did(self._group, self.given(record, tools.consumer), act)
 
     async def _write(self, tools: Tools, transaction: Transaction, act: Act) -> None:
-        steps = [step for feature, step in STEPS if feature in self.stage.features]
+        steps = [step for feature, step in STEPS if feature in self.context.features]
         for _ in range(self.random.randint(1, 2)):
             await self.random.choice(steps)(self, tools, transaction, act)
 
@@ -243,7 +245,7 @@ class Transactor(Writing):
             tools.has_company.set()
             await asyncio.sleep(0.05)
         if self.chance("lingers", 0.15):
-            await asyncio.sleep(self.habit("lingers for", 0.3, 1.0, 2.0, 1.5 * TIMEOUT_SECONDS))
+            await asyncio.sleep(self.knob("lingers for", 0.3, 1.0, 2.0, 1.5 * TIMEOUT_SECONDS))
         if self.chance("aborts", 0.15):
             if self.random.random() < 0.7:
                 await tools.producer.flush()
@@ -284,23 +286,23 @@ class Transactor(Writing):
 
     # --- in one call ------------------------------------------------------------------------------------
 
-    async def _process(self, tools: Tools, source: Any, team: Team | None) -> None:
+    async def _process(self, tools: Tools, source: Any, subscription: Subscription | None) -> None:
         """The program is not told how these transactions end. Each has a record, whose marker says it."""
-        assert team is not None, "it is a member"
+        assert subscription is not None, "it is a member"
         acts: dict[Transaction, Act] = {}
-        given = self.given if team.is_queue else self._watch_polls(source)
+        given = self.given if subscription.is_queue else self._watch_polls(source)
 
         async def handle(record: Record[Any, Any], transaction: Transaction) -> None:
             if transaction not in acts:
                 acts[transaction] = self.model.act(self.name, is_transaction=True)
                 await self._send(tools, transaction, acts[transaction])
                 self.world.count("transactions of process")
-            self.model.did(team, given(record), acts[transaction])
-            await asyncio.sleep(self.random.uniform(0.0, 1.0 if team.is_queue else 0.1))
+            self.model.did(subscription, given(record), acts[transaction])
+            await asyncio.sleep(self.random.uniform(0.0, 1.0 if subscription.is_queue else 0.1))
 
         processing = asyncio.create_task(tools.producer.process(source, handle))
         try:
-            while self.stage.phase is Phase.BUSY and self._may_work and not processing.done():
+            while self.context.phase is Phase.BUSY and self._may_work and not processing.done():
                 await asyncio.wait((processing,), timeout=POLL_SECONDS)
         finally:
             try:

@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 from millpond.client import Client
 from millpond.producer import Producer
 from millpond.wire.errors import MillpondError
+from tests.sim.mixed.context import Program, RunContext
 from tests.sim.mixed.model import Act, Told, Write
-from tests.sim.mixed.stage import Program, Stage
 
 KEYS: Final = 4
 """That all programs share, and as many of each program's own, which are also deleted."""
@@ -28,17 +28,17 @@ class Draft(NamedTuple):
 class Writing(Program):
     """A program that writes."""
 
-    def __init__(self, stage: Stage, name: str) -> None:
-        super().__init__(stage, name)
+    def __init__(self, context: RunContext, name: str) -> None:
+        super().__init__(context, name)
         self._own_keys = [f"{name}.{number}".encode() for number in range(KEYS)]
         self._keys_made = KEYS
 
     def draft(self, act: Act, topic: str | None = None, *, is_scheduled: bool = False) -> Draft:
         """The next record. In compacted topics some delete their key."""
         random = self.random
-        topic = topic or random.choice(list(self.stage.topics))
+        topic = topic or random.choice(list(self.context.topics))
         at = random.randrange(KEYS)
-        if not is_scheduled and topic in self.stage.compacted and self.chance("deletes", 0.2):
+        if not is_scheduled and topic in self.context.compacted and self.chance("deletes", 0.2):
             key, self._own_keys[at] = self._own_keys[at], f"{self.name}.{self._keys_made}".encode()
             self._keys_made += 1
             return Draft(self.model.write(act, topic, deletes=key), key, None)
@@ -85,7 +85,7 @@ class Writer(Writing):
         async with client.producer() as producer:
             while self.goes_on:
                 await asyncio.gather(*(self.send_alone(producer) for _ in range(self.random.randint(1, 4))))
-                await self.rest(self.habit("writer rests", 0.4))
+                await self.rest(self.knob("writer rests", 0.4))
 
 
 class Scheduler(Writing):
@@ -95,7 +95,7 @@ class Scheduler(Writing):
         async with client.producer() as producer:
             while self.goes_on:
                 await self._one(client, producer)
-                await self.rest(self.habit("scheduler rests", 0.5))
+                await self.rest(self.knob("scheduler rests", 0.5))
 
     async def _one(self, client: Client, producer: Producer[Any, Any]) -> None:
         act = self.model.act(self.name)

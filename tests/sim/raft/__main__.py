@@ -75,7 +75,7 @@ def _tell_mutants() -> int:
         report, unmutated = mutant.run(mutant.found_by), mutant.run(mutant.found_by, unmutated=True)
         found = report.anomaly == mutant.anomaly and unmutated.anomaly is None
         missed += not found
-        how = mutant.story.__name__ if mutant.story else ", ".join(mutant.kinds)
+        how = mutant.scenario.__name__ if mutant.scenario else ", ".join(mutant.kinds)
         told = f"seed {report.seed}, after {report.seconds:.1f} s: {report.anomaly or 'nothing'}"
         print(f"{mutant.guard:20} {told:45} ({how}){'' if found else '  NOT AS RECORDED'}")
     return int(missed > 0)

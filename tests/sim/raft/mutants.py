@@ -130,7 +130,7 @@ class Mutant:
         default_factory=lambda: VoterOptions(compaction=CompactionOptions(entries=60, entries_max=200))
     )
     seconds: float = 40.0
-    story: Callable[[Group], None] | None = None
+    scenario: Callable[[Group], None] | None = None
     """What it depends on that guard for; without one, faults are drawn."""
     heal_seconds: float = HEAL_SECONDS
     admits_all: bool = False
@@ -152,7 +152,7 @@ class Mutant:
             mix=Mix(self.kinds, self.every_seconds, self.duplicates, self.garbled),
             options=self.options,
             admits_all=self.admits_all and not unmutated,
-            story=self.story,
+            scenario=self.scenario,
             heal_seconds=self.heal_seconds,
         )
 
@@ -165,17 +165,17 @@ MUTANTS: Final = (
         2,
         "lost-acknowledged",
         NoSyncBeforeSending,
-        story=scenarios.forgotten_acknowledgement,
+        scenario=scenarios.forgotten_acknowledgement,
     ),
     Mutant("sync_before_commit", 0, "lost-acknowledged", NoSyncBeforeCommit, ("power",), nodes=1),
     Mutant("without_known_entries", 0, "assertion", Repeated, _LOGS),
-    Mutant("safe_commit_index", 0, "assertion", CommitUnknown, story=scenarios.tail_of_deposed),
-    Mutant("resend_from", 0, "stuck", ResendStepByStep, story=scenarios.long_tail, heal_seconds=10.0),
+    Mutant("safe_commit_index", 0, "assertion", CommitUnknown, scenario=scenarios.tail_of_deposed),
+    Mutant("resend_from", 0, "stuck", ResendStepByStep, scenario=scenarios.long_tail, heal_seconds=10.0),
     Mutant(
-        "is_answer_of_term", 0, "lost-acknowledged", AnswerOfAnyTerm, nodes=5, story=scenarios.late_answers
+        "is_answer_of_term", 0, "lost-acknowledged", AnswerOfAnyTerm, nodes=5, scenario=scenarios.late_answers
     ),
-    Mutant("image_of", 0, "digest", SnapshotUnchecked, garbled=0.8, story=scenarios.needs_a_snapshot),
-    Mutant("is_snapshot_needed", 0, "image-went-back", SnapshotAlways, story=scenarios.late_refusals),
+    Mutant("image_of", 0, "digest", SnapshotUnchecked, garbled=0.8, scenario=scenarios.needs_a_snapshot),
+    Mutant("is_snapshot_needed", 0, "image-went-back", SnapshotAlways, scenario=scenarios.late_refusals),
     Mutant(
         "is_vote_counted",
         0,
@@ -183,15 +183,15 @@ MUTANTS: Final = (
         VotesByMessage,
         nodes=5,
         duplicates=1.0,
-        story=scenarios.vote_that_came_twice,
+        scenario=scenarios.vote_that_came_twice,
     ),
-    Mutant("may_start_election", 0, "leader-flaps", StandsUnasked, story=scenarios.deaf_voter),
-    Mutant("grants_pre_vote", 0, "leader-flaps", PreVotesForAll, story=scenarios.unheard_leader),
+    Mutant("may_start_election", 0, "leader-flaps", StandsUnasked, scenario=scenarios.deaf_voter),
+    Mutant("grants_pre_vote", 0, "leader-flaps", PreVotesForAll, scenario=scenarios.unheard_leader),
     Mutant("is_member", 0, "too-few-votes", AnybodyStands, ("wipe", "replace"), besides=StandsUnasked),
     Mutant("knows_voters", 0, "too-few-votes", VotersFromAnyLog, ("wipe", "replace")),
-    Mutant("should_send_newer_term", 1, "stuck", NewerTermUntold, story=scenarios.one_ahead_in_term),
-    Mutant("may_change_voters", 0, "assertion", VotersChangeAtOnce, story=scenarios.two_at_once),
+    Mutant("should_send_newer_term", 1, "stuck", NewerTermUntold, scenario=scenarios.one_ahead_in_term),
+    Mutant("may_change_voters", 0, "assertion", VotersChangeAtOnce, scenario=scenarios.two_at_once),
     Mutant(
-        "Voter.admit", 0, "lost-acknowledged", Guards, admits_all=True, story=scenarios.wiped_under_its_id
+        "Voter.admit", 0, "lost-acknowledged", Guards, admits_all=True, scenario=scenarios.wiped_under_its_id
     ),
 )

@@ -35,7 +35,7 @@ class Plan:
     options: VoterOptions = OPTIONS
     admits_all: bool = False
     """Whether voters let anybody in who has a voter's id."""
-    story: Callable[[Group], None] | None = None
+    scenario: Callable[[Group], None] | None = None
     """What happens instead of faults that are drawn (`scenarios`)."""
     heal_seconds: float = HEAL_SECONDS
 
@@ -165,12 +165,12 @@ def run(plan: Plan) -> Report:
     with simulated(world, plan.seed):
         try:
             group.start()
-            if plan.story is None:
+            if plan.scenario is None:
                 group.workload.begin()
                 group.nemesis.begin()
                 world.run_until(world.now + plan.seconds)
             else:
-                plan.story(group)
+                plan.scenario(group)
                 group.workload.begin()
             group.heal()
             group.settle()

@@ -1,6 +1,6 @@
-"""Short stories, each told so that one guard is what it depends on. The fuzz alone would find them, rarely.
+"""Short scenarios, each made so that one guard is what it depends on. The fuzz alone would find them, rarely.
 
-A story is what happens until all is healed; then the group has to be well, as after any run.
+A scenario is what happens until all is healed; then the group has to be well, as after any run.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from tests.sim.raft.run import Group
 from tests.sim.raft.voters import VoterHost, VoterProcess, record_of
 
 PATIENCE_SECONDS = 20.0
-"""For what a story waits for."""
+"""For what a scenario waits for."""
 FLAP_SECONDS = 60.0
 ABOUT_1_MIB = 1_000_000
 
 
-class StoryDidNotHappen(Exception):
-    """What a story waits for did not come: it shows nothing."""
+class ScenarioDidNotHappen(Exception):
+    """What a scenario waits for did not come: it shows nothing."""
 
 
 def _process(group: Group, host_id: int) -> VoterProcess:
@@ -33,7 +33,7 @@ def _process(group: Group, host_id: int) -> VoterProcess:
 
 def _until(group: Group, done: Callable[[], bool]) -> None:
     if not group.world.run_until(group.world.now + PATIENCE_SECONDS, done=done):
-        raise StoryDidNotHappen
+        raise ScenarioDidNotHappen
 
 
 def _leader(group: Group, among: Sequence[int] | None = None) -> int:

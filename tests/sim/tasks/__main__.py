@@ -27,13 +27,13 @@ def main() -> int:
     parser.add_argument("--workflows", action="store_true", help="channels, new runs, graceful cancellations")
     parser.add_argument("--outputs", action="store_true", help="jobs that emit, and their readers")
     options = parser.parse_args()
-    stories = {
+    scenarios = {
         steps: options.steps,
         failing_steps: options.failing_steps,
         workflows: options.workflows,
         outputs: options.outputs,
     }
-    run = next((story.report_of for story, is_chosen in stories.items() if is_chosen), run_rules)
+    run = next((scenario.report_of for scenario, is_chosen in scenarios.items() if is_chosen), run_rules)
     if options.replay is not None:
         report = run(options.replay, trace := [])
         print(*trace, report.broken or "clean", sep="\n")

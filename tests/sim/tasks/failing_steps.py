@@ -41,7 +41,7 @@ class Run(steps.Run):
             else AttemptOutcome("done", b"1")
         )
 
-    async def story(self, rules, with_retries, lease, _job):
+    async def job_body(self, rules, with_retries, lease, _job):
         port = lease.process
         if not await self.compute(rules, with_retries, lease, "charge"):
             await self.compute(rules, with_retries, lease, "apologize", may_fail=False)

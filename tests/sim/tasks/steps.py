@@ -180,7 +180,7 @@ class Run:
         return AttemptOutcome("done", b"1")
 
     async def body(self, jobs, lease, job, admission):
-        """One pass of the story, with the real `Pass` of the worker's millpond."""
+        """One pass of the body, with the real `Pass` of the worker's millpond."""
         port, is_redelivery = jobs.port, job.delivery > 0
         if port.is_legacy:
             rules = port.rules.passes.Pass(job.message, job.attempt, port.new_id(), has_rival=is_redelivery)
@@ -195,7 +195,7 @@ class Run:
 
         try:
             await with_retries(rules.load)
-            outcome = await self.story(rules, with_retries, lease, job)
+            outcome = await self.job_body(rules, with_retries, lease, job)
             if port.is_legacy:
                 await with_retries(partial(rules.finish, suspends=outcome.pause is not None))
                 return outcome._replace(has_steps=True)
@@ -211,7 +211,7 @@ class Run:
     def history_of(self, rules, port):
         return rules.journal if port.is_legacy else rules.history
 
-    async def story(self, rules, with_retries, lease, job):
+    async def job_body(self, rules, with_retries, lease, job):
         port, leases = lease.process, self.passing.setdefault(job.id, [])
         if any(it.is_valid for it in leases) and job.id not in self.lost:
             raise Broken(OVERLAP, job.id)

@@ -55,7 +55,7 @@ class Run(steps.Run):
         fails = self.world.fault_rate and self.random.random() < 0.2
         return AttemptOutcome("fail", error=("Error", "", "")) if fails else AttemptOutcome("done", b"1")
 
-    async def story(self, rules, with_retries, lease, job):
+    async def job_body(self, rules, with_retries, lease, job):
         port, heard = lease.process, json.decode(job.message.arguments).get("heard", [])
 
         async def call(name, kind, rule, *given):

@@ -21,8 +21,8 @@ from tests.sim.mixed.reach_plans import reach_plans
 from tests.sim.mixed.receivers import TRIALS
 from tests.sim.mixed.registers import _wrong_writes
 from tests.sim.mixed.run import Plan, run
+from tests.sim.mixed.scenarios import scenario
 from tests.sim.mixed.setting_mutants import brokers_learn_late, trial_of
-from tests.sim.mixed.stories import story
 
 TRIES = 12
 
@@ -74,9 +74,14 @@ def test_each_kind_of_backlog_is_deferred_and_woken(backlog) -> None:
 @pytest.mark.parametrize("kind", losses.KINDS)
 def test_a_loss_does_not_spread(kind) -> None:
     features = "transactions", "groups", "queues", "schedules", "tables", "restore"
-    habits = {"teams_stay_away": True, "replaces_the_absent": True, "alone_too": True, "backup_every": 3.0}
+    knobs = {
+        "subscribers_stay_away": True,
+        "replaces_the_absent": True,
+        "alone_too": True,
+        "backup_every": 3.0,
+    }
     for seed in range(TRIES):  # a restore or a checkpoint may come just before the loss
-        report = run(losing(kind, *features, seconds=8, **habits)(seed))
+        report = run(losing(kind, *features, seconds=8, **knobs)(seed))
         assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
         if report.counts.get(f"losses: {kind}"):
             return
@@ -84,7 +89,7 @@ def test_a_loss_does_not_spread(kind) -> None:
 
 
 def test_features_meet_by_what_happens_and_not_by_being_drawn() -> None:
-    report = run(story("transactions", "groups", "queues", "growth", seconds=1, growth_every=99.0)(0))
+    report = run(scenario("transactions", "groups", "queues", "growth", seconds=1, growth_every=99.0)(0))
     assert report.met[Meeting("transaction", "groups", "queues")] > 0
     assert not [meeting for meeting in report.met if "growth" in meeting]
     rows = [line.split() for line in meetings_told(report.met)]
@@ -95,8 +100,8 @@ def test_features_meet_by_what_happens_and_not_by_being_drawn() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_a_record_that_is_handled_after_its_topic_was_recreated_is_no_phantom(seed: int) -> None:
     """Writers outpace the handler, so the records of one poll outlive their topic (rule G9)."""
-    habits = {"style": "process", "writer_rests": 0.02, "deletion_every": 0.5, "remakes_after": 0.0}
-    report = run(story("transactions", "groups", "deletion", seconds=3, **habits)(seed))
+    knobs = {"style": "process", "writer_rests": 0.02, "deletion_every": 0.5, "remakes_after": 0.0}
+    report = run(scenario("transactions", "groups", "deletion", seconds=3, **knobs)(seed))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
     assert report.counts["transactions of process"] > 0
 

@@ -9,7 +9,7 @@ from tests.sim.mixed.run import run
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("story", [LOCKS_BETWEEN_CLOCKS, TICKS_BETWEEN_CLOCKS], ids=["keys", "cron"])
-def test_no_key_ends_early_and_no_run_comes_twice(story, seed):
-    report = run(story(seed))
+@pytest.mark.parametrize("scenario", [LOCKS_BETWEEN_CLOCKS, TICKS_BETWEEN_CLOCKS], ids=["keys", "cron"])
+def test_no_key_ends_early_and_no_run_comes_twice(scenario, seed):
+    report = run(scenario(seed))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"

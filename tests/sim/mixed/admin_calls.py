@@ -2,7 +2,7 @@
 
 wrong-answer    an answer agrees with what this program has done before, or with the metadata
 
-A stop changes only things with a name of its own, so a request that arrives late disturbs no later stop.
+A check changes only things with a name of its own, so a request that arrives late disturbs no later check.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from millpond.wire.names import DEBEZIUM_HEARTBEATS
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.nemesis import BAD_DISKS
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.stage import Program, Stage
+from tests.sim.mixed.context import Program, RunContext
 from tests.sim.mixed.watch import UNWATCHED
 
 TOPIC: Final = DEBEZIUM_HEARTBEATS + UNWATCHED + "sights"
@@ -37,7 +37,7 @@ CONFIG: Final[dict[str, Any]] = {
     "catch_up_rate": 1 << 30,
 }
 TOPICS: Final = {TOPIC: {"partitions": 1, "config": CONFIG}}
-STOPS: Final = (
+CHECKS: Final = (
     "topic",
     "queue",
     "group",
@@ -58,28 +58,28 @@ def _check(what: str, found: object, expected: object) -> None:
         raise Anomaly("wrong-answer", f"{what} is {found!r}, and not {expected!r}")
 
 
-class Tourist(Program):
-    """It makes each of its stops once, in any order."""
+class AdminCaller(Program):
+    """It makes each of its checks once, in any order."""
 
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage, "tourist")
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context, "tourist")
         self._numbers = count()
-        self._stops = self.random.sample(STOPS, len(STOPS))
+        self._checks = self.random.sample(CHECKS, len(CHECKS))
 
     async def once(self, client: Client) -> None:
-        await self.rest(self.habit("tourist rests", 0.4))
-        stop = self._stops[-1]
+        await self.rest(self.knob("admin caller rests", 0.4))
+        check = self._checks[-1]
         try:
-            await getattr(self, f"_see_{stop}")(client, f"sight{next(self._numbers)}")
+            await getattr(self, f"_check_{check}")(client, f"sight{next(self._numbers)}")
         except MillpondError as error:
-            if self.stage.is_faultless:
-                raise Anomaly("wrong-answer", f"the stop {stop} ends with {error!r}") from None
+            if self.context.is_faultless:
+                raise Anomaly("wrong-answer", f"the check {check} ends with {error!r}") from None
             raise
-        self.world.count(f"sights: {stop}")
-        self._stops.pop()
-        self.stopping = not self._stops
+        self.world.count(f"admin checks: {check}")
+        self._checks.pop()
+        self.stopping = not self._checks
 
-    async def _see_topic(self, client: Client, name: str) -> None:
+    async def _check_topic(self, client: Client, name: str) -> None:
         known = {setting.name for setting in await client.admin.topic_settings()}
         _check("what the list of settings lacks", CONFIG.keys() - known, set())
         config = (await client.admin.describe_topic(TOPIC)).config
@@ -92,7 +92,7 @@ class Tourist(Program):
             values = {record.offset: record.value async for record in consumer}
         _check("a record that was compressed", values.get(ack.offset), name.encode() * 100)
 
-    async def _see_queue(self, client: Client, name: str) -> None:
+    async def _check_queue(self, client: Client, name: str) -> None:
         async with client.producer() as producer:
             ack = await producer.send(TOPIC, b"job", key=name.encode())
         settings = (await client.admin.alter_queue(TOPIC, name, ttl=86_400, rate=100)).settings
@@ -103,13 +103,15 @@ class Tourist(Program):
         left = [each.record.offset for each in await client.admin.peek(TOPIC, name)]
         _check("whether a purged message is listed", ack.offset in left, False)
 
-    async def _see_group(self, client: Client, name: str) -> None:
+    async def _check_group(self, client: Client, name: str) -> None:
         place = TopicPartition(TOPIC, 0)
         await gateways.set_offsets(client, name, {place: gateways.GroupOffset(0)})
         offsets = (await client.admin.describe_group(name)).offsets
         _check("the offsets of a new group", [each.committed for each in offsets], [0])
         listed = {it.group for it in await client.admin.list_groups()}
-        if name not in listed and not self.stage.is_faultless:  # it may have no coordinator now: wait for one
+        if (
+            name not in listed and not self.context.is_faultless
+        ):  # it may have no coordinator now: wait for one
             connection = client.admin._connection
             listed = {it.group for it in await list_groups(connection, connection.deadline(None), whole=True)}
         _check("whether it is listed", name in listed, True)
@@ -118,7 +120,7 @@ class Tourist(Program):
             "whether it is still listed", name in {it.group for it in await client.admin.list_groups()}, False
         )
 
-    async def _see_schedule(self, client: Client, name: str) -> None:
+    async def _check_schedule(self, client: Client, name: str) -> None:
         async with client.producer() as producer:
             await producer.schedule(TOPIC, b"later", delay=30 * 86_400, id=name)
         _check("whether it is found", await client.admin.find_scheduled(TOPIC, name) is not None, True)
@@ -128,17 +130,17 @@ class Tourist(Program):
         scanned = await client.admin.scan_scheduled(TOPIC)
         _check("whether a scan has it", name in {it.id for it in scanned.items}, True)
 
-    async def _see_transaction(self, client: Client, name: str) -> None:
+    async def _check_transaction(self, client: Client, name: str) -> None:
         with suppress(TransactionAborted):
             async with client.producer(transactional_id=name) as producer, producer.transaction():
                 await producer.send(TOPIC, name.encode())
                 listed = {each.transactional_id for each in await client.admin.list_transactions()}
-                if self.stage.is_faultless:  # or it may have ended
+                if self.context.is_faultless:  # or it may have ended
                     _check("whether an open transaction is listed", name in listed, True)
                 await client.admin.abort_transaction(name)
             raise Anomaly("wrong-answer", "a transaction commits after it was aborted")
 
-    async def _see_figures(self, client: Client, _name: str) -> None:
+    async def _check_figures(self, client: Client, _name: str) -> None:
         figures = await client.admin.measure(queues=False, groups=False)
         if figures.complete:
             _check("whether the topic is measured", TOPIC in {each.name for each in figures.topics}, True)
@@ -146,7 +148,7 @@ class Tourist(Program):
         for name, series in history.series.items():
             _check(f"the length of the series {name}", len(series), len(history.times))
 
-    async def _see_access(self, client: Client, name: str) -> None:
+    async def _check_access(self, client: Client, name: str) -> None:
         admin = client.admin
         _check("whether the cluster is secured", (await admin.identify()).secured, False)
         token = await admin.create_token(name)
@@ -157,7 +159,7 @@ class Tourist(Program):
         await admin.delete_user(name)
         _check("whether it is still stored", name in await admin.list_users(), False)
 
-    async def _see_rights(self, client: Client, name: str) -> None:
+    async def _check_rights(self, client: Client, name: str) -> None:
         admin = client.admin
         await admin.add_members(f"role:{name}", name)
         await admin.add_rule(f"role:{name}", "read", f"topic:{TOPIC}")
@@ -172,31 +174,31 @@ class Tourist(Program):
         quotas = {(each.subject, each.maximum) for each in await admin.describe_quotas()}
         _check("whether a quota is stored", (name, 1 << 20) in quotas, True)
 
-    async def _see_leaders(self, client: Client, _name: str) -> None:
+    async def _check_leaders(self, client: Client, _name: str) -> None:
         if self.world.image.balancing.is_on:  # it would undo these changes
             return
         state = (await client.admin.describe_topic(TOPIC)).partitions[0]
         await client.admin.reassign(TOPIC, {0: [*state.replicas[1:], state.replicas[0]]})
         for leader in (await client.admin.elect_leaders(TOPIC)).values():
             _check("whether an elected leader has a replica", leader in state.replicas, True)
-        if self.stage.faults:  # a calm run promises that the leaders of other topics stay
+        if self.context.faults:  # a calm run promises that the leaders of other topics stay
             drained = self.random.choice(state.replicas)
             handed_over, _kept = await client.admin.drain(drained)
             _check(
                 "whether a drained broker is among the new leaders", drained in handed_over.values(), False
             )
 
-    async def _see_damage(self, client: Client, _name: str) -> None:
-        if set(self.stage.faults).isdisjoint((*BAD_DISKS, "read fails")):
+    async def _check_damage(self, client: Client, _name: str) -> None:
+        if set(self.context.faults).isdisjoint((*BAD_DISKS, "read fails")):
             _check("what a sound log gives up", await client.admin.give_up_damaged(TOPIC, partition=0), [])
 
-    async def _see_schemas(self, client: Client, name: str) -> None:
+    async def _check_schemas(self, client: Client, name: str) -> None:
         await client.admin.set_schema_settings(name, compatibility="FULL")
         settings = await client.admin.schema_settings(name)
         _check("the compatibility of a subject", settings.compatibility, "FULL")
         _check("the list of schemas", await client.admin.list_schemas(), [])
 
-    async def _see_ids(self, client: Client, _name: str) -> None:
+    async def _check_ids(self, client: Client, _name: str) -> None:
         """The SDK draws the ids of its producers, and other clients may ask for one."""
         connection, service = client.connection, produce_pb2.DESCRIPTOR.services_by_name["ProducerService"]
         ids = set()

@@ -13,7 +13,7 @@ from millpond.wire.partitioner import partition_for
 from millpond_broker.core.cluster.internal_topics import QUEUES
 from millpond_broker.core.metadata import brokers
 from millpond_broker.core.queues import machine, pending_dead_letters
-from tests.sim import forgetful
+from tests.sim import log_loss
 from tests.sim.cluster.script import play, replica, within
 from tests.sim.cluster.world import Anomaly
 
@@ -24,7 +24,7 @@ COORDINATOR = partition_for(b"g", QUEUES.partitions)
 
 @pytest.mark.parametrize("seed", range(2))
 def test_random_programs_lose_nothing_later(seed):
-    forgetful.run(seed)
+    log_loss.run(seed)
 
 
 def test_they_find_a_dead_letter_with_the_sequence_of_a_forgotten_one(monkeypatch):
@@ -36,13 +36,13 @@ def test_they_find_a_dead_letter_with_the_sequence_of_a_forgotten_one(monkeypatc
     )
     monkeypatch.setattr(pending_dead_letters, "renewed", counted_on)
     with pytest.raises(Anomaly, match=r"never reached jobs\.dlq"):
-        forgetful.run(30)
+        log_loss.run(30)
 
 
 def test_they_find_a_power_loss_that_passes_for_the_crash_of_a_process(monkeypatch):
     monkeypatch.setattr(brokers, "have_same_boot", lambda _incarnation, _other: True)
     with pytest.raises(Anomaly, match="number-repeated"):
-        forgetful.run(1)
+        log_loss.run(1)
 
 
 def end_of_file(world, broker_id, topic, number=0):

@@ -12,7 +12,7 @@ from typing import Final
 
 from millpond.client import Client
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.stage import Phase, Program, Stage
+from tests.sim.mixed.context import Phase, Program, RunContext
 from tests.sim.mixed.watch import UNWATCHED
 
 TOPIC: Final = UNWATCHED + "named"
@@ -25,7 +25,7 @@ Place = tuple[int, int]
 
 
 class Calls:
-    """What the repeaters know together."""
+    """What the senders know together."""
 
     def __init__(self) -> None:
         self.begun = 0
@@ -40,12 +40,12 @@ class Calls:
             raise Anomaly("named-elsewhere", f"{value!r} is acknowledged at {first}, and at {place}")
 
 
-class Repeater(Program):
+class IdempotentSender(Program):
     """It makes a new call or repeats any earlier one, which may still be under way."""
 
-    def __init__(self, stage: Stage, name: str, calls: Calls) -> None:
+    def __init__(self, context: RunContext, name: str, calls: Calls) -> None:
         self._calls = calls
-        super().__init__(stage, name)
+        super().__init__(context, name)
 
     async def once(self, client: Client) -> None:
         async with client.producer() as producer:
@@ -56,7 +56,7 @@ class Repeater(Program):
                 acks = await producer.send_many(TOPIC, values, keys=keys, idempotency_key=f"call {number}")
                 for value, partition, offset in zip(values, acks.partitions, acks.offsets, strict=True):
                     self._calls.answered(value, (partition, offset))
-                await self.rest(self.habit("repeater rests", 0.6))
+                await self.rest(self.knob("sender rests", 0.6))
 
     def _choose(self) -> int:
         calls = self._calls
@@ -67,21 +67,21 @@ class Repeater(Program):
         return calls.begun - 1
 
 
-class Counting(Program):
-    """It reads the topic once the repeaters have ended."""
+class DuplicateChecker(Program):
+    """It reads the topic once the senders have ended."""
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage, calls: Calls) -> None:
+    def __init__(self, context: RunContext, calls: Calls) -> None:
         self._calls = calls
-        super().__init__(stage, "counting")
-        stage.awaited.append(lambda: [] if self.stopping else [Anomaly("no-end", f"{TOPIC} is not read")])
+        super().__init__(context, "counting")
+        context.awaited.append(lambda: [] if self.stopping else [Anomaly("no-end", f"{TOPIC} is not read")])
 
     async def once(self, client: Client) -> None:
-        if not all(each.has_ended for each in self.stage.programs if isinstance(each, Repeater)):
+        if not all(each.has_ended for each in self.context.programs if isinstance(each, IdempotentSender)):
             await self.rest(0.5)
             return
-        if self.stage.phase is Phase.BUSY:  # another one may yet join
+        if self.context.phase is Phase.BUSY:  # another one may yet join
             await self.rest(0.5)
             return
         async with client.consumer(TOPIC, stop="end") as consumer:

@@ -29,7 +29,7 @@ from millpond_broker.core.queues.progress import Change, Progress, Redelivery
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.core.schedules.messages import Message, decode_message
 from tests.sim.cluster.world import Anomaly, World
-from tests.sim.mixed.stage import Stage
+from tests.sim.mixed.context import RunContext
 
 STAYS_BEHIND: Final[Mapping[type, Mapping[str, str]]] = {
     MetadataImage: {
@@ -59,20 +59,20 @@ class _NotLoaded(Exception):
     """A coordinator does not serve just now."""
 
 
-def compare_at_promotions(stage: Stage) -> None:
+def compare_at_promotions(context: RunContext) -> None:
     """From now on, compare the clusters whenever a drain has installed its moment."""
     install = _promoting._install
-    worlds = (stage.world, *stage.world.neighbours)
+    worlds = (context.world, *context.world.neighbours)
 
     async def installing(standby: Client, **options: Any) -> _promoting.Promoted:
         promoted = await install(standby, **options)
         by_role = {world.image.role.name: world for world in worlds}
-        has_lost = stage.world.rotted or "a loss" in stage.faults
+        has_lost = context.world.rotted or "a loss" in context.faults
         if by_role.keys() == {"retired", "promoting"} and not has_lost:
             _compare(by_role["retired"], by_role["promoting"])
         return promoted
 
-    stage.patches.enter_context(patch.object(_promoting, "_install", installing))
+    context.patches.enter_context(patch.object(_promoting, "_install", installing))
 
 
 def _compare(source: World, successor: World) -> None:

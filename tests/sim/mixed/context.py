@@ -18,11 +18,11 @@ from millpond.consumer import Consumer
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import Record, TopicPartition
 from millpond.worker import Message
-from tests.sim.cluster.crowd import Crowd
+from tests.sim.cluster.client_pool import ClientPool
 from tests.sim.cluster.invariants import Invariants
 from tests.sim.cluster.sdk import SdkProcess
 from tests.sim.cluster.world import Anomaly, World
-from tests.sim.mixed.model import Entry, Model, Team, Told, Topic
+from tests.sim.mixed.model import Entry, Model, Subscription, Told, Topic
 from tests.sim.mixed.watch import Watch
 
 T = TypeVar("T")
@@ -37,20 +37,20 @@ class Phase(enum.IntEnum):
 
     BUSY = 0
     FINISHING = 1
-    """Faults are over, and nothing new is written. Teams do what is left."""
+    """Faults are over, and nothing new is written. Subscriptions do what is left."""
     OVER = 2
 
 
-class Stage:
+class RunContext:
     """The state and helpers that the programs of one run share.
 
-    `habits`: what a story wants in place of that which programs would draw.
+    `knobs`: what a scenario wants in place of that which programs would draw.
     """
 
-    def __init__(self, world: World, features: frozenset[str], habits: dict[str, Any]) -> None:
+    def __init__(self, world: World, features: frozenset[str], knobs: dict[str, Any]) -> None:
         self.world = world
         self.features = features
-        self.habits = habits
+        self.knobs = knobs
         self.random = Random(f"stage {world.seed}")
         self.model = Model(world.loop.time)
         self.invariants = Invariants(world)
@@ -65,9 +65,9 @@ class Stage:
         self.away: set[str] = set()
         """Topics that are being replaced. Nobody else does that meanwhile."""
         self.restoring: set[str] = set()
-        """Those of them which teams leave, as the manual asks."""
-        self.teams_are_away = False
-        """Whether the teams of `topics` do nothing until the faults end."""
+        """Those of them which subscriptions leave, as the manual asks."""
+        self.subscriptions_are_away = False
+        """Whether the subscriptions of `topics` do nothing until the faults end."""
         self.producers_by_id: Counter[str] = Counter()
         """How many producers have asked for each transactional id."""
         self.faults: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ class Stage:
         self.patches = ExitStack()
         """What features replace in the product, until the run ends."""
         self.programs: list[Program] = []
-        self.troupes: list[Troupe] = []
+        self.pools: list[ProgramPool] = []
         self.next_host = itertools.count(FIRST_HOST).__next__
 
     @property
@@ -91,22 +91,24 @@ class Stage:
         """Whether no fault strikes, and no feature ends a broker."""
         return not self.faults and self.features.isdisjoint(("balancing", "journal loss"))
 
-    def habit(self, random: Random, name: str, *choices: T) -> T:
-        """One of these, unless the story says which."""
+    def knob(self, random: Random, name: str, *choices: T) -> T:
+        """One of these, unless the scenario says which."""
         drawn = random.choice(choices)
-        return self.habits.get(name, drawn)  # type: ignore[no-any-return]  # the story knows what it is
+        return self.knobs.get(name, drawn)  # type: ignore[no-any-return]  # the scenario knows what it is
 
     def placing(self, group: str, *options: str) -> dict[str, Any]:
         """One of these options of workers, by key, or none. All workers of a group get the same."""
-        option = self.habit(Random(f"placing {group} {self.world.seed}"), "placing", None, *options)
+        option = self.knob(Random(f"placing {group} {self.world.seed}"), "placing", None, *options)
         return {} if option is None else {option: "key"}
 
-    def team(self, name: str, *, is_queue: bool, is_transactional: bool, **traits: bool) -> Team:
+    def subscription(
+        self, name: str, *, is_queue: bool, is_transactional: bool, **traits: bool
+    ) -> Subscription:
         """Another one, on some of the topics that it can have."""
         names = [each for each in self.topics if not (is_queue and each in self.compacted)]
         topics = tuple(self.random.sample(names, self.random.randint(1, len(names))))
-        self.model.teams.append(Team(name, topics, is_queue, is_transactional, **traits))
-        return self.model.teams[-1]
+        self.model.subscriptions.append(Subscription(name, topics, is_queue, is_transactional, **traits))
+        return self.model.subscriptions[-1]
 
 
 class Program(SdkProcess):
@@ -114,12 +116,12 @@ class Program(SdkProcess):
 
     last_phase = Phase.BUSY
 
-    def __init__(self, stage: Stage, name: str) -> None:
-        super().__init__(stage.world, stage.next_host(), name)
-        self.stage = stage
-        self.model = stage.model
+    def __init__(self, context: RunContext, name: str) -> None:
+        super().__init__(context.world, context.next_host(), name)
+        self.context = context
+        self.model = context.model
         self.has_ended = False
-        stage.programs.append(self)
+        context.programs.append(self)
         self.run(self._live)
 
     async def once(self, client: Client) -> None:
@@ -128,7 +130,7 @@ class Program(SdkProcess):
 
     @property
     def goes_on(self) -> bool:
-        return not self.stopping and self.stage.phase <= self.last_phase
+        return not self.stopping and self.context.phase <= self.last_phase
 
     async def _live(self, client: Client) -> None:
         while self.goes_on:
@@ -148,13 +150,13 @@ class Program(SdkProcess):
         self.world.note(f"{self.name} was told {error!r}")
         self.world.count(f"told {type(error).__name__}")
 
-    def habit(self, name: str, *choices: T) -> T:
-        """As `Stage.habit`."""
-        return self.stage.habit(self.random, name, *choices)
+    def knob(self, name: str, *choices: T) -> T:
+        """As `RunContext.knob`."""
+        return self.context.knob(self.random, name, *choices)
 
     def chance(self, name: str, usual: float) -> bool:
-        """Whether it does that this time. A story may say how likely it is."""
-        return self.random.random() < self.stage.habits.get(name, usual)
+        """Whether it does that this time. A scenario may say how likely it is."""
+        return self.random.random() < self.context.knobs.get(name, usual)
 
     async def rest(self, seconds: float) -> None:
         """Wait for about so long, or until its phase is over."""
@@ -162,13 +164,17 @@ class Program(SdkProcess):
         while self.goes_on and (left := until - self.model.now()) > 1e-6:
             await asyncio.sleep(min(left, POLL_SECONDS))
 
-    def may_work(self, team: Team | None) -> bool:
-        """Whether it goes on as a member of that team."""
-        if team is None:
+    def may_work(self, subscription: Subscription | None) -> bool:
+        """Whether it goes on as a member of that subscription."""
+        if subscription is None:
             return self.goes_on
-        stage = self.stage
-        is_away = stage.teams_are_away and stage.phase is Phase.BUSY and team.topics[0] in stage.topics
-        return self.goes_on and not is_away and stage.restoring.isdisjoint(team.topics)
+        context = self.context
+        is_away = (
+            context.subscriptions_are_away
+            and context.phase is Phase.BUSY
+            and subscription.topics[0] in context.topics
+        )
+        return self.goes_on and not is_away and context.restoring.isdisjoint(subscription.topics)
 
     def known(self, client: Client, name: str) -> Topic | None:
         """The topic that its client knows by this name."""
@@ -187,13 +193,13 @@ class Program(SdkProcess):
         return self.model.entry(self.name, None if cursor is None else cursor.topic_id, record)
 
 
-class Troupe(Crowd[Program]):
+class ProgramPool(ClientPool[Program]):
     """Programs of one kind, which come, go, die, stand still and are cut off. `make` gets a name."""
 
-    def __init__(self, stage: Stage, kind: str, make: Callable[[str], Program]) -> None:
-        super().__init__(stage.world, Random(f"{kind} {stage.world.seed}"), stage.next_host, kind)
+    def __init__(self, context: RunContext, kind: str, make: Callable[[str], Program]) -> None:
+        super().__init__(context.world, Random(f"{kind} {context.world.seed}"), context.next_host, kind)
         self._make_one = make
-        stage.troupes.append(self)
+        context.pools.append(self)
 
     def _make(self, number: int) -> Program:
         return self._make_one(f"{self._kind}{number}")

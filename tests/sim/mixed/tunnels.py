@@ -16,7 +16,7 @@ from millpond.client import Client
 from millpond.wire.errors import MillpondError
 from tests.sim.cluster.tunnels import tunnelling
 from tests.sim.cluster.world import Anomaly
-from tests.sim.mixed.stage import Phase, Program, Stage
+from tests.sim.mixed.context import Phase, Program, RunContext
 from tests.sim.mixed.watch import UNWATCHED
 
 TOPIC: Final = UNWATCHED + "abroad"
@@ -25,16 +25,16 @@ VALUE_BYTES: Final = 70_000
 """More than one piece of a tunnel."""
 
 
-class Traveller(Program):
-    """It writes and reads behind a wall. Once that has worked, the wall falls."""
+class TunnelClient(Program):
+    """It writes and reads behind a firewall. Once that has worked, the firewall opens."""
 
     last_phase = Phase.FINISHING
 
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage, "traveller")
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context, "traveller")
         self._has_arrived = False
-        stage.patches.enter_context(tunnelling(stage.world))
-        stage.awaited.append(self._outstanding)
+        context.patches.enter_context(tunnelling(context.world))
+        context.awaited.append(self._outstanding)
 
     def _outstanding(self) -> Iterator[Anomaly]:
         if not self._has_arrived:
@@ -44,13 +44,13 @@ class Traveller(Program):
 
     async def once(self, client: Client) -> None:
         if not self._has_arrived:
-            await self._travel(client)
+            await self._use_tunnel(client)
         elif any(link.is_tunnelled for link in client.connection.links.values()):
             await self.rest(0.5)
         else:
             self.stopping = True
 
-    async def _travel(self, client: Client) -> None:
+    async def _use_tunnel(self, client: Client) -> None:
         image, network = self.world.image, self.world.network
         leader = image.topics[image.topic_ids[TOPIC]].partitions[0].leader
         if leader is None:
@@ -61,8 +61,8 @@ class Traveller(Program):
         try:
             await self._write_and_read(client)
         except MillpondError as error:
-            if self.stage.is_faultless:
-                raise Anomaly("no-way", f"behind a wall to broker {leader}: {error!r}") from None
+            if self.context.is_faultless:
+                raise Anomaly("no-way", f"behind a firewall to broker {leader}: {error!r}") from None
             raise
         finally:
             network.walls.clear()

@@ -18,30 +18,30 @@ from millpond.wire.errors import MillpondError, TopicExists
 from millpond.wire.header import Attributes, parse_header
 from millpond.wire.record import Record
 from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.context import Program, RunContext
 from tests.sim.mixed.judge import acknowledged, judge_deleted, judge_read, judge_whole
 from tests.sim.mixed.model import Backup, Log, Topic
-from tests.sim.mixed.stage import Program, Stage
 
 PARTITIONS_MAX: Final = 4
 LEASE_SECONDS: Final = 3.0
 """Two minutes by default, which would make runs long."""
 
-Chore = Callable[["Keeper", Client, Topic], Awaitable[object]]
+Action = Callable[["Admin", Client, Topic], Awaitable[object]]
 
 
-class Keeper(Program):
-    """It does one chore every so many seconds, to some topic."""
+class Admin(Program):
+    """It does one action every so many seconds, to some topic."""
 
-    def __init__(self, stage: Stage, name: str, chore: Chore, seconds: float) -> None:
-        super().__init__(stage, name)
-        self._chore = chore
-        self._seconds = self.habit(f"{name} every", seconds)
+    def __init__(self, context: RunContext, name: str, action: Action, seconds: float) -> None:
+        super().__init__(context, name)
+        self._action = action
+        self._seconds = self.knob(f"{name} every", seconds)
 
     async def once(self, client: Client) -> None:
         await self.rest(self._seconds)
-        topic = self.known(client, self.random.choice(list(self.stage.topics)))
-        if self.goes_on and topic is not None and topic.name not in self.stage.away:
-            await self._chore(self, client, topic)
+        topic = self.known(client, self.random.choice(list(self.context.topics)))
+        if self.goes_on and topic is not None and topic.name not in self.context.away:
+            await self._action(self, client, topic)
 
     async def insist(self, call: Callable[[], Awaitable[object]]) -> None:
         """Try until it is done."""
@@ -55,70 +55,70 @@ class Keeper(Program):
                 return
 
 
-class Founder(Keeper):
+class TopicCreator(Admin):
     """It makes the topics."""
 
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage, "founder", remake, 0.0)
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context, "founder", remake, 0.0)
 
     async def once(self, client: Client) -> None:
         await self.insist(lambda: client.admin.set_queue_defaults("*", lease=LEASE_SECONDS))
-        for name, made in (self.stage.topics | self.stage.own_topics).items():
+        for name, made in (self.context.topics | self.context.own_topics).items():
             await self.insist(lambda: client.admin.create_topic(name, **made, exist_ok=True))  # noqa: B023 - called now
         self.stopping = True
 
 
-async def trim(keeper: Keeper, client: Client, topic: Topic) -> None:
+async def trim(admin: Admin, client: Client, topic: Topic) -> None:
     """Remove the first records of a partition, or all."""
-    log = keeper.random.choice(topic.logs)
-    offset = keeper.habit("trims to", log.end, keeper.random.randint(min(log.start, log.end), log.end))
+    log = admin.random.choice(topic.logs)
+    offset = admin.knob("trims to", log.end, admin.random.randint(min(log.start, log.end), log.end))
     offset = log.end if offset == "end" else offset
-    keeper.stage.watch.may_trim(topic.name, log.number, offset)
+    admin.context.watch.may_trim(topic.name, log.number, offset)
     await client.admin.trim_topic(topic.name, before=offset, partition=log.number)
 
 
-async def grow(_keeper: Keeper, client: Client, topic: Topic) -> None:
+async def grow(_admin: Admin, client: Client, topic: Topic) -> None:
     """Add a partition."""
     if len(topic.logs) < PARTITIONS_MAX:
         await client.admin.alter_topic(topic.name, partitions=len(topic.logs) + 1)
 
 
-async def reassign(keeper: Keeper, client: Client, topic: Topic) -> None:
+async def reassign(admin: Admin, client: Client, topic: Topic) -> None:
     """Move a partition, or put its replicas in another order."""
-    replicas = keeper.random.sample(list(keeper.world.hosts), topic.image.replicas)
-    await client.admin.reassign(topic.name, {keeper.random.randrange(len(topic.logs)): replicas})
+    replicas = admin.random.sample(list(admin.world.hosts), topic.image.replicas)
+    await client.admin.reassign(topic.name, {admin.random.randrange(len(topic.logs)): replicas})
 
 
-async def compact(keeper: Keeper, client: Client, topic: Topic) -> None:
+async def compact(admin: Admin, client: Client, topic: Topic) -> None:
     """Have a compacted topic cleaned now, or another one compacted from now on: also one with a queue."""
     if not topic.is_compacted:
-        is_due = topic.name in keeper.stage.compacted and "growth" in topic.features
-        if not (is_due or keeper.chance("alters", 0.15)):
+        is_due = topic.name in admin.context.compacted and "growth" in topic.features
+        if not (is_due or admin.chance("alters", 0.15)):
             return
         policy = "compact" if topic.image.config.retention_bytes is None else "both"
         await client.admin.alter_topic(topic.name, config={"cleanup_policy": policy})
     await client.admin.compact_topic(topic.name, timeout=5)
 
 
-async def remake(keeper: Keeper, client: Client, topic: Topic) -> None:
+async def remake(admin: Admin, client: Client, topic: Topic) -> None:
     """Delete a topic, and make another one with its name."""
-    keeper.stage.away.add(topic.name)
-    await _delete(keeper, client, topic)
-    await keeper.rest(keeper.habit("remakes after", 0.0, 0.5))
-    made = keeper.stage.topics[topic.name]
-    while not keeper.model.living(topic.name):
-        await keeper.insist(lambda: client.admin.create_topic(topic.name, **made, exist_ok=True))
-        await keeper.back_off()
-    keeper.stage.away.remove(topic.name)
+    admin.context.away.add(topic.name)
+    await _delete(admin, client, topic)
+    await admin.rest(admin.knob("remakes after", 0.0, 0.5))
+    made = admin.context.topics[topic.name]
+    while not admin.model.living(topic.name):
+        await admin.insist(lambda: client.admin.create_topic(topic.name, **made, exist_ok=True))
+        await admin.back_off()
+    admin.context.away.remove(topic.name)
 
 
-async def _delete(keeper: Keeper, client: Client, topic: Topic) -> None:
+async def _delete(admin: Admin, client: Client, topic: Topic) -> None:
     while not topic.is_deleted:
         try:
             await client.admin.delete_topic(topic.name)
         except MillpondError as error:
-            keeper.heard(error)
-            await keeper.back_off()
+            admin.heard(error)
+            await admin.back_off()
 
 
 # --- backups --------------------------------------------------------------------------------------------
@@ -159,13 +159,13 @@ class _Busy(Silent):
             Context().run(self._program.pause, self._seconds)  # the timer that ends it must not stand still
 
 
-class Archivist(Keeper):
+class BackupTaker(Admin):
     """It adds snapshots of the cluster to one store. Where the run has restores, it then deletes a topic now
     and then, and restores it while the others go on.
     """
 
-    def __init__(self, stage: Stage) -> None:
-        super().__init__(stage, "backup", Archivist._back_up, 2.0)  # type: ignore[arg-type]  # it is the keeper
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context, "backup", BackupTaker._back_up, 2.0)  # type: ignore[arg-type]  # it is the admin
         self._store = MemoryStore()
 
     async def _back_up(self, client: Client, topic: Topic) -> None:
@@ -174,7 +174,7 @@ class Archivist(Keeper):
         starts = {log: log.start for each in promised for log in each.logs}
         first_version = self.world.image.version
         saved = await back_up(
-            client, self._store, progress=_Busy(self, self.habit("backup stands still", 0.0, 0.5))
+            client, self._store, progress=_Busy(self, self.knob("backup stands still", 0.0, 0.5))
         )
         snapshot = await read_snapshot(self._store, saved.id)
         backups = {each.topic: each for each in self._read(snapshot, began_at)}
@@ -194,8 +194,8 @@ class Archivist(Keeper):
             return
         judge_whole(saved.id, backups)
         self.world.count("backups")
-        is_free = topic.name not in self.stage.away and not topic.is_deleted
-        wants = "restore" in self.stage.features and self.goes_on and self.chance("restores", 0.6)
+        is_free = topic.name not in self.context.away and not topic.is_deleted
+        wants = "restore" in self.context.features and self.goes_on and self.chance("restores", 0.6)
         if wants and is_free and topic in backups:
             await self._restore(client, backups[topic])
 
@@ -246,9 +246,9 @@ class Archivist(Keeper):
         return b"".join(part.data for part in parts_of(stored, piece.start, snapshot.left_out))
 
     async def _restore(self, client: Client, backup: Backup) -> None:
-        stage, name = self.stage, backup.topic.name
-        stage.away.add(name)
-        stage.restoring.add(name)
+        context, name = self.context, backup.topic.name
+        context.away.add(name)
+        context.restoring.add(name)
         self.model.restoring[name] = backup
         await _delete(self, client, backup.topic)
 
@@ -265,8 +265,8 @@ class Archivist(Keeper):
             got = {entry.origin for log in restored.logs for entry in (*log.entries.values(), *log.lost)}
             if lacking := [entry for entry in backup.entries.values() if entry not in got]:
                 raise Anomaly("restore-differs", f"{restored} lacks {lacking[0]}")
-        stage.restoring.remove(name)
-        stage.away.remove(name)
+        context.restoring.remove(name)
+        context.away.remove(name)
 
 
 def _records(data: bytes, topic: Topic, partition: int) -> Iterator[Record[bytes | None, bytes | None]]:

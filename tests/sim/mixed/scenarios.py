@@ -11,10 +11,10 @@ from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
 from millpond_broker.replication.partition import Partition
 from tests.sim.cluster.nemesis import Mix
 from tests.sim.cluster.process import BrokerHost
-from tests.sim.mixed.keepers import Archivist
+from tests.sim.mixed.admins import BackupTaker
+from tests.sim.mixed.context import Phase, RunContext
 from tests.sim.mixed.ledger import Auditor
 from tests.sim.mixed.run import Plan
-from tests.sim.mixed.stage import Phase, Stage
 
 WEEK_MS: Final = 8 * 86_400_000
 """And a day."""
@@ -40,108 +40,108 @@ PLAIN: Final = {
         ("takes an id", "closes", "has company", "lingers", "aborts", "alters", "reads as a group"), 0
     ),
 }
-"""The habits of programs that do nothing unusual."""
+"""The knobs of programs that do nothing unusual."""
 
-Story = Callable[[int], Plan]
+Scenario = Callable[[int], Plan]
 """Makes the plan of a seed."""
 
 
-def story(
+def scenario(
     *features: str,
     seconds: float = 2.0,
     faults: tuple[str, ...] = (),
-    then: Callable[[Stage], None] | None = None,
-    **habits: Any,
-) -> Story:
-    """Programs with these habits, in whose names `_` stands for a space. `then`: see `Plan.story`."""
+    then: Callable[[RunContext], None] | None = None,
+    **knobs: Any,
+) -> Scenario:
+    """Programs with these knobs, in whose names `_` stands for a space. `then`: see `Plan.scenario`."""
     return partial(
         Plan,
         seconds=seconds,
         features=features,
         mix=Mix(faults, 0.5),
-        habits=PLAIN | {name.replace("_", " "): habit for name, habit in habits.items()},
-        story=then,
+        knobs=PLAIN | {name.replace("_", " "): knob for name, knob in knobs.items()},
+        scenario=then,
         patience_seconds=20.0 if faults or then else 5.0,
     )
 
 
-def coordinators_die_as_they_decide(stage: Stage) -> None:
+def coordinators_die_as_they_decide(context: RunContext) -> None:
     """One dies when its log has grown, which is mostly by a decision of which nobody has been told yet."""
-    may_die_at = stage.model.now() + DEATH_SECONDS
+    may_die_at = context.model.now() + DEATH_SECONDS
 
     def moved(host: BrokerHost, partition: Partition) -> None:
         nonlocal may_die_at
-        is_due = stage.phase is Phase.BUSY and stage.model.now() >= may_die_at
+        is_due = context.phase is Phase.BUSY and context.model.now() >= may_die_at
         if is_due and partition.topic_id == TRANSACTIONS.topic_id:
-            may_die_at = stage.model.now() + DEATH_SECONDS
-            stage.world.loop.call_later(stage.random.uniform(0.0, 0.01), host.kill)
+            may_die_at = context.model.now() + DEATH_SECONDS
+            context.world.loop.call_later(context.random.uniform(0.0, 0.01), host.kill)
 
-    stage.watch.on_internal = moved
+    context.watch.on_internal = moved
 
 
-def a_week_passes(stage: Stage) -> None:
+def a_week_passes(context: RunContext) -> None:
     """For the brokers, while the programs rest."""
 
     def jump() -> None:
-        for host in stage.world.hosts.values():
+        for host in context.world.hosts.values():
             host.clock.skew_ms += WEEK_MS
 
     def count_as_uptime() -> None:
-        for host in stage.world.hosts.values():
+        for host in context.world.hosts.values():
             clock = host.broker._clock
             clock.uptime.restore([Span(clock.uptime.spans[0].start_ms, clock.now_ms())])
 
-    stage.world.loop.call_later(1.0, jump)
-    stage.world.loop.call_later(2.0, count_as_uptime)  # when the cluster's time has followed
+    context.world.loop.call_later(1.0, jump)
+    context.world.loop.call_later(2.0, count_as_uptime)  # when the cluster's time has followed
 
 
-def the_backup_is_slow(stage: Stage) -> None:
+def the_backup_is_slow(context: RunContext) -> None:
     """Its process runs for a moment now and then, so that much happens between two of its requests."""
-    (archivist,) = (program for program in stage.programs if isinstance(program, Archivist))
+    (backup_taker,) = (program for program in context.programs if isinstance(program, BackupTaker))
 
     def stand_still() -> None:
-        if stage.phase is Phase.BUSY:
-            archivist.pause(0.1)
-            stage.world.loop.call_later(0.101, stand_still)
+        if context.phase is Phase.BUSY:
+            backup_taker.pause(0.1)
+            context.world.loop.call_later(0.101, stand_still)
 
-    stage.world.loop.call_later(0.1, stand_still)
+    context.world.loop.call_later(0.1, stand_still)
 
 
-def a_disk_is_slow(stage: Stage) -> None:
+def a_disk_is_slow(context: RunContext) -> None:
     """While a topic is being restored."""
 
     def look() -> None:
-        stage.world.hosts[1].speed.stall = 2.0 if stage.restoring and stage.phase is Phase.BUSY else 0.0
+        context.world.hosts[1].speed.stall = 2.0 if context.restoring and context.phase is Phase.BUSY else 0.0
 
-    stage.world.on_round.append(look)
+    context.world.on_round.append(look)
 
 
-def members_come_and_go(stage: Stage) -> None:
+def members_come_and_go(context: RunContext) -> None:
     """Every second, so that partitions move."""
     for second, change in enumerate(("join", "leave", "join", "leave"), start=1):
-        stage.world.loop.call_later(second, stage.troupes[-1].change, (change,))
+        context.world.loop.call_later(second, context.pools[-1].change, (change,))
 
 
-def connections_of_programs_break(stage: Stage) -> None:
+def connections_of_programs_break(context: RunContext) -> None:
     """Those to one broker, several times a second, so that requests and answers are lost."""
 
     def break_some() -> None:
-        if stage.phase is Phase.BUSY:
-            for program in stage.programs:
-                stage.world.network.break_between(
-                    program.host_id, stage.random.choice(list(stage.world.hosts))
+        if context.phase is Phase.BUSY:
+            for program in context.programs:
+                context.world.network.break_between(
+                    program.host_id, context.random.choice(list(context.world.hosts))
                 )
-            stage.world.loop.call_later(0.1, break_some)
+            context.world.loop.call_later(0.1, break_some)
 
-    stage.world.loop.call_later(0.1, break_some)
+    context.world.loop.call_later(0.1, break_some)
 
 
-def the_leader_of_the_keys_is_cut_off(stage: Stage) -> None:
+def the_leader_of_the_keys_is_cut_off(context: RunContext) -> None:
     """From the other brokers, but not from the programs. It is fenced while it still has its lease."""
-    world = stage.world
+    world = context.world
 
     def cut() -> None:
-        leader = stage.model.living(stage.compacted[0])[0].image.partitions[0].leader
+        leader = context.model.living(context.compacted[0])[0].image.partitions[0].leader
         for other in world.hosts.keys() - {leader}:
             for pair in (leader, other), (other, leader):
                 world.network.break_between(*pair)
@@ -152,30 +152,30 @@ def the_leader_of_the_keys_is_cut_off(stage: Stage) -> None:
     world.loop.call_later(0.4, cut)
 
 
-def leaders_change_between_clocks(stage: Stage) -> None:
+def leaders_change_between_clocks(context: RunContext) -> None:
     """The clocks are seconds apart, and one broker after the other is restarted."""
-    hosts = list(stage.world.hosts.values())
-    for turn, host in enumerate(stage.random.sample(hosts, len(hosts))):
+    hosts = list(context.world.hosts.values())
+    for turn, host in enumerate(context.random.sample(hosts, len(hosts))):
         host.clock.skew_ms = 4000 * host.broker_id
-        stage.world.loop.call_later(1.2 * (turn + 1), host.stop)
+        context.world.loop.call_later(1.2 * (turn + 1), host.stop)
 
 
-def all_brokers_die(stage: Stage) -> None:
+def all_brokers_die(context: RunContext) -> None:
     """At once, so that every state is read from the logs."""
-    for host in stage.world.hosts.values():
-        stage.world.loop.call_later(1.5, host.kill)
+    for host in context.world.hosts.values():
+        context.world.loop.call_later(1.5, host.kill)
 
 
-def the_members_are_replaced(stage: Stage) -> None:
+def the_members_are_replaced(context: RunContext) -> None:
     """Early, so that they give back what they hold for later."""
-    troupe = stage.troupes[-1]
-    for member in troupe.members:
-        stage.world.loop.call_later(0.4, troupe.leave, member)
-    stage.world.loop.call_later(0.4, troupe.join)
+    pool = context.pools[-1]
+    for member in pool.members:
+        context.world.loop.call_later(0.4, pool.leave, member)
+    context.world.loop.call_later(0.4, pool.join)
 
 
-def auditors_are_far_from_one_broker(stage: Stage) -> None:
+def auditors_are_far_from_one_broker(context: RunContext) -> None:
     """So whole transactions fit between the answers to one question."""
-    for program in stage.programs:
+    for program in context.programs:
         if isinstance(program, Auditor):
-            stage.world.network.link(program.host_id, 1).delay = 0.03
+            context.world.network.link(program.host_id, 1).delay = 0.03

@@ -19,7 +19,7 @@ PAUSE_SECONDS: Final = (0.5, 2.0, 5.0, 15.0)
 CHANGES: Final = ("join", "leave", "die", "pause", "cut")
 
 
-class Crowd(ABC, Generic[P]):
+class ClientPool(ABC, Generic[P]):
     """Processes that share one job, and that join, leave, die and pause.
 
     `next_id`: for the host of another client. `kind`: what counts call a member.

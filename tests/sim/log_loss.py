@@ -292,7 +292,7 @@ def run(seed: int) -> None:
 
 def main() -> int:
     """0: all clean."""
-    parser = argparse.ArgumentParser(prog="python -m tests.sim.forgetful", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.sim.log_loss", description=__doc__)
     parser.add_argument("--seeds", type=int, default=100, help="how many")
     parser.add_argument("--first", type=int, default=0, help="the first of them")
     options = parser.parse_args()
