@@ -9,11 +9,11 @@ PYTEST_ARGS ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 EXAMPLES ?= 10000
-SEEDS ?= 1000
 FIRST ?= 0
 KILLS ?= 100
 MINUTES ?= 5
 NEMESIS ?= all
+SIM_ARGS ?=
 CHAOS_ARGS ?=
 COMPARE_ARGS ?=
 BENCH_ARGS ?=
@@ -273,9 +273,9 @@ address: ## set the public address: URL=https://HOST/OWNER/NAME, and IMAGE=REGIS
 
 search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
 	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \
-	try() { echo "== make $$*"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  make $$*"; }; \
-	for simulation in sim 'sim TASKS=1' 'sim STANDBY=1' sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' sim-forgetful sim-tasks sim-bodies 'sim-bodies WILD=1' fuzz; do \
-		try $$simulation FIRST=$$first SEEDS=$(SEARCH_SEEDS); done; \
+	try() { told="make$$(printf " '%s'" "$$@")"; echo "== $$told"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  $$told"; }; \
+	for simulation in mixed 'mixed --tasks' 'mixed --standby' cluster 'cluster --group' 'cluster --queue' log-loss tasks bodies 'bodies --wild' bulk raft; do \
+		try sim SIM_ARGS="$$simulation --first $$first --seeds $(SEARCH_SEEDS)"; done; \
 	try search-tests FIRST=$$first; \
 	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \
 	for commit in $(SEARCH_FROM); do try upgrade FROM=$$commit; done; \
@@ -286,26 +286,8 @@ search: $(VENV)/.installed-dev ## new cases for all that is random, before a rel
 search-tests: $(VENV)/.installed-dev ## the part of it that is tests: those with the mark `search` get more seeds, from FIRST on, and Hypothesis draws anew
 	SEARCH_FIRST=$(FIRST) $(PYTEST) --timeout=1800 -m 'search or hypothesis' $(PYTEST_ARGS)
 
-sim: $(VENV)/.installed-dev ## SEEDS=n runs of the mixed world, where all features meet under faults, from FIRST on, or one: SEED=n; COVERAGE=1: lines
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.mixed $(if $(COVERAGE),--coverage) $(if $(TASKS),--tasks) $(if $(STANDBY),--standby) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
-
-sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wire; GROUP=1, QUEUE=1: each with a consumer group, a work queue
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
-
-sim-large: $(VENV)/.installed-dev ## one simulated cluster through kills and restarts, and what each step costs: BROKERS=100 PARTITIONS=20000 TOPICS=20
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.large $(if $(BROKERS),--brokers $(BROKERS)) $(if $(PARTITIONS),--partitions $(PARTITIONS)) $(if $(TOPICS),--topics $(TOPICS)) $(if $(SEED),--seed $(SEED))
-
-sim-forgetful: $(VENV)/.installed-dev ## SEEDS=n runs from FIRST on, in which any log may lose its end, also a coordinator's
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.log_loss --seeds $(SEEDS) --first $(FIRST)
-
-sim-tasks: $(VENV)/.installed-dev ## likewise of the rules of tasks, with callers and workers of several releases
-	$(BIN)/python -m tests.sim.tasks $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
-
-sim-bodies: $(VENV)/.installed-dev ## likewise of generated bodies with steps, with crashes and without; WILD=1 for any timing
-	$(BIN)/python -m tests.sim.bodies $(if $(WILD),--wild) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
-
-fuzz: $(VENV)/.installed-dev ## SEEDS=n runs of the metadata group under faults, from FIRST on
-	$(BIN)/python -m tests.sim.raft --seeds $(SEEDS) --first $(FIRST)
+sim: $(VENV)/.installed-dev ## a simulation: SIM_ARGS="mixed --seeds 300" or "raft --seed 7"; without them, the list
+	$(BIN)/python -m tests.sim $(SIM_ARGS)
 
 storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simulated disk
 	@if EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest --quiet --timeout=0 tests/property/test_log.py; \

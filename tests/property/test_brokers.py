@@ -1,5 +1,5 @@
 """Whole brokers under faults: nothing that was acknowledged is lost, and whatever is planted is noticed. More
-seeds: `make sim-cluster`.
+seeds: `python -m tests.sim cluster`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ RUN = (
 def told(*arguments: str, hash_seed: str = "0") -> subprocess.CompletedProcess[str]:
     """What the simulator says, in processes of its own."""
     return subprocess.run(
-        [sys.executable, "-m", "tests.sim.cluster", *arguments],
+        [sys.executable, "-m", "tests.sim", "cluster", *arguments],
         capture_output=True,
         text=True,
         check=False,
@@ -61,7 +61,7 @@ def test_acknowledged_records_survive_faults() -> None:
 @pytest.mark.parametrize("seed", ["3", "20"])
 def test_a_seed_is_a_run(seed: str) -> None:
     """The same trace in two processes, whose memory lies elsewhere; with restarts, and with other topics."""
-    replay = ("--seconds", "10", "--replay", seed, "--fingerprint")
+    replay = ("--seconds", "10", "--seed", seed)
     first, second = (told(*replay).stdout for _ in range(2))
     assert "fingerprint" in first
     assert first == second

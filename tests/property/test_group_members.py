@@ -1,6 +1,6 @@
 """Consumer groups of the SDK's own members, on whole simulated brokers: commits are kept, no two members read
-one partition, and a member that keeps its partitions does not pause. `make sim-cluster` runs groups under all
-faults.
+one partition, and a member that keeps its partitions does not pause. The simulation `cluster` runs groups
+under all faults.
 """
 
 from __future__ import annotations

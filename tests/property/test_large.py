@@ -1,4 +1,4 @@
-"""The scenario of `make sim-large` in a small cluster, and work that must not grow with a cluster."""
+"""The scenario of `tests.sim.large` in a small cluster, and work that must not grow with a cluster."""
 
 from __future__ import annotations
 

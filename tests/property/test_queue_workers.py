@@ -1,6 +1,6 @@
 """Work queues with the SDK's own workers, on whole simulated brokers: no outcome is undone, no message is
-with two workers, each dead letter is there once, and restarts repeat nothing. `make sim-cluster` has them
-under all faults.
+with two workers, each dead letter is there once, and restarts repeat nothing. The simulation `cluster` has
+them under all faults.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """The metadata group under faults: the adapter holds, the library alone does not, nor the adapter with any
-guard taken away. `make fuzz` runs more seeds.
+guard taken away. `python -m tests.sim raft` runs more seeds.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ STOCK_SEEDS = (15, 88)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_acknowledged_records_survive_faults(seed: int) -> None:
     report = run(Plan(seed, seconds=SECONDS))
-    again = f"python -m tests.sim.raft --replay {seed}"
+    again = f"python -m tests.sim raft --seed {seed}"
     assert report.anomaly is None, f"{report.detail}\n{again}\n" + "\n".join(report.trace)
     assert report.acknowledged > 0, "it did something"
 
@@ -39,7 +39,7 @@ def test_seeds_that_once_failed_are_clean(seed: int) -> None:
 @pytest.mark.parametrize("seed", STOCK_SEEDS)
 def test_the_library_as_it_is_loses_what_it_acknowledged(seed: int) -> None:
     # In a process of its own: the library leaves files open.
-    command = [sys.executable, "-m", "tests.sim.raft", "--stock", "--replay", str(seed)]
+    command = [sys.executable, "-m", "tests.sim", "raft", "--stock", "--seed", str(seed)]
     told = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert "lost-acknowledged" in told
 
@@ -47,7 +47,7 @@ def test_the_library_as_it_is_loses_what_it_acknowledged(seed: int) -> None:
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.guard)
 @pytest.mark.planted
 def test_a_guard_that_is_gone_is_missed(mutant: Mutant) -> None:
-    """Another seed that shows it: python -m tests.sim.raft --mutant GUARD."""
+    """Another seed that shows it: python -m tests.sim raft --mutant GUARD."""
     assert mutant.run(mutant.found_by).anomaly == mutant.anomaly
     assert mutant.run(mutant.found_by, unmutated=True).anomaly is None
 

@@ -1,6 +1,6 @@
 """A promoted standby is one moment of its source, on simulated brokers (rules M1 to M5).
 
-With faults, and more seeds: `make sim STANDBY=1`.
+With faults, and more seeds: `python -m tests.sim mixed --standby`.
 """
 
 from __future__ import annotations

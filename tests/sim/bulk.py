@@ -1,4 +1,4 @@
-"""Simulates the bulk jobs of one lane (rule J16): `python -m tests.sim.bulk 1000` runs that many seeds.
+"""Simulates the bulk jobs of one lane (rule J16).
 
 The real `BulkLane`, its budgets and its decisions run in simulated time. Handlers and functions are played:
 items raise, crash or return errors, jobs are cancelled or found to be over, and the worker may stop.
@@ -10,7 +10,8 @@ import asyncio
 import logging
 import math
 import random
-import sys
+import traceback
+from collections import Counter
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -23,6 +24,7 @@ from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._working.budgets import Budget
 from millpond.tasks._working.bulk import BulkLane, Seat
 from tests.sim.loop import SimLoop, simulated
+from tests.sim.runner import Report, conclude, run_seeds
 
 KINDS = {"good": 30, "raises": 2, "crashes": 1, "returns an error": 2, "unfit": 1, "is over": 2}
 OUTCOMES = {
@@ -162,8 +164,14 @@ def run(seed):
             loop.end()
 
 
-if __name__ == "__main__":
+def _report_of(seed):
     logging.disable(logging.WARNING)
-    for each_seed in range(int(sys.argv[1])):
-        print(each_seed, end="\r")
-        run(each_seed)
+    try:
+        run(seed)
+    except Exception:  # any error is a finding
+        return Report(seed, ("exception", traceback.format_exc()), Counter())
+    return Report(seed, (), Counter())
+
+
+def main(options):
+    return conclude(run_seeds(_report_of, options), options)

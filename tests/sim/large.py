@@ -1,4 +1,4 @@
-"""A large cluster: `python -m tests.sim.large --brokers 100 --partitions 20000`.
+"""A large cluster, by default of 100 brokers and 20,000 partitions.
 
 Every partition is written to, and a producer goes on while the controller and another broker die, a third
 restarts in order, and at last all lose their power. Then everything is read and judged:
@@ -46,6 +46,7 @@ from tests.sim.cluster.process import DATA_DIR
 from tests.sim.cluster.script import replica
 from tests.sim.cluster.sdk import SdkProcess, installed
 from tests.sim.cluster.world import Anomaly, World, running
+from tests.sim.runner import Report, conclude, run_seeds
 
 RACKS: Final = 5
 STEP_SECONDS_MAX: Final = 120.0
@@ -277,19 +278,21 @@ def _print_step(name: str, cost: Cost) -> None:
     )
 
 
-def main() -> int:
-    """Run one cluster of the size that the arguments give."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    for name, default in vars(Size()).items():
-        parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
-    size = Size(**vars(parser.parse_args()))
-    if size.brokers < RACKS or not 1 <= size.topics <= size.partitions:
-        parser.error(f"it takes at least {RACKS} brokers, one topic, and a partition for each topic")
-    for what, count in sorted(run(size, _print_step).items()):
-        print(f"{what:38}{count:12,}")
-    print(f"clean, in {time.process_time():.0f} s of CPU")
-    return 0
+def _report_of(options: argparse.Namespace, seed: int) -> Report:
+    try:
+        counts = run(Size(options.brokers, options.partitions, options.topics, seed), _print_step)
+    except Anomaly as found:
+        return Report(seed, (found.name, "\n".join([found.detail, *found.__notes__])), Counter())
+    return Report(seed, (), counts)
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def add_options(parser: argparse.ArgumentParser) -> None:
+    for name in ("brokers", "partitions", "topics"):
+        parser.add_argument(f"--{name}", type=int, default=getattr(Size, name), help="default: %(default)s")
+    parser.set_defaults(seeds=1, first=Size.seed)
+
+
+def main(options: argparse.Namespace) -> int:
+    if options.brokers < RACKS or not 1 <= options.topics <= options.partitions:
+        sys.exit(f"it takes at least {RACKS} brokers, one topic, and a partition for each topic")
+    return conclude(run_seeds(partial(_report_of, options), options), options)

@@ -1,4 +1,4 @@
-"""Random programs on a broker whose disk forgets the ends of any logs: `make sim-forgetful`.
+"""Random programs on a broker whose disk forgets the ends of any logs.
 
 The mixed world loses only records of users' topics, since its judges rely on what coordinators have stored.
 Here the logs of coordinators and dead letters forget too. So one promise alone is judged: whatever is
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
@@ -26,7 +25,7 @@ from millpond_broker.schemas import registry
 from tests.sim.cluster.schemas import SetChecking
 from tests.sim.cluster.script import play, values_of, within
 from tests.sim.cluster.world import Anomaly, World
-from tests.support.results import print_result
+from tests.sim.runner import Report, conclude, run_seeds
 
 TOPICS: Final = ("jobs", "calls", "orders", "slow", "later")
 FORGETS_SHARE: Final = 0.7
@@ -290,24 +289,15 @@ def run(seed: int) -> None:
         play(lambda world, client: Run(seed, world, client).play(), brokers=1, voters=1)
 
 
-def main() -> int:
-    """0: all clean."""
-    parser = argparse.ArgumentParser(prog="python -m tests.sim.log_loss", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=100, help="how many")
-    parser.add_argument("--first", type=int, default=0, help="the first of them")
-    options = parser.parse_args()
-    seeds = range(options.first, options.first + options.seeds)
-    failed = 0
-    for seed in seeds:
-        try:
-            run(seed)
-        except (Anomaly, MillpondError, AssertionError, TimeoutError) as error:
-            failed += 1
-            print(f"seed {seed}: {error!r}"[:400], flush=True)
-    result = f"FAILED ({failed})" if failed else "clean"
-    print_result(f"sim-forgetful SEEDS={len(seeds)} ({seeds[0]}-{seeds[-1]}) {result}")
-    return int(failed > 0)
+def _report_of(seed: int) -> Report:
+    try:
+        run(seed)
+    except Anomaly as found:
+        return Report(seed, (found.name, found.detail), Counter())
+    except (MillpondError, AssertionError, TimeoutError) as error:
+        return Report(seed, ("exception", repr(error)), Counter())
+    return Report(seed, (), Counter())
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def main(options: argparse.Namespace) -> int:
+    return conclude(run_seeds(_report_of, options), options)

@@ -7,7 +7,6 @@ import logging
 from collections import Counter
 from contextlib import closing, contextmanager
 from random import Random
-from typing import NamedTuple
 
 from tests.sim.bodies.emitted import Emitted
 from tests.sim.bodies.generate import body_of, may_drop_cancellation, nodes_in
@@ -15,6 +14,7 @@ from tests.sim.bodies.interpret import Interpreter, seen_of
 from tests.sim.bodies.outside import Outside, VirtualLoop
 from tests.sim.bodies.plain import PlainJob
 from tests.sim.bodies.world import World
+from tests.sim.runner import Report
 
 RESULT = "a job has the result of one uninterrupted run"
 EFFECTS = "a job has the effects of one uninterrupted run"
@@ -29,13 +29,6 @@ DOUBTS = {
 """The manual says that a cancelled job fails for these reasons."""
 DROPPED = "had dropped the JobCancelled of another branch"
 """So it does if its body drops that exception, and then undoes nothing."""
-
-
-class Report(NamedTuple):
-    seed: int
-    broken: tuple
-    """The promise and what was seen; empty if the runs were clean."""
-    counts: Counter
 
 
 @contextmanager

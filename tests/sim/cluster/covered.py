@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import ast
 import sys
+import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Final, TypeVar
@@ -71,7 +73,18 @@ def covering(call: Callable[[], T], data: Path) -> T:
         coverage.save()
 
 
-def lines_told(directory: Path) -> Iterator[str]:
+@contextmanager
+def printing_lines(*, is_wanted: bool) -> Iterator[Path | None]:
+    """Give a directory for the files of `covering`, and print their sum at the end. None if not wanted."""
+    if not is_wanted:
+        yield None
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        yield Path(directory)
+        print(*_lines_told(Path(directory)), sep="\n")
+
+
+def _lines_told(directory: Path) -> Iterator[str]:
     """Of all that was kept in files of that directory: how many of the lines of each package ran, then of its
     modules.
     """

@@ -25,7 +25,7 @@ from tests.sim.cluster.process import BrokerHost
 from tests.sim.cluster.world import World
 
 _REASONS: Final = {
-    "the voters of these runs are a fixed model; `make fuzz` changes real ones": (
+    "the voters of these runs are a fixed model; the simulation `raft` changes real ones": (
         "method AdminService/AddVoter",
         "method AdminService/RemoveVoter",
         "command AddVoter",

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from random import Random
 from typing import Any, Final
 from unittest.mock import patch
@@ -17,7 +16,6 @@ from millpond_broker.core.storage import compaction
 from millpond_broker.replication import cleaner
 from millpond_broker.storage import cleaning_planner
 from millpond_broker.transactions import coordinator as transactions
-from tests.sim.cluster.covered import covering
 from tests.sim.cluster.deferred_messages import watching_deferred_messages
 from tests.sim.cluster.group import small_coordinators
 from tests.sim.cluster.nemesis import Mix, Nemesis
@@ -306,11 +304,6 @@ def run(plan: Plan) -> MixedReport:
             except Anomaly as found:
                 report = replace(report, anomaly=found.name, detail=found.detail)
     return replace(report, cpu_seconds=time.process_time() - began)
-
-
-def covering_plan(directory: Path, plan: Plan) -> MixedReport:
-    """Run it, and keep in that directory which lines ran."""
-    return covering(lambda: run(plan), directory / str(plan.seed))
 
 
 @contextmanager

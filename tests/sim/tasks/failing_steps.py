@@ -12,9 +12,9 @@ from millpond._jobs.history import Entry, Raised
 from millpond._jobs.ids import id_of_named_batch
 from millpond.errors import InvalidRequest, OperationTimeout, UnknownJob
 from millpond.tasks._rules.attempts import AttemptOutcome
+from tests.sim.runner import Report
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken
-from tests.sim.tasks.run import Report
 from tests.sim.tasks.steps import CHILDREN, ENDS, FAULTS_MS, SIGNALS
 from tests.sim.tasks.world import Sleep, World
 

@@ -23,9 +23,9 @@ from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.output_reading import OutputReader, all_lines
 from millpond.tasks._rules.output_writing import Called, Emitted, Tried
 from millpond.tasks._rules.passes import Overtaken, Pass
+from tests.sim.runner import Report
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken, require
-from tests.sim.tasks.run import Report
 from tests.sim.tasks.world import Sleep, World
 from tests.support.output import shown
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from contextlib import closing
-from typing import NamedTuple
 from unittest.mock import patch
 
 from millpond._jobs.owner import steps
 from millpond.tasks._rules import batches, describing, listing, releases, schedules
 from millpond.wire import job_catalog
+from tests.sim.runner import Report
 from tests.sim.tasks.actors import Caller, Worker
 from tests.sim.tasks.judge import Broken, Judge
 from tests.sim.tasks.programs import EVERY, LEVEL_10, LEVEL_11, app_of, rules_of
@@ -19,13 +18,6 @@ FAULTS_MS = 150_000
 CALM_MS = 330_000
 ACTS = ["enqueue", "enqueue", "enqueue", "meddle", "store", "edit", "batch", "batch"]
 EARLIER_ACTS = {LEVEL_10: ("enqueue", "meddle", "batch"), LEVEL_11: ("enqueue", "meddle", "batch", "edit")}
-
-
-class Report(NamedTuple):
-    seed: int
-    broken: tuple
-    """The invariant and what was seen; empty if the run was clean."""
-    counts: Counter
 
 
 class Run:

@@ -20,9 +20,9 @@ from millpond.tasks import App
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.passes import Overtaken, Pass
 from millpond.tasks.app import apps
+from tests.sim.runner import Report
 from tests.sim.tasks.judge import Broken, storing_outcome
 from tests.sim.tasks.programs import LEVEL_11, rules_of
-from tests.sim.tasks.run import Report
 from tests.sim.tasks.world import Lease, Process, Sleep, World
 
 FAULTS_MS = 60_000

@@ -17,9 +17,9 @@ from millpond._jobs.history import Entry, Raised
 from millpond.errors import InvalidRequest, OperationTimeout
 from millpond.tasks._rules.attempts import AttemptOutcome, NextRun
 from millpond.tasks._rules.owner_client import read_history
+from tests.sim.runner import Report
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken, require
-from tests.sim.tasks.run import Report
 from tests.sim.tasks.steps import ENDS, FAULTS_MS, Stopped
 from tests.sim.tasks.world import Sleep, World
 

@@ -1,6 +1,6 @@
 """The mixed world: features that meet keep their promises, and the judge finds each planted bug by name.
 
-Rules 20 to 25, 34, 43, S1 and S4. More seeds: `make sim`.
+Rules 20 to 25, 34, 43, S1 and S4. More seeds: `python -m tests.sim mixed`.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def test_a_deletion_whose_outcome_is_unknown_explains_a_tombstone(deletes, found
 
 def test_a_seed_is_a_run() -> None:
     """The same events in two processes, whose memory lies elsewhere."""
-    replay = [sys.executable, "-m", "tests.sim.mixed", "--seconds", "3", "--replay", "21"]
+    replay = [sys.executable, "-m", "tests.sim", "mixed", "--seconds", "3", "--seed", "21"]
     first, second = (
         subprocess.run(replay, capture_output=True, text=True, check=True).stdout for _ in range(2)
     )

@@ -1,0 +1,36 @@
+"""Generated bodies of jobs. `--seed` shows the body."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import pprint
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+
+from tests.sim.bodies.generate import body_of
+from tests.sim.bodies.judge import report_of
+from tests.sim.runner import conclude, run_seeds
+from tests.support.history import SOURCES, extract_source
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--wild", action="store_true", help="any timing, with crashes and deploys at any moment"
+    )
+    parser.add_argument("--commit", help="test the SDK of this release, with the calls that it has")
+
+
+def main(options: argparse.Namespace) -> int:
+    is_release = options.commit is not None
+    kinds = {"is_calm": not options.wild, "has_new_calls": not is_release}
+    if options.seed is not None:
+        pprint.pp(body_of(options.seed, **kinds), width=150)
+    with tempfile.TemporaryDirectory() as directory:
+        if is_release:
+            extract_source(options.commit, Path(directory))
+            sys.path.insert(0, os.fspath(Path(directory, SOURCES[0])))  # for the new processes
+        reports = run_seeds(partial(report_of, **kinds), options, spawns=is_release)
+    return conclude(reports, options)
