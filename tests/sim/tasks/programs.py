@@ -56,9 +56,13 @@ def rules_of(earlier):
     """Today's modules, or those of an `earlier` commit, loaded from git. Raises NoHistory."""
     names = ["attempts", "call", "jobs", "releases", *(["batches", "passes"] if earlier != LEVEL_10 else [])]
     if not earlier:
-        modules = {name: import_module(f"millpond.tasks._rules.{name}") for name in names}
-        members = import_module("millpond.tasks._legacy.members")
-        modules |= {"members": members, "handling": import_module("millpond.tasks.handling")}
+        elsewhere = {
+            "call": "millpond._jobs",
+            "members": "millpond.tasks._legacy",
+            "handling": "millpond.tasks",
+        }
+        packages = dict.fromkeys(names, "millpond.tasks._rules") | elsewhere
+        modules = {name: import_module(f"{package}.{name}") for name, package in packages.items()}
         return SimpleNamespace(AttemptOutcome=modules["attempts"].AttemptOutcome, **modules)
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
