@@ -3,8 +3,7 @@
 Only this module and the `*_setup` modules read the settings; each other part gets the options that it
 declares.
 
-`__main__` and the command `millpond broker` call `main`. `stopped` and the simulator build their brokers with
-`assemble`.
+`stopped` and the simulator build their brokers with `assemble`.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 gRPC reports success if it can bind only one of them. Where `localhost` resolves to both ::1 and 127.0.0.1, a
 second broker would then start beside the first, and each would receive some of the clients.
-
-The ports in `rpc` call `bind`, and `observe.http` calls `free_addresses`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """What differs between Linux and macOS. No other module of the broker asks on which system it runs.
 
 It imports only the standard library, because the broker's child processes call it before they load the rest.
-Its main users are `storage`, the ports in `rpc`, `system` and `app`.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ The original directory is never written. The copy is taken over as with `--alone
 and rights. The broker that runs on it has no port for other brokers, listens on loopback, and accepts only
 the token that it writes into the copy. It runs no background task that deletes or produces records
 (`system.chore`). The backup gets the original metadata, and not those of the copy.
-
-`millpond.cli.commands.backup` calls `served_copy`.
 """
 
 from __future__ import annotations

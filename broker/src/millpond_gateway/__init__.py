@@ -1,4 +1,4 @@
 """Gateways: processes that let programs speak other protocols with a cluster. They use only the public SDK.
 
-`millpond gateway` calls `process`. Each protocol is a package, and `shared` has what they have in common.
+Each protocol is a package, and `shared` has what they have in common.
 """

@@ -1,7 +1,4 @@
-"""Runs the gateways for HTTP, the schema registry, MQTT and Kafka in this process, until a signal ends them.
-
-The command `millpond gateway` (`millpond.cli.commands.gateway`) calls `run`.
-"""
+"""Runs the gateways for HTTP, the schema registry, MQTT and Kafka in this process, until it is stopped."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Names of a package that are imported when they are first used, so that importing it costs little.
-
-The `__getattr__` of `millpond`, `millpond.sync` and `millpond.django` call `at_first_use`.
-"""
+"""Names of a package that are imported when they are first used, so that importing it costs little."""
 
 from collections.abc import Mapping
 from importlib import import_module

@@ -1,6 +1,6 @@
 """Tells systemd how this service is doing, as sd_notify(3) describes. Without systemd, it does nothing.
 
-`millpond gateway` and the broker's `app` call it. Because brokers do, it imports only the standard library.
+Brokers use it too, so it imports only the standard library.
 """
 
 from __future__ import annotations

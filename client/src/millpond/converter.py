@@ -1,6 +1,6 @@
 """Converts Avro and Protobuf values to JSON and back, with the schemas of the registry.
 
-The command line and the HTTP gateway use it, because their users have no serializers.
+It is for the command line and the HTTP gateway, whose users have no serializers.
 """
 
 from __future__ import annotations

@@ -185,8 +185,6 @@ class LazyTable(Openable, Generic[K, V]):
     async def _ask(self, commands: Iterable[tuple[str, bytes]]) -> list[bytes]:
         """Send commands about jobs, and return the answers. Each comes with a key, and goes to that key's
         leader.
-
-        The cluster backend of tasks calls this.
         """
         deadline = self._connection.deadline(None)
         topic = await self._topic(deadline)

@@ -4,7 +4,7 @@ The asyncio and the synchronous client share these coroutines, which do all thei
 `wait`. On the event loop `wait` awaits. In a thread it blocks, so that the coroutine runs to completion in
 that thread (`run_here`).
 
-`Producer.process` calls `process_records` for a group's consumer, and `process_messages` for a worker.
+`process_records` is for a group's consumer, and `process_messages` for a worker.
 """
 
 from __future__ import annotations

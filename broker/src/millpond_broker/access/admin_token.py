@@ -6,7 +6,7 @@ of the cluster accepts the token. If it is missing or was revoked, the next star
 A new cluster can also be given a token that was made beforehand: the *first token*
 (`security.first_token_file`).
 
-`broker` calls `AdminToken.provide` at each start.
+`AdminToken.provide` runs at each start.
 """
 
 from __future__ import annotations

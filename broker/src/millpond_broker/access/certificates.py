@@ -3,8 +3,7 @@
 The files are read again when they change. A new certificate replaces the one in use only after a trial
 handshake. If the new files are unusable, the broker reports that and keeps the current certificate.
 
-`tls_setup` makes the `CertificateFiles` and runs `watch_certificates`. `rpc.encryption` uses their `current`
-certificate.
+`tls_setup` makes the `CertificateFiles` and runs `watch_certificates`.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 - A new start registers only once the previous one is fenced, and has joined once it is unfenced itself.
 - A broker that stops hands its leaderships over first, unless no other broker could take them.
 
-`broker.py` calls `join` when it starts, and `leave` when it stops.
+A broker joins when it starts, and leaves when it stops.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The reports travel in heartbeats and their answers. While all syncs are quick, nothing is timed or sent.
 
 `core/cluster/disk_latency.py` gives the verdicts. `broker.py` runs `SlowDisks.run`, and has the durations of
-syncs passed to `synced`. `cluster/heartbeats.py` calls `report` and `heard`.
+syncs passed to `synced`.
 """
 
 from __future__ import annotations

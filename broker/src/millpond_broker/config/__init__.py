@@ -4,8 +4,8 @@ Each setting is a field of one of the frozen dataclasses below. Their docstrings
 docs/reference/configuration.md is generated from them. A wrong, unknown or missing setting raises
 InvalidConfig, which names the key as section.key.
 
-`app` and `stopped` call `load`. Only `app` and the `*_setup` modules read the settings; each other part of
-the broker declares the options that it needs.
+Only `app` and the `*_setup` modules read the settings; each other part of the broker declares the options
+that it needs.
 """
 
 from __future__ import annotations

@@ -8,8 +8,6 @@
 
 The paths in the file stay absolute, so that a broker of any version can read it. Without this module, a
 broker that is started with the copy of a file would use the data directory of the original.
-
-`config.load` calls `relocate_paths` for every configuration file.
 """
 
 from __future__ import annotations

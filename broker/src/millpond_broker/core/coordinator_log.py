@@ -3,8 +3,6 @@
 A record without a key is an event. Records with a key form a snapshot: the key is the offset at which the
 snapshot was taken, and identifies it. A last record without a value marks the snapshot as complete.
 Events may lie between the records of a snapshot, because the machine serves while the snapshot is written.
-
-`coordinators/host.py` uses this format, and so does `embedded/work_log.py` in the SDK.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@
 Offset commits are gathered into batches, but any other request stores them first, so requests take effect in
 the order of their arrival.
 
-`features.py` builds `Groups`. Its callers are `rpc/groups.py` for members and administrators, the transaction
-coordinator for staged offsets, and `queues/` for the names of queue groups.
+`features.py` builds `Groups`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Passes a client's commands to the owner of their partition, with the client's rights (rule J8).
 
-Commands that owners send to each other are refused here. `rpc.keys` calls `submit`, and `service` installs
-`overwrite` for the writes of legacy SDKs.
+Commands that owners send to each other are refused here. `overwrite` is for the writes of legacy SDKs.
 """
 
 from __future__ import annotations

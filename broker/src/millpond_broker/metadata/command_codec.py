@@ -5,8 +5,6 @@ A command has the name and the fields of its protobuf message (see `mapper`).
 Decoding a command never raises. What this version cannot read becomes an `Undecodable` command. Its reason
 depends only on the bytes, so all voters refuse it alike. An unknown field also makes a command undecodable: a
 broker that ignored the field would apply another command than a newer broker does.
-
-Voters and observers use this module for every command that they store, send or apply.
 """
 
 from __future__ import annotations

@@ -9,8 +9,6 @@
 
 The conversions are built at import, which fails if a class and its message have different fields. So no field
 is lost silently. Encoding raises ValueError if a number does not fit its field.
-
-`command_codec` uses this module for commands, and the codecs in `rpc.peers` for messages between brokers.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The Raft log has the same format as for several voters, so this broker can becom
 Proposals wait in a queue. One task takes all of them, appends them, syncs once, applies them in order,
 replaces the image, and reports the results. Nothing is reported or visible before the sync.
 
-`broker` opens this log if it runs alone. `cluster.takeover` and `stopped` use `replayed`.
+`broker` opens this log if it runs alone.
 """
 
 from __future__ import annotations

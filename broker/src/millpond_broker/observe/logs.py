@@ -5,7 +5,7 @@
 `event` is a constant name to search for; variable data are in separate fields. Messages of other packages
 have the same form, with their text as the event. Nothing is logged for each record.
 
-`app` calls `configure`, and the broker's modules log with `event`.
+The broker's modules log with `event`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Sends requests to any other broker by its id, over one control stream for each broker.
-
-The features (queues, schemas, transactions, jobs) use this to reach coordinators and leaders elsewhere, and
-replicas to fetch from each other.
-"""
+"""Sends requests to any other broker by its id, over one control stream for each broker."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """The coordinators of work queues, and how the leaders of partitions reach them (rule Q1).
 
 A leader that delivers messages stores their outcomes with the group's coordinator, which may be on another
-broker. `Queues.ask` hides where it is. Dispatchers call that through `registry.py`, and `rates.py` and
-`backup.py` use it too. `core/queues/machine.py` decides the requests.
+broker. `Queues.ask` hides where it is. `core/queues/machine.py` decides the requests.
 """
 
 from __future__ import annotations

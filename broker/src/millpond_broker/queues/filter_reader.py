@@ -1,8 +1,8 @@
 """Judges the records of a queue by its filter, a few in each turn of the event loop (rule Q21).
 
 The dispatcher calls `FilterReader.feed`, which passes the verdicts to the lease table in the order of
-offsets. Work is counted in comparisons, and each KiB that is read or decoded counts as one more. `backlog.py`
-uses `count_accepted` for a queue that has both a filter and a depth.
+offsets. Work is counted in comparisons, and each KiB that is read or decoded counts as one more.
+`count_accepted` is for a queue that has both a filter and a depth.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ multiple of some interval on the wall clock. All partitions and brokers share th
 reach a coordinator together cost one write. Waiting loses nothing: a worker keeps each outcome until it is
 confirmed, and sends it again to another leader.
 
-The more depends on a step, the shorter is its interval. Only `step_writer` uses `FlushTimer`.
+The more depends on a step, the shorter is its interval.
 """
 
 from __future__ import annotations

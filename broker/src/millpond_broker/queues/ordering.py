@@ -2,7 +2,7 @@
 
 The *owner* is the worker that gets the partition's messages now. The *preferred* worker is the one that
 should get them, so that the partitions are spread evenly. To move the partition, the owner gets nothing new
-until it has finished what it holds. Only `dispatcher` uses `PartitionOwnership`.
+until it has finished what it holds.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ A call is about one queue in one partition, which this broker must lead. A query
 table. A change goes into the table's next step through a `ReceiptCall`, and returns only once that step is
 stored (rule Q4). The caller sets the deadline.
 
-`features.py` builds `WorkQueues`. `rpc/queues.py` calls it for clients, and `jobs/service.py` for the
-messages of jobs.
+`features.py` builds `WorkQueues`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Finds and cancels single messages of a queue, in a partition that this broker leads (rules Q14 and Q15).
 
 Callers take the answers as final. So a message is reported as settled, dead or cancelled only once that is
-stored. `core/queues/key_search.py` and `core/queues/cancelling.py` decide, and `service.py` calls this
-module.
+stored. `core/queues/key_search.py` and `core/queues/cancelling.py` decide.
 """
 
 from __future__ import annotations

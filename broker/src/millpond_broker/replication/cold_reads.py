@@ -1,7 +1,7 @@
 """Reads in other threads what is not in the page cache, so that a replay of old records delays nobody.
 
-`ColdReads` is the broker's one queue of such reads (rule 70). `preloader` uses it to bring pages into memory.
-Each consumer's stream in `serving/fetch.py` has a `ReadAhead`, which gets the batches themselves from it.
+`ColdReads` is the broker's one queue of such reads (rule 70). Each consumer's stream has a `ReadAhead`, which
+gets its batches from that queue.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 No deletion passes the last stable offset or the durable end. Each ends with `Partition.advance`, which
 pushes the new log start to the followers (rule 7); `deletion_guard` is their side.
-
-`trim` is called by `serving/admin_topics.py`, `coordinators/host.py` and `schedules/log.py`, `retain` by
-`upkeep`, `trim_settled` by `queues/early_trims.py`, and `trim_mirrored` by `queues/backup.py`.
 """
 
 from __future__ import annotations

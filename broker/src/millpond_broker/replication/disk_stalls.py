@@ -4,8 +4,6 @@ A sync that does not return blocks every acks=all batch that this broker has to 
 resigns the partitions that others can lead, and asks other leaders to remove its replicas from their ISRs.
 The replicas come back like any others that were out of sync (rule 10). Topics with flush=interval wait for no
 sync, and are left alone.
-
-`replica_manager` calls `tick`, and `roles` calls `withdraw_if_stalled`.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@ be in sync again, and the preferred leader, before the next record shows that it
 Afterwards it follows like any replica that lags: it trims its log with the leader, and joins the ISR when it
 has caught up.
 
-`partition` and `follower` report refused writes. `roles` asks which replicas are out, and `replica_manager`
-calls `tick`.
+`partition` and `follower` report refused writes.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 No batch is stored for such a gap, so an empty batch that is marked as lost is added to what is read. In a log
 that is not compacted, every gap between batches is such a loss, so any replica can tell. In a compacted log,
 only the ranges that this replica knows as lost are marked.
-
-The callers are `serving/fetch.py` and the readers in `queues/`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Keeps the idempotency keys of this broker's replicas within their age and their memory (rule 71).
 
 A key should last a day. If a limit displaces keys sooner, the *window* of that partition is short, and the
-broker warns. `upkeep` calls this module once in each round.
+broker warns. Call it once in each round of the upkeep.
 """
 
 from __future__ import annotations

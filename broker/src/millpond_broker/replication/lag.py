@@ -3,9 +3,6 @@
 A lag has two parts. The number of records is counted without a read, and leaves out transaction markers and
 aborted records. The timestamp of the first unread record takes a read of its batch. So callers first ask
 `preload_for_lag` or `is_cached_for_lag`, and the event loop does not wait for the disk (rule 70).
-
-The callers are `groups/lag.py`, `cluster/peer_requests.py`, `broker.py`, `serving/fetch.py`, and the modules
-of `queues/` that count backlogs.
 """
 
 from __future__ import annotations

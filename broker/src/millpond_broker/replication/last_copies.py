@@ -9,8 +9,6 @@ each passes through here first:
 
 The records go to files in `set-aside/`, which are reported until an administrator removes them. They are read
 from the log's files, so it does not matter whether the log is damaged or could be opened.
-
-`log_tasks` calls the first two methods, and `upkeep` the third.
 """
 
 from __future__ import annotations

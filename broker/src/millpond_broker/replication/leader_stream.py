@@ -5,7 +5,6 @@
   38), and those whose follower is not in sync also wait for a throttle.
 - Answers, and pushes without batches, cost no credit and never wait for data.
 
-`replica_manager` hands over each new stream, and `partition` calls `push` and `announce_high_watermark`.
 `follower_stream` is the other end.
 """
 

@@ -4,8 +4,7 @@ Before a reader changes anything, it asks whether what it is about to read is in
 a *probe* of the page cache. If something is *cold*, a thread of `cold_reads` loads it, and the reader starts
 over. The answers are only advice: the read itself verifies, fails and reports as ever.
 
-Each `Partition` has one preloader. Its users are all that read a log on the event loop: pushes, queues, keys,
-jobs, schedules, coordinators, lag, compaction and retention.
+Each `Partition` has one preloader.
 """
 
 from __future__ import annotations

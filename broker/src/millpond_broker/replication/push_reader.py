@@ -3,7 +3,7 @@
 The event loop never waits for the disk here (rule 70). A follower whose next batches are not in memory is
 passed over, and its push is scheduled again when a thread has read them.
 
-Each `Partition` has one reader, as its `pushes`. `leader_stream` calls it whenever a follower has its turn.
+Each `Partition` has one reader, as its `pushes`. It runs whenever a follower has its turn.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 `Recovered` goes into the registration, and lists the logs that have lost records (rule 15). `log_report` goes
 into heartbeats while the controller compares the logs of a partition (rules 50 and 51).
-
-The callers are `replica_manager` and `roles`.
 """
 
 from __future__ import annotations

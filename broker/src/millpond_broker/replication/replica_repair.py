@@ -5,8 +5,7 @@ the ISR or the ELR relies on a replica, that replica must keep what it has ackno
 first leaves both, and only then may lose records. A partition's only replica stays as it is.
 
 This module only decides. `isr_requests` asks the controller until the metadata show the result, `log_tasks`
-works on the log, and `segment_repairer` fetches intact batches. The callers are `roles` and
-`replica_manager`.
+works on the log, and `segment_repairer` fetches intact batches.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A replica takes a role only with a log that is open and fit for it. Otherwise it
 or repair that its log needs is started. When that ends, the role is assigned again. A replica leads each
 leader epoch at most once (rule 12).
 
-Only `replica_manager` calls this module, and only once this start of the broker is registered.
+Call it only once this start of the broker is registered.
 """
 
 from __future__ import annotations

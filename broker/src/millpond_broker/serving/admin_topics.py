@@ -1,8 +1,7 @@
 """Administrative requests about topics: create, alter, delete, trim and compact.
 
 A change of the metadata is validated here, proposed as a command, and answered once this broker has applied
-it. Trimming and compacting act on the replicas of this broker. The callers are `rpc/admin.py`,
-`rpc/offsets.py` and `rpc/backup.py`, through `Broker.topics`.
+it. Trimming and compacting act on the replicas of this broker.
 """
 
 from __future__ import annotations

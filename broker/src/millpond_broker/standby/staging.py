@@ -2,8 +2,6 @@
 
 Only committed records are read. The leader of a topic's partition fetches its batches from the leader of
 `__standby`, so that they cross the link between the clusters only once.
-
-`features` builds `Staging`, and `rpc/standby.py` calls it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Replaces a file atomically, in two steps that can fail in different ways.
 
 After an error of `write_beside`, the old file is certainly unchanged. After one of `put_in_place`, it may be
-either. The package uses this for files that are not a `document`, and `metadata` for its Raft log and
-snapshots.
+either.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The checkpoint of a log: what the next start may rely on without reading any batch.
 
-`log` changes the checkpoint of an open log through `CheckpointFile`. `recovery`, `missing`, `salvage` and
-`segment_repair` use the file directly.
+`log` changes the checkpoint of an open log through `CheckpointFile`.
 """
 
 from __future__ import annotations

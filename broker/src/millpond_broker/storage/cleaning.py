@@ -5,8 +5,7 @@ once the file is durable, for the owner of the log to put it in place (`replacin
 since the last pass are compared; older ones already have distinct keys. If there are more keys than `KeyMap`
 can hold, only a part of the log is cleaned, and the next pass continues there.
 
-`cleaning_planner` plans the jobs. `throttled_cleaning` runs them for a broker, and
-`millpond.embedded.partition` for an embedded queue.
+`cleaning_planner` plans the jobs.
 """
 
 from __future__ import annotations

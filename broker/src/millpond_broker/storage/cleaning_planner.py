@@ -4,8 +4,8 @@ A *pass* compacts sealed segments. It is normally due once enough of the log is 
 since the last pass. A *sweep* bounds how long a replaced value stays on disk: it seals the last segment, and
 makes passes due until all records up to there are cleaned, however few they are.
 
-The planner changes the log only by having its last segment sealed. Only `log` calls it. `cleaning` runs a job
-while the log goes on, and `Log.put_cleaned` takes the results.
+The planner changes the log only by having its last segment sealed. `cleaning` runs a job while the log goes
+on, and `Log.put_cleaned` takes the results.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@
 This protects data directories without a voter's metadata. A directory must not be taken into another cluster,
 which would delete its partitions, and a voter must not continue after it has lost its metadata. A directory
 can be used for voting only once: a removed voter has made promises that a second log would not contain.
-
-`cluster_setup`, `cluster.bootstrap`, `cluster.takeover` and `metadata.member_log` use the record.
 """
 
 from __future__ import annotations

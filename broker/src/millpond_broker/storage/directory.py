@@ -116,8 +116,8 @@ class DataDirectory:
         self._set_layout(files, layout)
 
     def note_owned_jobs(self, files: Files, *, has_some: bool) -> None:
-        """As `note_journal`, for the versions that would let owned jobs expire. Only embedded queues call
-        this, and they have no journal.
+        """As `note_journal`, for the versions that would let owned jobs expire. It is only for embedded
+        queues, which have no journal.
         """
         layout = LAYOUT_WITH_OWNED_JOBS if has_some else LAYOUT_WITHOUT_JOURNAL
         self._set_layout(files, layout)

@@ -4,7 +4,7 @@ The file can be rebuilt from the batches, and saves a start from reading all of 
 that the file lacks, but would believe an entry that has become wrong. So a new entry may be written late,
 while a wrong one must be removed before further batches are written.
 
-`log` keeps the file up to date through `EpochFile`. `recovery` and `segment_repair` use the functions.
+`log` keeps the file up to date through `EpochFile`.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ The method depends on the number of files, by measurement (docs/internals/decisi
 - If a file system does not report errors to `syncfs`, or has reported one, its files are synced one by one.
 - A broker makes such single syncs in several threads (`side_by_side`). It also prefers them while other
   programs have left many dirty pages, which `syncfs` would have to write.
-
-`replication.group_sync` calls this in a broker, and `millpond.embedded.commits` in an embedded queue.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Only their headers are read, and those are sent from memory. A header has the checksum of the rest. So a
 reader that verifies it accepts only the very batch that was found here, even if the file is truncated and
 written again while the kernel still holds its pages.
-
-`serving.fetch` calls this through `Log.find_in_file`.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ which an entry (T, O) means that T is the greatest timestamp before offset O (ru
 Each block has a checksum, which includes the base offset of the segment, and the position that it covers.
 Invalid parts are rebuilt from the segment. The files are synced only on request, because losing an index
 costs only a scan.
-
-Only `segment` calls this.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Nothing else may append while an owner decides a change. A read that would wait for the disk raises `Cold`
 instead.
-
-`jobs.leader` uses this in a broker, and `millpond.embedded.keys` in an embedded queue.
 """
 
 from __future__ import annotations

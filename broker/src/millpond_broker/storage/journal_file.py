@@ -1,4 +1,4 @@
-"""The format of the journal's files (rule 72). Only `journal` calls this.
+"""The format of the journal's files (rule 72).
 
 A *record* is a marker, a checksum, a length, and pieces. A *piece* is the path of a segment below the
 directory of logs, a position, and the bytes that belong there.

@@ -2,8 +2,6 @@
 
 A key's *version* is the offset of its latest record plus one. Each function or step does a bounded amount of
 work, and raises what `read` raises.
-
-`keys.leader` calls this in a broker, and `millpond.embedded.keys` in an embedded queue.
 """
 
 from __future__ import annotations

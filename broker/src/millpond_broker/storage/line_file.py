@@ -2,8 +2,6 @@
 
 Each line is `<crc32c> <json>`. It is written with one call and synced before the next one, so a crash can
 damage only the last line, which then was not confirmed.
-
-Only `inventory` uses this.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ them.
 Files or a whole directory may have been removed, or replaced by an old copy. If other replicas have the
 records, they are copied from there (rule 15), and only `open_log` is needed. `go_on` is for a log that has no
 other source: the rest can be read, new records are accepted, and no offset is assigned twice.
-
-`replication.log_tasks` calls this in a broker, and `millpond.embedded.logs` in an embedded queue.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Reads one log: whole batches from an offset, and the first record at or after a timestamp.
 
 Every batch is verified. The reader asks the log at each call what may be read, and reports any damage to it
-(rule 15). Only `log` calls this.
+(rule 15).
 """
 
 from __future__ import annotations

@@ -14,8 +14,7 @@ A log that was closed cleanly is not verified. Any other is verified from its ch
   marks the pages as dirty again, and synced (rule 40). This is not needed for what a valid frame records as
   durable.
 
-`Log` calls `recover` when it is opened. `missing` calls `corruptions`, which judges in the same way but
-changes nothing.
+`recover` runs when a log is opened. `corruptions` judges in the same way, but changes nothing.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 The new file is moved beside the old ones under the name `<first offset>-<next offset>.cleaned`. From then on
 it is the valid copy: the old segments in this range are removed, and it gets the name of the first one. A
 start completes what a crash has interrupted (`complete`), so that a log never has a segment twice, or a hole.
-
-`segments` calls this for the results of compaction, `segment_repair` for a repaired segment, and `recovery`
-at a start.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@ A push contains whole batches as the leader stores them, each with the leader's 
 batch are verified here. `core.replication.follower` decides by the offsets and epochs whether the batches
 continue the log, and `Log.append_replica` writes them unchanged with new frames. The bytes of pushed batches
 are never copied.
-
-`replication.follower` calls this for pushes, and `segment_repair` for fetched batches. Backups use it too:
-`queues.backup` and `millpond.embedded.backup`.
 """
 
 from __future__ import annotations

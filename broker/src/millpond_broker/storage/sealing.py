@@ -3,8 +3,6 @@
 Such a log begins a new segment at once. The full segment then waits here until a sync has covered it and the
 directory, which *seals* it. Indexes and snapshots of the producer state describe records, so they are written
 only once those records are durable.
-
-Only `log` calls this.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 `log` decides when to seal, truncate and delete; this module keeps the list consistent with the directory. It
 also manages the descriptors: only a few sealed segments stay open, and no file is closed while another thread
 syncs it.
-
-Only `log` and its parts (`reading`, `sealing`, `page_cache`, `cleaning_planner`) call `Segments`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Threads that sync several files at the same time. A rented disk takes long for a sync, but does many at
 once.
-
-`group_commit` uses them for the files of one round, and `journal` to write back.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Keeps a broker's uptime across restarts.
 
 <data directory>/uptime      document: the spans of time in which the broker has served
-
-`broker` uses this, and `millpond.embedded._open_days` for the time in which an embedded queue was open.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decides which requests a gateway answers, since any web page can make its browser send requests to it.
 
-It also reads a caller's credential from the request. `millpond_gateway.process` makes the `Callers`. `app`
-and `routes.schemas` call `check` before they act on a request, and `gateway` asks for the credential.
+It also reads a caller's credential from the request. `millpond_gateway.process` makes the `Callers`. Call
+`check` before acting on a request.
 """
 
 from __future__ import annotations

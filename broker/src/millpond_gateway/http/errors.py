@@ -1,7 +1,6 @@
 """Turns errors into HTTP statuses and JSON objects.
 
-`app` uses it for a request that fails as a whole. Handlers use it for the errors of single messages, and
-raise `Refusal` for failures that the SDK has no error for.
+Handlers raise `Refusal` for failures that the SDK has no error for.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A parser makes an object of a hundred bytes or more from as few as two bytes of text, so a limit on bytes does
 not bound memory. The checks look only at the punctuation outside strings.
 
-`bodies` calls `count_items` for every JSON body. `message_bodies` and `routes.producing` check further counts
-with `check_count`.
+Every JSON body goes through `count_items`. `message_bodies` and `routes.producing` check further counts with
+`check_count`.
 """
 
 from __future__ import annotations

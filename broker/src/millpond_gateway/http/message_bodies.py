@@ -1,7 +1,4 @@
-"""Decides whether a body is one value, JSON or JSON Lines, from its content type and its first bytes.
-
-`routes.producing` calls it for `POST /v1/topics/{topic}/messages`.
-"""
+"""Decides whether a body is one value, JSON or JSON Lines, from its content type and its first bytes."""
 
 from __future__ import annotations
 

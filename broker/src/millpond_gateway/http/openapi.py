@@ -1,7 +1,7 @@
 """Generates the OpenAPI 3.1 document from the operations and their types.
 
-Its texts are the docstrings of the handlers and of their types. `app` calls `describe` once, and serves the
-result as `/openapi.json`.
+Its texts are the docstrings of the handlers and of their types. The result of `describe` is served as
+`/openapi.json`.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 A worker that cannot run a job, for instance because its release does not know the task, *puts the job off*:
 the message waits and comes again later. In a queue's figures that looks like any other wait, so this module
-samples the waiting messages and asks why they wait. `routes.overview` calls it, and `attention` words the
-result.
+samples the waiting messages and asks why they wait. `attention` words the result.
 """
 
 from __future__ import annotations

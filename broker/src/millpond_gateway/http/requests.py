@@ -1,8 +1,7 @@
 """Parses a request's JSON body and query parameters into typed values.
 
 A caller may give an option in either place, but not in both. A field that occurs twice in the JSON is refused
-too. `app` calls `parse_request` for each operation; `routes.producing` and `routes.schemas` parse their
-bodies themselves, with `parse_json`.
+too. A route that parses its body itself does so with `parse_json`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Produces the messages of a request, and collects the result of each.
 
-`routes.producing` calls `send_one` for a single message, and uses a `RequestSender` for a list. Messages that
-share a partition and priority (`SendOptions`) go into one call of the SDK's `send_many`, and the calls run
-concurrently. Each scheduled message takes a call of its own.
+`send_one` is for a single message, and `RequestSender` for a list. Messages that share a partition and
+priority (`SendOptions`) go into one call of the SDK's `send_many`, and the calls run concurrently. Each
+scheduled message takes a call of its own.
 """
 
 from __future__ import annotations

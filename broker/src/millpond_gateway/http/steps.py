@@ -2,8 +2,7 @@
 for the next.
 
 The gateway keeps nothing between these requests. A `Walk` takes the steps of one request. A `Reach` lets a
-bulk change affect only what its dry run has counted. The handlers in `routes.browsing`, `routes.job_search`,
-`routes.queue_search` and `routes.scheduled` use them.
+bulk change affect only what its dry run has counted.
 """
 
 from __future__ import annotations

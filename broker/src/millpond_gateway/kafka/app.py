@@ -1,4 +1,4 @@
-"""Builds, starts and stops the Kafka gateway. `process` calls it."""
+"""Builds, starts and stops the Kafka gateway."""
 
 from __future__ import annotations
 

@@ -4,8 +4,6 @@ Every gateway can serve every partition. To spread clients out, each partition i
 one gateway, and all gateways compute that owner in the same way. Each group also belongs to one gateway,
 which holds its state. A transactional id has an owner too, but only to spread clients, since brokers hold the
 state of transactions.
-
-`heartbeats` keeps `Peers` up to date, and the handlers ask it for owners.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Builds, starts and stops the MQTT gateway. `process` calls it."""
+"""Builds, starts and stops the MQTT gateway."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The interface between the MQTT gateway and its work queues, which serve `$queue/…` and `$admin/…`.
 
-`session_pool` and `storing` call `Queues`, which `queues.work_queues` implements. The queues call `Client`,
-which `connection` implements. To *settle* a job is to ack, nack or reject it.
+`queues.work_queues` implements `Queues`. The queues call `Client`, which `connection` implements. To *settle*
+a job is to ack, nack or reject it.
 """
 
 from __future__ import annotations

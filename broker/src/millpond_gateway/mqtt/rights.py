@@ -2,7 +2,7 @@
 
 A login has rules for MQTT topics (`publishes`, `subscribes` and `views`), and rights for the cluster's topics
 that hold MQTT's data (`allowed`). A *viewer* may only view: it sees messages, but takes nothing from other
-clients. `connection`, `session_pool` and `session_pools` call these functions.
+clients.
 """
 
 from __future__ import annotations

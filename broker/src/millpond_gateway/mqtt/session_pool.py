@@ -9,7 +9,7 @@ The pool with the gateway's own credential serves any number of devices, and che
 other pool serves the clients of one credential, and does without those of the gateway's topics that this
 credential may not use.
 
-`session_pools` creates and runs the pools. `connection` calls its pool for each client's packets.
+`session_pools` creates and runs the pools.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Chooses the session pool for each MQTT client, runs those pools, and restarts the ones that fail.
 
 A client with a credential joins the gateway's own pool if that pool can check its rights. Otherwise the
-client gets a pool that connects to the cluster with the client's credential. `app` creates `SessionPools`,
-and `connection` calls `admit` for each CONNECT.
+client gets a pool that connects to the cluster with the client's credential. Each CONNECT goes through
+`admit`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""MQTT over WebSockets (section 6): the HTTP handshake, and the framing of MQTT's bytes. It does no I/O.
-
-`framing` uses it for clients whose first bytes are an HTTP request.
-"""
+"""MQTT over WebSockets (section 6): the HTTP handshake, and the framing of MQTT's bytes. It does no I/O."""
 
 from __future__ import annotations
 

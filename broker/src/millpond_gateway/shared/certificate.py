@@ -1,7 +1,4 @@
-"""Loads the TLS certificates of gateways' ports, and loads them again when their files change.
-
-`shared.listener` uses it for MQTT and Kafka, and `http.server` for HTTPS.
-"""
+"""Loads the TLS certificates of gateways' ports, and loads them again when their files change."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Groups failures that are alike: those with the same task, exception and place that raised it.
-
-`admin/scans.py` uses it for the failures of queues, and `tasks/_rules/filters.py` for those of jobs.
-"""
+"""Groups failures that are alike: those with the same task, exception and place that raised it."""
 
 from __future__ import annotations
 

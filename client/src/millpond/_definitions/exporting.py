@@ -1,7 +1,4 @@
-"""Writes the YAML file for a cluster's set-up: sorted, without secrets, and without default values.
-
-Called by `cli/commands/export.py`.
-"""
+"""Writes the YAML file for a cluster's set-up: sorted, without secrets, and without default values."""
 
 from __future__ import annotations
 

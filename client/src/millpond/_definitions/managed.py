@@ -1,7 +1,6 @@
 """Tells which topics, queues and settings are managed by apps, gateways or brokers themselves.
 
-`millpond export` leaves these out of the file, and `millpond apply` does not change them. Called by `state`
-and `reading`.
+`millpond export` leaves these out of the file, and `millpond apply` does not change them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Walks a YAML document, and collects mistakes with their places.
 
 Every scalar is taken as the text that stands there, so a topic named `no` or `1.10` keeps its name.
-
-Called by `reading`. The planning modules use its `Place` and `Mistake`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Makes the whole plan, in the order in which it is carried out. Deletions of data and of rules come last.
-
-Called by `cli/commands/apply.py`.
-"""
+"""Makes the whole plan, in the order in which it is carried out. Deletions of data and of rules come last."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Plans the steps for queues, and for the defaults of new ones.
-
-Called by `planning`.
-"""
+"""Plans the steps for queues, and for the defaults of new ones."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 The order matters. Principals join their tenants before they get rules, since the rules would otherwise reach
 beyond the tenant for a moment. Rights are taken away last, so that a right which the file moves to a role is
 never missing.
-
-Called by `planning`.
 """
 
 from __future__ import annotations

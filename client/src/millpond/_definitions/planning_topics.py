@@ -1,7 +1,4 @@
-"""Plans the steps for topics and the retention of their dead letters.
-
-Called by `planning`.
-"""
+"""Plans the steps for topics and the retention of their dead letters."""
 
 from __future__ import annotations
 

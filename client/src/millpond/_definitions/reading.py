@@ -1,7 +1,4 @@
-"""Parses the file into `Definitions`, and finds all the mistakes that can be found without a cluster.
-
-Called by `cli/commands/apply.py`.
-"""
+"""Parses the file into `Definitions`, and finds all the mistakes that can be found without a cluster."""
 
 from __future__ import annotations
 

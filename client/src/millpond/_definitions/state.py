@@ -1,7 +1,4 @@
-"""Fetches a cluster's set-up at one instant, and rebuilds the brokers' own `MetadataImage` from it.
-
-Called by `planning` and `cli/commands/export.py`.
-"""
+"""Fetches a cluster's set-up at one instant, and rebuilds the brokers' own `MetadataImage` from it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Recognizes a job or a message whose delay began while the clock was ahead (rule S5).
 
-Once that clock is corrected, the stored due time lies too far in the future. The callers are `owner.machine`
-for jobs, and the broker's `schedules.delays_ahead` and `embedded.scheduled` for scheduled messages.
+Once that clock is corrected, the stored due time lies too far in the future.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Makes the ids of jobs and batches, which are 32 hexadecimal digits, and chooses their partitions.
 
 The ids of members and of named batches are computed again by every process, so their formulas must never
-change. `batches`, `children`, the `owner` package and `tasks.task` use this module.
+change.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """How the outcome of an attempt changes the status of its job.
 
-Owners call `after_attempt` in `owner.running`. For a plain job, the worker calls it in `attempts`.
+Owners call `after_attempt` in `owner.running`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Which jobs a list or a count has, and in which order (rule J10).
 
-The owners (`owner.catalog`) and the callers (`listing`, `tasks.scans`) both use this module, so they agree.
+Owners and callers share this module, so they agree.
 """
 
 from __future__ import annotations

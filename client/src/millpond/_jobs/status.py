@@ -6,8 +6,8 @@ the queue's answer about the message. `JobInfo` describes a job for users. Two t
 - A plain job with retries has no status until it ends, or an attempt fails.
 - A final status changes only by a retry or a redrive.
 
-The `owner` package writes statuses, and `attempts` writes those of plain jobs. `jobs`, `listing` and
-`describing` read them for callers. `client/go/job_status.go` has the same rules.
+The `owner` package writes statuses, and `attempts` writes those of plain jobs. `client/go/job_status.go` has
+the same rules.
 """
 
 from __future__ import annotations

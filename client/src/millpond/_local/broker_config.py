@@ -1,7 +1,4 @@
-"""Writes the configuration files of a local cluster's brokers, and the secret that they share.
-
-Called by `up/supervisor.py` and `testing/cluster.py`.
-"""
+"""Writes the configuration files of a local cluster's brokers, and the secret that they share."""
 
 from __future__ import annotations
 

@@ -12,8 +12,6 @@ broker never finds a certificate and a key that do not match.
 
 Browsers get a CA certificate of their own because gRPC's TLS library refuses every certificate with an IP
 address under an authority that constrains addresses.
-
-Called by `encryption`, `machines` and `cli/commands/cert.py`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Sets up TLS for a local cluster, with certificates from a private certificate authority.
-
-Called by `up/supervisor.py` and `testing/cluster.py`.
-"""
+"""Sets up TLS for a local cluster, with certificates from a private certificate authority."""
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """Makes the files of a machine's folder for `millpond init`: the settings of its brokers, and the script that
 installs them together with the units of `systemd_units`.
-
-Called by `machines`.
 """
 
 from __future__ import annotations

@@ -10,8 +10,6 @@ HOST/                       see `machine_files`
 A machine's folder can be written again from `admin/`. The only files that are ever replaced are certificates
 and the list of machines, and, by `upgrade`, the scripts, the units and `admin/env`. Since browsers trust the
 authority, it signs only for names like those of the machines.
-
-Called by `cli/commands/init.py`.
 """
 
 from __future__ import annotations

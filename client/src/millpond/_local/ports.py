@@ -1,7 +1,4 @@
-"""Finds free TCP ports that a broker can keep across restarts.
-
-Called by `broker_config` and `up/addresses.py`.
-"""
+"""Finds free TCP ports that a broker can keep across restarts."""
 
 from __future__ import annotations
 

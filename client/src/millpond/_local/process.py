@@ -4,8 +4,7 @@ Two pipes connect the broker to this process. Its stdout has one line, written w
 is closed when the broker exits. Its stdin is closed when this process ends for any reason, and the broker
 then stops (`--exit-with-parent`). Its stderr is the log file.
 
-Used by `start`, `up/supervisor.py` and `testing/cluster.py`. Methods that return `Steps` are procedures,
-which `wait` runs.
+Methods that return `Steps` are procedures, which `wait` runs.
 """
 
 from __future__ import annotations

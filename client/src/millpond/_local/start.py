@@ -1,7 +1,4 @@
-"""Starts several brokers at the same time, since the brokers of a cluster wait for each other.
-
-Called by `up/supervisor.py` and `testing/cluster.py`.
-"""
+"""Starts several brokers at the same time, since the brokers of a cluster wait for each other."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The systemd units that `millpond init` writes. `make systemd-check` runs them under a real systemd.
-
-Called by `machine_files`.
-"""
+"""The systemd units that `millpond init` writes. `make systemd-check` runs them under a real systemd."""
 
 from __future__ import annotations
 

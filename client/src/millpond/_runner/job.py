@@ -1,8 +1,4 @@
-"""One call of a handler: awaiting its result, running its hooks, and classifying its exceptions.
-
-The executors in `tasks.py` and `threads.py` use these functions, and so do `tasks/body.py` and
-`processing.py`, which also call the program's functions.
-"""
+"""One call of a handler: awaiting its result, running its hooks, and classifying its exceptions."""
 
 from __future__ import annotations
 

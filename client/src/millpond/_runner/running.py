@@ -1,7 +1,7 @@
 """Validates the arguments of `worker.run` and creates its handlers, for cluster and embedded workers.
 
-`worker.py`, `embedded/worker.py` and `runner.py` call `validate_run_arguments`. Whoever supplies the messages
-calls `create_handlers`: `_transport/worker/message_source.py`, `embedded/handling.py`, and `child.py`.
+Whoever supplies the messages calls `create_handlers`: `_transport/worker/message_source.py`,
+`embedded/handling.py`, and `child.py`.
 """
 
 from __future__ import annotations

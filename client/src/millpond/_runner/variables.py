@@ -3,8 +3,8 @@
 Dropping the exception is not enough. Its frames usually refer back to it, and Python collects such cycles by
 the number of objects, whatever their size.
 
-`handlers.py` calls `free_variables` after it has logged a failure. So do `tasks/body.py` and others that
-catch the program's exceptions.
+Call `free_variables` after the failure is logged. So do `tasks/body.py` and others that catch the program's
+exceptions.
 """
 
 from __future__ import annotations

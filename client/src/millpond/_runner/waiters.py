@@ -1,7 +1,4 @@
-"""Tasks that wait for a message. Each message wakes one of them, not all.
-
-The sources of messages use it: `_transport/worker/message_source.py`, `embedded/handling.py` and `child.py`.
-"""
+"""Tasks that wait for a message. Each message wakes one of them, not all."""
 
 from __future__ import annotations
 

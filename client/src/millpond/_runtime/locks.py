@@ -1,7 +1,4 @@
-"""A reentrant lock that an interrupt, such as Ctrl-C, cannot leave locked.
-
-`loop_thread.py`, `table.py` and `_transport/producer/pipeline.py` use it.
-"""
+"""A reentrant lock that an interrupt, such as Ctrl-C, cannot leave locked."""
 
 from __future__ import annotations
 

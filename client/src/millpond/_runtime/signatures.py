@@ -1,7 +1,4 @@
-"""Gives methods that forward their options a full signature, for `help()` and completion.
-
-`client.py` and `sync/client.py` use it for methods such as `producer` and `worker`.
-"""
+"""Gives methods that forward their options a full signature, for `help()` and completion."""
 
 from __future__ import annotations
 

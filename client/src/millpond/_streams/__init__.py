@@ -7,5 +7,5 @@ Rule N5 has the steps of the move.
 
 `frame_socket` is that socket, `message_writer` writes on either, and `notices` has the control messages.
 `pieces` splits large messages on gRPC. `race`, `listening` and `trial_handshake` help to connect and to
-listen. Both the SDK's `_transport/` and the broker's `rpc/` use this package.
+listen. The SDK and the broker share this package.
 """

@@ -1,7 +1,4 @@
-"""Tries a server's certificate in a TLS handshake within this process, before a port takes it over.
-
-The broker's `access/certificates.py` and the SDK's `gateways.py` call it.
-"""
+"""Tries a server's certificate in a TLS handshake within this process, before a port takes it over."""
 
 from __future__ import annotations
 

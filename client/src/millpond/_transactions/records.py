@@ -1,6 +1,6 @@
 """Passes the records of a commit to the producer.
 
-`changes.py` and `tables.py` call `enqueue_record` while a commit writes their buffered changes.
+`enqueue_record` is for the buffered changes that a commit writes.
 """
 
 from __future__ import annotations

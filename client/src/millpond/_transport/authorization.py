@@ -1,7 +1,4 @@
-"""The credentials that a client sends with every call: a token, maybe from a file, or name and password.
-
-`client.py` calls `authorization_of`, and each `Link` (`channel.py`) sends the result.
-"""
+"""The credentials that a client sends with every call: a token, maybe from a file, or name and password."""
 
 from __future__ import annotations
 

@@ -1,6 +1,5 @@
 """Converts protobuf messages to the types of `_core` and to typed errors, and back.
 
-Each `Link` (`channel.py`) uses the call metadata and the errors, and `connection.py` the cluster's metadata.
 Errors that arrive inside a response are converted where that response is read.
 """
 

@@ -3,8 +3,6 @@
 `millpond up` starts several brokers, and only the first has the default port. If it is down, the others are
 found by their ports. They are used only if they know a broker at the default address, so that a client is
 never connected to a different cluster.
-
-`client.py` and `sign_in.py` call `default_bootstrap`.
 """
 
 from __future__ import annotations

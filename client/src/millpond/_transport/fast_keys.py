@@ -3,7 +3,7 @@
 A read can simply be repeated. A write without a clear answer goes to the router together with its round, so
 that the leader is asked what became of it (rule K4).
 
-`sync/lazy_table.py`, `tasks/job.py` and `tasks/backends/_fast_path.py` use it. `keys.py` fills the pool.
+`keys.py` fills the pool.
 """
 
 from __future__ import annotations

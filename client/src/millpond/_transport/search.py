@@ -1,7 +1,7 @@
 """Finds the broker whose metadata a client watches, and decides which cluster the client follows (rule N2).
 
 A search asks brokers only for their cluster's id. It opens no watches, since each begins with all metadata,
-and counts against quotas. `watch.py` calls `first` for a new client, and `again` after it has lost its watch.
+and counts against quotas. `first` is for a new client, and `again` for one that has lost its watch.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Time-outs that begin anew whenever a piece of a message crosses their link (rule N4).
 
-On a slow link, a large message can take longer than any fixed time-out, although all is well. `connection.py`
-and `stream_pump.py` use `silence_limit`. `watch.py` and `backup/records.py` read through `WholeMessages`.
+On a slow link, a large message can take longer than any fixed time-out, although all is well. `watch.py` and
+`backup/records.py` read through `WholeMessages`.
 """
 
 from __future__ import annotations

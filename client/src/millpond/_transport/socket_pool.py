@@ -6,8 +6,7 @@ garbage-collected, whatever has interrupted its caller.
 
 An interrupt or another thread can come between any two statements here, so their order matters.
 
-`stream_pump.py` adds the sockets. The subclasses of `Exchange` in `producer/fast_path.py` and `fast_keys.py`
-use them.
+`stream_pump.py` adds the sockets.
 """
 
 from __future__ import annotations

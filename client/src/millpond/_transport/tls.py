@@ -2,8 +2,6 @@
 
 gRPC reports most failed handshakes as a closed connection. So `why_unreached` repeats the handshake with
 Python's own TLS, which names the reason, and also finds a broker that uses TLS although the client does not.
-
-`client.py` builds the `ClientTls`, and each `Link` (`channel.py`) uses it.
 """
 
 from __future__ import annotations

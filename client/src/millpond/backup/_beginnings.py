@@ -3,8 +3,6 @@
 Without it, a group with `start="end"` would skip the records of a topic that was created, or created again,
 while the group was stopped. Only a snapshot of a whole cluster has these *beginnings*: in any other, each
 topic that it lacks would count as new.
-
-`_copying` reads them, and `restoring` and the mirror's promotion store them.
 """
 
 from __future__ import annotations

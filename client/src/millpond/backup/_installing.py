@@ -1,7 +1,4 @@
-"""Creates a snapshot's topics in a cluster, and gives it the snapshot's scheduled messages.
-
-`restoring` and the mirror both call these.
-"""
+"""Creates a snapshot's topics in a cluster, and gives it the snapshot's scheduled messages."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ dead-letter topic. So two kinds of letters may belong to unsettled messages:
 - the one batch that was on its way in the state, however long ago it has arrived;
 - those that were produced while the moment was read.
 
-No older letter counts, because an administrator may have reopened its message. `_moment` calls this.
+No older letter counts, because an administrator may have reopened its message.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tells each filled topic where the copy of its origin has ended, before anybody can write to it (rule M6).
 
-A restore and a promotion call this. It can be repeated, since it takes nothing from the notes that it writes.
+The call can be repeated, since it takes nothing from the notes that it writes.
 """
 
 from __future__ import annotations

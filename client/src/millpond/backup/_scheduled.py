@@ -2,8 +2,6 @@
 
 A partition of `__scheduled` whose log has not grown is not read. In another, the leader skips the ranges of
 offsets whose messages are as they were, and the earlier pages of those ranges are used again.
-
-`_moment` calls it.
 """
 
 from __future__ import annotations

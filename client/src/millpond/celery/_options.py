@@ -1,7 +1,4 @@
-"""Lists the transport options of Celery that millpond honours, and warns of the others.
-
-Called by `transport` and `backend`.
-"""
+"""Lists the transport options of Celery that millpond honours, and warns of the others."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Finds positions in the topic of an exchange, so that a new consumer can continue where an old one was.
 
 A position has a leader epoch, because a log that loses records gives their offsets to new ones (rule 3).
-
-Called by `exchanges`, `feeds` and `_replies`.
 """
 
 from __future__ import annotations

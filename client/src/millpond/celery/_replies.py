@@ -7,7 +7,7 @@ process reads that topic, and keeps the results that are meant for the process's
 A result leaves its queue only when a caller waits for it, since a new thread may get the queue of a dead
 thread.
 
-Called by `transport`. `session` closes the queues.
+`session` closes the queues.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Parses a `millpond://` URL, and derives the names of topics from it.
-
-Used by `transport`, `backend` and `session`.
-"""
+"""Parses a `millpond://` URL, and derives the names of topics from it."""
 
 from __future__ import annotations
 

@@ -4,8 +4,6 @@ A member takes a number from the chord's counter, and stores its result under th
 member does not grow with the chord. The counter only says when it is worth reading the results: the chord is
 complete once they have as many different task ids as the chord has members. A number stays empty if its
 member died before storing its result.
-
-Called by `backend`.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ table of bindings that all processes share.
 Celery's commands, their replies and events go to temporary queues, which come and go too often to be topics.
 A temporary queue is only a position in its exchange's topic, and a filter, in the process that declared the
 queue. So the table need not list temporary queues, and a process that dies leaves nothing behind.
-
-Called by `transport`, and by `_replies` for the default exchange.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Brokers push messages, so nothing polls. A feed blocks in the SDK, and wakes Celery's event loop through the
 socket of an `Inbox`. A `Window` keeps the feed within the prefetch count.
-
-Used by `transport` and `_replies`.
 """
 
 from __future__ import annotations

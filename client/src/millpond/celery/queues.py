@@ -1,7 +1,4 @@
-"""Maps Celery's queues to work queues: each has a topic, and all workers of a namespace are one group.
-
-Called by `transport` and `exchanges`.
-"""
+"""Maps Celery's queues to work queues: each has a topic, and all workers of a namespace are one group."""
 
 from __future__ import annotations
 

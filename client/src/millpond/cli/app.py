@@ -1,8 +1,6 @@
 """Runs a command line, and turns every failure into one line and an exit status.
 
 Only this module prints errors; commands raise them.
-
-Called by the package's `main`. The modules in `commands/` use `Command` and `CommandGroup`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Converts the texts of an input to columns of records for `send_many`.
 
-A "text" is one unit of the input, as `inputs` splits it: usually a line. Used by `sending` and `scheduling`.
+A "text" is one unit of the input, as `inputs` splits it: usually a line.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Reads CSV as spreadsheets save it. Each row below the header becomes a JSON object of strings.
-
-Used by `inputs`.
-"""
+"""Reads CSV as spreadsheets save it. Each row below the header becomes a JSON object of strings."""
 
 from __future__ import annotations
 

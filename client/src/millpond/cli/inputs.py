@@ -2,8 +2,6 @@
 
 For `millpond produce`, it splits pieces of bytes into the texts of records: lines, JSON values, rows of CSV,
 or the whole input. An unexpected format, such as a compressed file, is refused before anything is sent.
-
-Used by `sending`, and by the commands `produce`, `check` and `schema`.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 The handlers of an event loop work only while it runs. A signal that came before the loop started would end
 the process, without removing what the command had created.
-
-Used by `commands/up.py`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Splits JSON into values, piece by piece: arrays, and objects that are written over several lines.
-
-Used by `inputs`.
-"""
+"""Splits JSON into values, piece by piece: arrays, and objects that are written over several lines."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Serves the HTTP health check and the metrics of `millpond work`, `millpond tasks run` and `millpond_work`.
-
-Called by `commands/work.py` and `supervising`.
-"""
+"""Serves the HTTP health check and metrics of `millpond work`, `millpond tasks run` and `millpond_work`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Converts a JSON log line of a broker to readable text: time, level, event and facts.
-
-Used by `screen`.
-"""
+"""Converts a JSON log line of a broker to readable text: time, level, event and facts."""
 
 from __future__ import annotations
 

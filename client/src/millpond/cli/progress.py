@@ -1,7 +1,4 @@
-"""Shows a progress bar on standard error if it is a terminal.
-
-Used by the commands `produce`, `backup`, `restore`, `mirror run` and `cluster rebalance`.
-"""
+"""Shows a progress bar on standard error if it is a terminal."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Runs a command in a child process, and starts it again when a Python file changes.
 
 The files are polled, which works on every system and in mounted directories of containers.
-
-Used by `millpond tasks run --reload`.
 """
 
 from __future__ import annotations

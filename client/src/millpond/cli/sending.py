@@ -1,7 +1,6 @@
 """Converts the input of `millpond produce` to records, and sends each piece while the next one is read.
 
-Only a limited number of pieces are being sent at a time, which bounds the memory. `millpond bench` uses
-`Sender` too.
+Only a limited number of pieces are being sent at a time, which bounds the memory.
 """
 
 from __future__ import annotations

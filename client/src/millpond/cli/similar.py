@@ -1,6 +1,6 @@
 """Finds the name that a user probably meant, while the command is still connected.
 
-Called by `session`. `hints` adds the name to the error's line.
+`hints` adds the name to the error's line.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 A source has its own credentials and TLS settings: `--from-…`, or else `MILLPOND_FROM_…`. It never gets those
 of the standby, which `-b` names, since the two clusters need not trust each other.
-
-Used by `commands/mirror.py`.
 """
 
 from __future__ import annotations

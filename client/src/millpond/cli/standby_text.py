@@ -1,7 +1,4 @@
-"""Puts a cluster's role, and the result of a promotion, into words.
-
-Used by the commands `mirror` and `cluster status`.
-"""
+"""Puts a cluster's role, and the result of a promotion, into words."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Writes objects as YAML documents in ASCII, limited to what JSON supports, so all readers agree on them.
-
-Used by `output` and `records`.
-"""
+"""Writes objects as YAML documents in ASCII, limited to what JSON supports, so all readers agree on them."""
 
 from __future__ import annotations
 

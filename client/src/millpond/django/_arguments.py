@@ -5,8 +5,6 @@ As for any job, arguments are stored by name. A note of the job says how many we
 A decorator may take other arguments than the function that it wraps. If a call fits only the decorator's
 signature, its keyword arguments are stored by name, and its positional arguments as a list under `UNNAMED`.
 Workers of earlier releases know no such parameter, and leave the job alone.
-
-Used by `_registry`, `bodies` and `results`.
 """
 
 from __future__ import annotations

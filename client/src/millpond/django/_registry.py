@@ -3,8 +3,6 @@
 A task gets the OPTIONS of the backend that its decorator names. Workers find a task's options by its name. So
 on another backend with other OPTIONS, the task is registered a second time, as `name@alias`. The two tasks
 are counted together for each of `unique`, `limit` and `rate` in which they agree.
-
-Called by `backend`, and by `project` when a worker starts.
 """
 
 from __future__ import annotations

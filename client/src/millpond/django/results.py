@@ -1,7 +1,4 @@
-"""Describes a job as a `TaskResult` of `django.tasks`.
-
-Called by `backend` and `bodies`.
-"""
+"""Describes a job as a `TaskResult` of `django.tasks`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Reads and checks the setting MILLPOND.
-
-Called by `project`, and by `apps` for the system check.
-"""
+"""Reads and checks the setting MILLPOND."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ are deleted in two ways:
   letter that must stay, such as a redriven one.
 - A *sweep* rewrites the segments behind that letter, without the old letters that may go.
 
-The groups' threads (`work`) produce letters and trim the log. `work_queues` and `single_messages` read it.
+The groups' threads (`work`) produce letters and trim the log.
 """
 
 from __future__ import annotations

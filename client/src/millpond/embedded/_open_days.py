@@ -2,7 +2,7 @@
 nearer to their expiry (rule 45).
 
 A whole day counts, however briefly the queue was open. Otherwise a program that a timer starts for a few
-seconds would keep its letters for ever. `_letters` and `keys` use the count.
+seconds would keep its letters for ever.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads an embedded queue as a log, for groups of consumers that commit their offsets. `queue` calls it."""
+"""Reads an embedded queue as a log, for groups of consumers that commit their offsets."""
 
 from __future__ import annotations
 

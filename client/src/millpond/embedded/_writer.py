@@ -1,6 +1,6 @@
 """Appends the records of the process that has an embedded queue open.
 
-`queue` calls it. Other processes produce through `producing` and `spool`.
+Other processes produce through `producing` and `spool`.
 """
 
 from __future__ import annotations

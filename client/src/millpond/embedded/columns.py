@@ -1,7 +1,4 @@
-"""Groups the records of one produce call by partition, and assembles the call's result.
-
-`_writer` and `producing` call it.
-"""
+"""Groups the records of one produce call by partition, and assembles the call's result."""
 
 from __future__ import annotations
 

@@ -60,9 +60,7 @@ class LazyTable(Generic[Key, Value]):
         return self._read(keys, _deadline(timeout))
 
     def _apply(self, change: Callable[[Partition], Sequence[JobWrite]]) -> None:
-        """Let the owner of jobs make a change (see `Keys.apply`). The directory backend of tasks
-        calls this.
-        """
+        """Let the owner of jobs make a change (see `Keys.apply`)."""
 
         def apply() -> list[KeyResult]:
             self._keys.apply(change, _deadline(None))

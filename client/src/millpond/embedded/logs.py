@@ -1,7 +1,4 @@
-"""Opens and closes the logs of a queue, and reports lost records: a queue has no replicas to restore them.
-
-`_store` and `backup` call it.
-"""
+"""Opens and closes the logs of a queue, and reports lost records: a queue has no replicas to restore them."""
 
 from __future__ import annotations
 

@@ -6,8 +6,6 @@ current offsets are written again, and all earlier records are trimmed.
 
 A damaged log takes no appends. If offsets must be moved back then, because records were lost, they are stored
 in the file `taken-back` in the log's directory.
-
-`_store` opens the log, `_reader` commits offsets, and `retention` reads them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Turns the options of a produce call (priority, time to live, due time) into a target log and headers.
 
-`queue` and `producing` call it, and `scheduled` reads the headers. `_places` numbers the logs.
+`scheduled` reads the headers. `_places` numbers the logs.
 """
 
 from __future__ import annotations

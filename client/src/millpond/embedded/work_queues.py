@@ -1,8 +1,4 @@
-"""Owns the worker groups of an embedded queue, and the log of their progress, which the first worker creates.
-
-`_store` creates it. `queue` asks it for workers, `single_messages` for lease tables, and `retention` for how
-far the groups have got.
-"""
+"""Owns the worker groups of an embedded queue, and their log of progress, which the first worker creates."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Closes a source so that its standby has everything: the first half of `millpond mirror promote --drain`
-(rule M5). `_promoting` calls it.
+(rule M5).
 """
 
 from __future__ import annotations

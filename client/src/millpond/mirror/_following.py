@@ -1,7 +1,7 @@
 """Copies one moment after the other to a standby, for one holder of its role (rules M2 and M3).
 
 A `Follower` is the `Destination` of a backup's `Copier`. After any error it is given up: its successor sets
-the role again, and goes on from the standby's last head. `_running` and `_draining` make them.
+the role again, and goes on from the standby's last head.
 """
 
 from __future__ import annotations

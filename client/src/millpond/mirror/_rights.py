@@ -1,7 +1,7 @@
 """Gives a standby the latest users, tokens, rules and quotas of its source (rule M3).
 
-`_core.mirror.rights` decides. `_running` calls this beside the copying of moments, so that a revocation does
-not wait for a long copy.
+`_core.mirror.rights` decides. It runs beside the copying of moments, so that a revocation does not wait for a
+long copy.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Makes a standby's schemas and their settings those of a moment, with the same ids. `_applying` calls it."""
+"""Makes a standby's schemas and their settings those of a moment, with the same ids."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Makes each topic of a standby the copy that a moment describes (rule M3).
 
 The head says which copy each topic is. It is saved between a topic's creation and its first record, so a
-topic that the head does not know is empty or obsolete, and is deleted. `_following` and `_applying` call
-this.
+topic that the head does not know is empty or obsolete, and is deleted.
 """
 
 from __future__ import annotations

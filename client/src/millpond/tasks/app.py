@@ -3,7 +3,7 @@
 An `App` is only a registry until its first use in a process. It then opens a `session`, through which all its
 calls reach the backend. A forked child opens its own session.
 
-Programs make apps. `worker` runs an app's jobs, and `task` and `job` use its session.
+Programs make apps. `worker` runs an app's jobs.
 """
 
 from __future__ import annotations

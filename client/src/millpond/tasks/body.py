@@ -3,8 +3,8 @@
 Any exception of the program becomes an `AttemptOutcome`. Only an exception from a signal, such as Ctrl-C, is
 raised again. A process that the body forks never returns into the worker: it exits when the body ends in it.
 
-`dispatch` calls `run_plain` in a thread, `run_async` on the program's event loop, and `run_in_process` in a
-process of the pool. The fixture in `millpond.testing.tasks` calls the first two.
+`run_plain` runs in a thread, `run_async` on the program's event loop, and `run_in_process` in a process of
+the pool.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 The rules before and after the body are in `tasks._rules.attempts`. This module adds what needs the app's
 code: the task's limit, its retries, and the `Current` that the body sees.
 
-`dispatch` and the fixture in `millpond.testing.tasks` call `attempt`. Each has its own way to run a body, and
-stores the outcome itself.
+A caller of `attempt` has its own way to run a body, and stores the outcome itself.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Turns an app's `lifespan` and `around` hooks into context managers, and lets threads use `async` ones.
 
 A hook may be a generator, return a context manager, or be a function that only runs first. Each may be
-`async`. `worker`, `body` and the fixture in `millpond.testing.tasks` are the main callers.
+`async`.
 """
 
 from __future__ import annotations

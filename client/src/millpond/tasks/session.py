@@ -4,7 +4,7 @@ A caller wraps what it wants done in a `Work`: a coroutine function that gets th
 session runs it where the backend lives, and returns its result.
 
 `backends.thread.ThreadSession` is the session for a cluster or a directory, and `millpond.testing.tasks` has
-one for memory. `app`, `task`, `job` and `_steps` call them.
+one for memory.
 """
 
 from __future__ import annotations

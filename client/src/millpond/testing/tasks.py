@@ -1,6 +1,6 @@
 """Implements the fixture `millpond_tasks`, which keeps jobs in memory and runs them when the test says so.
 
-The rules of tasks are those that run on a cluster, with a `MemoryPort` as their backend. Used by `plugin`.
+The rules of tasks are those that run on a cluster, with a `MemoryPort` as their backend.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ as one block (`compression`). Brokers need only the header to pass a batch on. P
 and consumers decode them.
 
 A reader first calls `parse_batch`, which checks the header and the checksum, and then one of the `decode_`
-functions. Producers, consumers, the broker's storage and the gateways all use this module.
+functions.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Compresses the body of a batch as one block. Decompression allocates no more than the size it is given.
-
-`batch`, `compacted` and `excerpts` call it.
-"""
+"""Compresses the body of a batch as one block. Decompression allocates no more than the size it is given."""
 
 from __future__ import annotations
 

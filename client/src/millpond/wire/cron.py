@@ -3,8 +3,6 @@
 cronsim does what Debian's cron does when clocks change: a run at a time that is skipped comes right after the
 gap, and one at a time that comes twice is not repeated. cronsim has no dependencies, and is maintained by the
 makers of a service for cron jobs.
-
-The broker's `core/schedules`, periodic tasks and the embedded queue call it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Splits the bytes received on a socket into frames. A frame is a length in four bytes, and that many bytes.
 
-Direct connections use it, in the SDK and between brokers. These are not the stored frames of `frame`.
+These are not the stored frames of `frame`.
 """
 
 from __future__ import annotations

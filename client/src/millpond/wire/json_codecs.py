@@ -1,7 +1,4 @@
-"""Converts the values of one registered schema to JSON, and back.
-
-The SDK's `converter` uses these codecs to show and accept values as JSON.
-"""
+"""Converts the values of one registered schema to JSON, and back."""
 
 from __future__ import annotations
 

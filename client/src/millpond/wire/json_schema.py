@@ -1,7 +1,6 @@
 """Builds validators for JSON Schema: chooses the draft, resolves references, and words errors.
 
-The broker's `schemas/checker` and the SDK's `serde` both use it, so that they accept the same values. Needs
-the extra `schemas`.
+The broker and the SDK share it, so that they accept the same values. Needs the extra `schemas`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Builds the message classes of a registered Protobuf schema from its descriptors, at run time.
-
-The broker's `schemas/checker`, and the SDK's `serde` and `json_codecs`, use them to parse values.
-"""
+"""Builds the message classes of a registered Protobuf schema from its descriptors, at run time."""
 
 from __future__ import annotations
 

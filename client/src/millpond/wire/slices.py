@@ -1,7 +1,4 @@
-"""Reads single keys, values and headers from a batch, without the cost of decoding all its records.
-
-The broker's key index and its searches for single messages use it.
-"""
+"""Reads single keys, values and headers from a batch, without the cost of decoding all its records."""
 
 from __future__ import annotations
 

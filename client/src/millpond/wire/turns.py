@@ -1,8 +1,4 @@
-"""Decides from which priority the next messages are taken: a smooth weighted round robin.
-
-Workers use it (`_core/worker/prefetcher.py`, `embedded/work.py`), and so does a broker that divides a queue's
-rate among priorities.
-"""
+"""Decides from which priority the next messages are taken: a smooth weighted round robin."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 The functions raise InvalidRequest and InvalidConfig, whose facts are replicated: see
 `core/metadata/apply.py`. A *party* is a role or a tenant, written as `role:NAME` or `tenant:NAME`.
-
-The handlers in `core/metadata/rights.py` call them.
 """
 
 from __future__ import annotations

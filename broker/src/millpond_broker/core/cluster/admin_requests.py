@@ -3,8 +3,6 @@
 These are pure functions of the image. An invalid request is refused at once, with words that may change
 between versions. `core.metadata.apply` accepts the commands as long as the image has not changed, and checks
 them again otherwise.
-
-The main callers are `serving.admin_topics` and `serving.admin_replicas`.
 """
 
 from __future__ import annotations

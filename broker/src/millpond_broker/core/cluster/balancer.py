@@ -3,7 +3,7 @@
 Unlike `millpond cluster rebalance`, the balancer plans only a few moves at a time, from the current metadata.
 So a new controller needs no state to go on, and each step takes one pass over the partitions.
 
-`cluster.controller` calls `Balancer.plan` whenever it has no more urgent command to propose.
+`Balancer.plan` runs whenever the controller has no more urgent command to propose.
 """
 
 from __future__ import annotations

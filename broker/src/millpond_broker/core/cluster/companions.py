@@ -2,7 +2,6 @@
 *owner* `emails`, and are deleted with it (rule Q8).
 
 A companion's id shows which topic it belongs to: see `companion_id` in `millpond.wire.companions`.
-`serving.admin_topics` and `queues.dead_letters` are the main callers.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 or when a leader must be relieved (rule 51).
 
 A disk may forget writes that it has confirmed, and leave no trace of them. Only another replica can tell.
-Replicas send a `LogReport` with their heartbeats, and `planner` calls the comparisons.
+Replicas send a `LogReport` with their heartbeats.
 """
 
 from __future__ import annotations

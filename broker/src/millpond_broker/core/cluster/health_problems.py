@@ -1,8 +1,8 @@
 """The health problems of a broker: their kinds in order of urgency, and their texts.
 
 The broker's log, `/readyz`, the metrics and `millpond cluster status` all show the result of `summary`, so
-that they agree. `replication.health_monitor` collects the symptoms, and calls it. The API, the metrics and
-the log call a health problem a "trouble".
+that they agree. `replication.health_monitor` collects the symptoms. The API, the metrics and the log call a
+health problem a "trouble".
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ has to do so in every version. So an internal topic is known by its id, which no
 metadata have it under a plain name.
 
 Whatever shows a topic's name, or looks a topic up by name, uses `shown_name` and `topic_id_of`.
-`cluster.controller` calls `grown_topics`.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ The goals are, in this order: the replicas of a partition are on as many differe
 brokers hold equally many replicas; all brokers lead equally many partitions; and the partitions of a lost
 broker get new leaders on all others. Within one topic, the numbers of replicas and leaders differ by at most
 one if all racks have the same size. Other topics are considered only in a tie.
-
-`admin_requests` calls `assign`.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 `core.metadata.apply` accepts the commands as long as the image has not changed. Otherwise it refuses those
 whose epochs are outdated (rule 12).
 
-`cluster.controller` calls `plan` in a loop, and proposes its commands.
+The controller runs `plan` in a loop, and proposes its commands.
 """
 
 from __future__ import annotations

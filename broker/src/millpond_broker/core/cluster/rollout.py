@@ -9,8 +9,6 @@ New clients come only to brokers that are ready. So:
   it has been ready, the faults of others no longer count, so that they do not make it unavailable to clients.
 - If these rules could leave no broker ready, the lowest running broker is ready. Another one is then down or
   not ready, which holds up upgrades and drains.
-
-`app` keeps one `Rollout`, and asks it for each such request.
 """
 
 from __future__ import annotations

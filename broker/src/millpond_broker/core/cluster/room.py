@@ -1,6 +1,6 @@
 """What a broker tells the controller about its disk while balancing is on (rule 55).
 
-The broker makes the report with `room_of`, and sends it with its heartbeats. `balancer` reads it.
+The broker makes the report with `room_of`, and sends it with its heartbeats.
 """
 
 from __future__ import annotations

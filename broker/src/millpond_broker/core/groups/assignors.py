@@ -3,7 +3,7 @@
 An assignor is a function of the members' subscriptions, how many partitions each topic has, and where
 partitions are now. Its result depends on nothing else, not even on the order in which a set is iterated.
 
-`rebalance.py` calls the assignor that the group's members have asked for.
+A group uses the assignor that its members have asked for.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The assignor says which member each partition is meant for. A partition without 
 A partition that another member holds is revoked, and moves when that member confirms (rules G3 and G4).
 
 A rebalance also follows the topics: it starts the group at offset 0 in new partitions (rule G10), and drops
-its offsets in deleted topics (rule G9). `machine.py` calls it for each `Rebalance` request.
+its offsets in deleted topics (rule G9).
 """
 
 from __future__ import annotations

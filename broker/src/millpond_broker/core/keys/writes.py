@@ -4,8 +4,6 @@ A client sends its writes for a partition in numbered *rounds*. The writes of a 
 appended as *runs*: batches of writes that were next to each other in the round. The sequence number of a
 batch encodes its round, and the position of its first write there. So the producer state of any replica tells
 which writes of a writer's latest round are in the log, even after compaction has removed them.
-
-`keys.leader` and `millpond.embedded.keys` call this module.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 This part is empty by default. Snapshots leave out whatever is empty, and so equal those of versions from
 before feature level 5. That matters because brokers compare digests of their snapshots.
 
-The handlers in `credentials` and `rights` change this part, and `snapshot` calls the conversions.
+The handlers in `credentials` and `rights` change this part.
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ program that can read those commands. Therefore:
   in this module or in those that it imports (see `tests/architecture/test_refusals.py`).
 - Changing the effect of a command that may exist in a log takes a new feature level.
 
-`metadata.raft.voter`, `metadata.single_voter` and `metadata.observer` call `apply` for each committed
-command.
+`apply` must be called for each committed command.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The command that changes the settings of automatic balancing, and the throttle of its moves (rule 55).
-
-`apply` calls the handler, `core.cluster.balancer` asks whether moves are running, and
-`replication.replica_manager` asks for their rate.
-"""
+"""The command that changes the settings of automatic balancing, and the throttle of its moves (rule 55)."""
 
 from __future__ import annotations
 

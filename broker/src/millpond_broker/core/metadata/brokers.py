@@ -1,8 +1,7 @@
 """The handlers of commands about the cluster and its brokers: voters, registration, fencing, feature levels,
 the controller and producer ids.
 
-Only `apply` calls the handlers: see `apply.HANDLERS`. The `why_not_…` functions let `metadata.raft.proposals`
-and `core.cluster.planner` check a command before it enters the log.
+The `why_not_…` functions check a command before it enters the log.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The handlers of commands about tokens and users. Only `apply` calls them: see `apply.HANDLERS`."""
+"""The handlers of commands about tokens and users."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The handlers of commands about brokers that leave the cluster, or have lost their disk (rule 46).
-
-Only `apply` calls them: see `apply.HANDLERS`.
-"""
+"""The handlers of commands about brokers that leave the cluster, or have lost their disk (rule 46)."""
 
 from __future__ import annotations
 

@@ -11,8 +11,7 @@ A replica's *seat* is its place in the ISR or ELR, and an *unseated* replica is 
 `alive` have the ids of the running brokers, and `min_insync` is the effective minimum of the partition
 (rule 6).
 
-The handlers in `brokers`, `leaving`, `replicas` and `topics` call these functions from feature level 2 on.
-`core.cluster.planner` uses some of them to decide what to propose.
+These functions apply from feature level 2 on.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The handlers of commands about the queue groups of topics, and the checks that keep compaction away from
 queues (rule 34).
 
-`apply` calls the handlers: see `apply.HANDLERS`. The checks are also used before a command is proposed.
+The checks are also used before a command is proposed.
 """
 
 from __future__ import annotations

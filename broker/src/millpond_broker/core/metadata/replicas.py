@@ -3,9 +3,6 @@
 These commands have an item for each partition. The items are checked and applied one by one, in order, and
 each sees the effect of the earlier ones (rules 11 and 12). A refused item does not affect the others. This
 module checks, and `partition_transitions` determines the new state of each partition.
-
-Only `apply` calls the handlers: see `apply.HANDLERS`. The controller also uses `running`, `members`,
-`leaving` and `recovery_candidates`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The handlers of commands about rules, roles, tenants and quotas. `core.access.changes` has the checks.
-
-`apply` calls the handlers: see `apply.HANDLERS`.
-"""
+"""The handlers of commands about rules, roles, tenants and quotas. `core.access.changes` has the checks."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 This module also has `change_partitions`, which sets leaders and ISRs at feature level 1. From level 2 on, the
 handlers in `replicas` do that.
-
-`apply` calls the handlers: see `apply.HANDLERS`.
 """
 
 from __future__ import annotations

@@ -7,9 +7,6 @@ are not stored yet. The changes (`change`, `begin`) go into the table's next ste
 A dead-letter topic is read the other way round, which the table calls *closed*. Every letter counts as
 settled for the group, and shows as DEAD. A redrive *reopens* the letter. Once it is handled or purged it is
 *finished*, and cannot be reopened.
-
-The callers are `service.py`, `single_messages.py`, `figures.py`, `metrics.py` and `growth.py` in `queues/`,
-and the SDK's embedded queue.
 """
 
 from __future__ import annotations

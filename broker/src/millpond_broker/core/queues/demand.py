@@ -1,7 +1,7 @@
 """Counts what one partition adds to the demand of its queue (rule Q23).
 
 The demand is the number of messages that workers have, plus those that could start now. `wire/demand.py` adds
-up the shares of all partitions. `queues/figures.py` and `queues/metrics.py` call this module.
+up the shares of all partitions.
 """
 
 from __future__ import annotations

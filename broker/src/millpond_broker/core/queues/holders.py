@@ -4,7 +4,7 @@ The coordinator stores a list of these *holders* with the queue's progress, each
 worker is in the stored list before it gets its first lease. So once all listed workers have told a new leader
 what they hold, no other message is in work, and the leader need not wait any longer.
 
-Only `lease_table` uses the class `Holders`. `machine` applies each `HoldersChange` at the coordinator.
+`machine` applies each `HoldersChange` at the coordinator.
 """
 
 from __future__ import annotations

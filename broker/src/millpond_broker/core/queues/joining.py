@@ -2,8 +2,6 @@
 
 Such messages leave their worker before the transaction is decided, and are *out* (held by a receipt) until
 then, whatever happens to the worker. They have no deadline: only the transaction's outcome frees them.
-
-`queues/transactions.py` calls these functions.
 """
 
 from __future__ import annotations

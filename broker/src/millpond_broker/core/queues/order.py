@@ -2,7 +2,7 @@
 (rules Q6 and Q7).
 
 Workers do not report when they start a record. So when a worker dies, the leader works out from the worker's
-terms which records may have been running. `queues/ordering.py` calls `preferred`, and `lease_table` the rest.
+terms which records may have been running.
 """
 
 from __future__ import annotations

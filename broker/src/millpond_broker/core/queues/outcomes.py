@@ -1,8 +1,7 @@
 """The outcomes of leased records: they are settled, retried, or become dead letters (rules Q4 to Q6).
 
 The caller has already taken the records from their holder. This module only adds changes to the next step; a
-record that comes again is placed once that step is stored. The callers are `lease_table` for workers,
-`receiving` for receipts, and `joining` for transactions.
+record that comes again is placed once that step is stored.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The token bucket that limits the rate at which one broker hands out a queue's messages (rule Q13).
 
-`queues/rates.py` keeps a `SharedBucket` for each queue, and says which share of the rate this broker has. The
-SDK's `embedded/work.py` uses this module too. Rates by key are another mechanism (`key_rates.py`).
+`queues/rates.py` keeps a `SharedBucket` for each queue, and says which share of the rate this broker has.
+Rates by key are another mechanism (`key_rates.py`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Hands out records with receipts to callers without a stream, and accepts their outcomes (rule Q2).
 
-The lease, its ticket and its deadline are stored before the caller gets the records. `queues/service.py`
-calls these functions.
+The lease, its ticket and its deadline are stored before the caller gets the records.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 A leader has every acknowledged record, unless it or a predecessor was elected *in doubt*: without proof that
 it had them all. The metadata have the leader epoch of the latest such election as
 `PartitionImage.recovering_epoch`.
-
-The callers are `last_copies`, `roles` and `replica_manager` in `replication/`.
 """
 
 from __future__ import annotations

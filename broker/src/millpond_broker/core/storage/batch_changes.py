@@ -3,7 +3,7 @@
 Other topics store batches as they were sent. The header alone tells whether a batch has records without a
 key: it says which columns the body has, and whether the key column has nulls.
 
-`replication.partition` calls this before it appends.
+These changes are made before the append.
 """
 
 from __future__ import annotations

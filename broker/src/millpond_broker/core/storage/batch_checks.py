@@ -3,8 +3,6 @@
 Records are not decoded here, because a body that does not match its header harms only its consumers, which
 get an error. Batches that could harm the log are refused: timestamps that prevent retention (rule 35), wrong
 record counts that use up offsets, and attributes that only the broker sets.
-
-`replication.partition` calls this.
 """
 
 from __future__ import annotations

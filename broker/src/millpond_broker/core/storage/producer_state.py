@@ -4,7 +4,7 @@ All replicas rebuild it from a snapshot and the log, so every leader recognizes 
 begins after offset 0 fetches the earlier part from another replica.
 
 `storage.log` passes every batch to `Producers.observe`, and `storage.producer_files` stores the snapshots. A
-leader (`replication.partition`) calls `Producers.check` before it appends.
+leader must call `Producers.check` before it appends.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Decides which segments retention deletes (rule 35): only whole ones below the high watermark, the oldest
 first.
-
-`storage.segments` calls this for `Log.retain`.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Compacted logs need a further check, because every replica compacts independentl
 between this log's remaining batches only if neither side has dropped a tombstone or an abort marker that the
 other side has yet to apply.
 
-`storage.segment_repair` calls this, and writes the new segment.
+`storage.segment_repair` writes the new segment.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decides when a voter takes a snapshot, and deletes old entries of its Raft log.
 
-A leader keeps the entries that another voter still needs, unless there are too many. `voter` calls
-`compact_if_due` in each tick.
+A leader keeps the entries that another voter still needs, unless there are too many. Call `compact_if_due` in
+each tick.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Each method says what it does, and what happened without it. All of this was observed in PySyncObj 0.3.17, or
 follows from its source. The tests in `tests/sim/raft` remove each guard in turn, and must detect that. Other
 corrections cannot be removed separately; see `library` and `messages`.
-
-`voter`, `pre_vote` and `proposals` call the guards.
 """
 
 from __future__ import annotations

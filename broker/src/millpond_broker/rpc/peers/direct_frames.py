@@ -4,8 +4,7 @@
     envelope  the length of the message (4), the length of its body (4), the message, the body
 
 Both ends count the frames of each direction. One that was altered, repeated, dropped or reordered is refused,
-which ends the connection. `FrameSocket` adds and removes the length. `direct_stream.py` and `voter_direct.py`
-use these frames.
+which ends the connection. `FrameSocket` adds and removes the length.
 """
 
 from __future__ import annotations

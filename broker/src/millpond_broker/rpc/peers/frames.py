@@ -5,7 +5,7 @@ Pieces that were altered, repeated, dropped or reordered are refused, which ends
 
 On links between voters, a message consists of bytes. On streams it is an envelope: a message and a body,
 which is sent in separate pieces after the message, so that it does not have to be copied into the message and
-out of it. `stream.py`, `voter_connection.py` and `voter_incoming.py` use these frames on gRPC.
+out of it.
 """
 
 from __future__ import annotations

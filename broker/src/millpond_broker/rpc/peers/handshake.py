@@ -9,8 +9,7 @@
 Each MAC covers all fields of Hello and Challenge, so any change on the way invalidates it. The MACs of the
 two sides have different labels, so that neither side's proof can be sent back to it. The opener proves its
 identity first, so a stranger who connects to the port receives nothing that could be used to guess the secret
-offline. Both sides derive the keys of the stream in the same way, one for each direction; `frames.py` uses
-them.
+offline. Both sides derive the keys of the stream in the same way, one for each direction.
 
 A broker's identity includes the incarnation of its start, except on links between voters.
 

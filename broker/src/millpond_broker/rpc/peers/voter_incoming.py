@@ -1,7 +1,6 @@
 """The receiving side of links: authenticates other voters and passes on their messages in order.
 
 A peer's new link replaces its earlier ones, and no message of those is passed on after one of the new link.
-`voter_links.py` has the server call `IncomingLinks.serve` for each link.
 """
 
 from __future__ import annotations

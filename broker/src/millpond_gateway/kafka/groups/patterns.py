@@ -1,7 +1,6 @@
 """Regular expressions for pattern subscriptions. RE2 matches in linear time, whatever clients send.
 
-`served` and `served_groups` use them for members of KIP-848 groups. Classic members match patterns
-themselves.
+Classic members match patterns themselves.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ the workers of Kafka Connect, use other formats.
 
 Kafka's brokers pass these bytes on unchecked, so clients are careless with the version number in them:
 kafka-go, KafkaJS 1 and Faust name a later version than their fields have. So the decoders here go by the
-fields that are present. `group` and `admin` call them.
+fields that are present.
 """
 
 from __future__ import annotations

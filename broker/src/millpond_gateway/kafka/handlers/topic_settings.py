@@ -5,7 +5,7 @@ no setting is accepted and then ignored. The exception are the settings for the 
 do not exist here.
 
 Each value is also kept in the topic's notes, exactly as the client has written it. So it reads back unchanged
-for as long as it still describes the topic. `configs`, `topics` and `metadata` call this module.
+for as long as it still describes the topic.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Decodes requests into `kio`'s classes, within limits. It does no I/O.
 
 `kio`'s own reader is not used, for two reasons. It reserves memory for whatever count a list claims, which
-can abort the process. And it refuses unknown tagged fields, which KIP-482 tells servers to skip. `messages`
-calls the readers here.
+can abort the process. And it refuses unknown tagged fields, which KIP-482 tells servers to skip.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Translates the errors of transactions into the codes that Kafka's coordinators and leaders answer with.
-
-`handlers` and `batches` call it.
-"""
+"""Translates the errors of transactions into the codes that Kafka's coordinators and leaders answer with."""
 
 from __future__ import annotations
 

@@ -4,8 +4,6 @@ An older gateway keeps each transaction in its memory. So older gateways direct 
 one gateway, which they select by the client id. They read the names of other gateways' transactions from a
 topic. Until the last older gateway has gone, this gateway routes clients in the same way, and writes to that
 topic what they look for.
-
-The handlers of Metadata, FindCoordinator, Produce and the transaction requests call it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Translates the cluster's errors about queues into MQTT reason codes.
-
-`work_queues`, `storing` and `subscribers` call it.
-"""
+"""Translates the cluster's errors about queues into MQTT reason codes."""
 
 from __future__ import annotations
 

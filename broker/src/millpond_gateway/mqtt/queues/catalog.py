@@ -5,7 +5,7 @@ catalog is a compacted topic, which every gateway follows. So shortly after a bi
 applies it. Many principals may read that topic, so webhooks and their secrets are stored apart, by
 `webhooks`.
 
-`work_queues` owns the catalog. `making` writes to it, and `storing`, `subscribers` and `reports` read it.
+`work_queues` owns the catalog.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Creates queues on first use, and creates or changes them for requests to `$admin/queue/…`.
 
-`work_queues` passes it those requests. `storing` and `subscribers` call it when a queue or a group is
-missing.
+`work_queues` passes it those requests.
 """
 
 from __future__ import annotations

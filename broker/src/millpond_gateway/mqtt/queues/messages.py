@@ -1,7 +1,4 @@
-"""Converts between MQTT properties and the headers and options of a queue's records.
-
-`work_queues` and `storing` use it for jobs that clients send, and `subscriber` for jobs that are delivered.
-"""
+"""Converts between MQTT properties and the headers and options of a queue's records."""
 
 from __future__ import annotations
 

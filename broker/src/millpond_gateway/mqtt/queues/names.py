@@ -4,7 +4,7 @@ A queue `tasks/resize` is the topic `tasks--resize`. A queue whose name is alrea
 that topic, so MQTT's workers can share it with those of other protocols. Characters with a special meaning
 are escaped. The mapping is reversible, so no two queues have the same topic.
 
-The module also derives a worker's group from its client id. Most modules of `queues` use it.
+The module also derives a worker's group from its client id.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ In a queue with an order, a message with a key goes to the subscriber that owns 
 that subscriber has no room, the message is *reserved* for it. If messages wait too long, or too many wait,
 the owner is marked as *busy*, and other subscribers stand in until it has room again.
 
-`subscribers` opens and closes the sources. Each `subscriber.Subscriber` calls `wait_for_turn`.
+`subscribers` opens and closes the sources.
 """
 
 from __future__ import annotations

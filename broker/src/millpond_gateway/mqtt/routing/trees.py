@@ -1,7 +1,4 @@
-"""Finds the subscriptions that a topic matches, and the topics that a filter matches, level by level.
-
-`routes` and `shares` use `FilterTree`, and `retained` uses `TopicTree`.
-"""
+"""Finds the subscriptions that a topic matches, and the topics that a filter matches, level by level."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Checks a client's CONNECT and the messages that it publishes (sections 3.1, 3.3 and 4.3). It does no I/O.
 
-`connection` calls it. Each `session.MqttSession` has one `Incoming`.
+Each `session.MqttSession` has one `Incoming`.
 """
 
 from __future__ import annotations

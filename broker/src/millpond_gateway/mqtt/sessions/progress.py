@@ -1,7 +1,7 @@
 """Tracks which messages from the log a client has acknowledged. It does no I/O.
 
 The progress is one offset for each partition, below which everything is acknowledged, and the few
-acknowledged messages above those offsets. `session` and `routing.shares` use it.
+acknowledged messages above those offsets.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The stored form of a session, from which any gateway can resume it: JSON, keyed by client id.
 
-`session` builds it, `table` writes and reads it, and `keeper` takes the deadlines from it. All offsets are
-those of the log `mqtt.messages`.
+All offsets are those of the log `mqtt.messages`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Gives a topic of a snapshot another name, so that it can be restored beside the original.
-
-`backup/restoring.py` calls it.
-"""
+"""Gives a topic of a snapshot another name, so that it can be restored beside the original."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ A batch is processed as a whole, column by column. A *bad* record, which cannot 
 delivered raw with its error, or it splits the batch into the records before it, the error, and the records
 after it.
 
-`reader` calls `open_batch` for consumers. Workers, tables and the embedded queue use the same conversions.
+Workers, tables and the embedded queue use the same conversions.
 """
 
 from __future__ import annotations

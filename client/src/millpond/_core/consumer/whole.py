@@ -1,8 +1,7 @@
 """Decides where a reader can stop without dividing a transaction (rule 61).
 
 A reader's *ends* are one offset in each partition. They *divide* a transaction that has records both before
-an end and behind one. `_transport.consumer.whole_ends` searches with `EndSearch`; `fetcher` and the readers
-of tables use the tests for compaction.
+an end and behind one.
 """
 
 from __future__ import annotations

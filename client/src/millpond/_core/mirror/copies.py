@@ -2,8 +2,6 @@
 
 A partition's copy has the pieces of a backup. One whose `file` is `APPLIED` stands for records that the
 standby's log has. Any other names a staged record.
-
-`mirror._following` and `mirror._applying` call this module.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ A batch moves only if it was never sent, and any partition will do for each of i
 if the other partition has no records that the program sent later. Otherwise it moves only after its
 `patience_s`, since the move changes the order. A batch without patience, such as one of jobs, also leaves a
 partition that has no leader.
-
-`Sender.avoid_stuck_brokers` calls `divert`.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ This is possible only if no attempt of the batch can be in the log, since its re
 numbers. Some errors tell which records they are about, or at least the first of them. After other errors the
 batch is halved until the record is found, at most `SEPARATIONS_MAX` times.
 
-`partition_queue` asks `is_separable` at a refusal, and calls `separate` when it starts the new sequence.
+Ask `is_separable` at a refusal, and call `separate` when the new sequence starts.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Messages that are part of a trace. Other messages pay nothing for tracing.
 
-`worker.py` wraps its `take` in `traced` if the client has a tracer. `tasks/_working/spans.py` uses the span
-of a `TracedMessage`.
+`worker.py` wraps its `take` in `traced` if the client has a tracer.
 """
 
 from __future__ import annotations

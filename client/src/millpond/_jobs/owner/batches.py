@@ -4,8 +4,6 @@ Whoever makes the members enqueues them, each with a watcher. A member's end is 
 the waiting job, which counts each member once. That owner also checks the first uncounted member now and
 then, since a caller may die before it has enqueued all members, and a restore may have the two jobs at
 different moments.
-
-`machine` calls the handlers and the checks.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The first such command makes the catalog, so an app whose jobs nobody lists pays nothing for it. Each command
 first reads what the log has got since the previous one, a slice at a time.
 
-`machine` calls the two handlers, and `_jobs.host` keeps an existing catalog current.
+`_jobs.host` keeps an existing catalog current.
 """
 
 from __future__ import annotations

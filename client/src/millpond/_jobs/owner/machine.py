@@ -3,8 +3,6 @@ itself.
 
 An input is a command, a record that is due (`Tick`), or the outcome of an effect (`Performed`). Deciding it
 uses no clock, randomness or I/O besides what the `Change` offers. An input that raises leaves no write.
-
-`_jobs.host` and `tasks.backends._memory_owner` call this module.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ Two things hold for readers:
 - A change that gives the head its key also writes the job's record.
 - A change that ends a job also writes or deletes the head's key.
 
-`running` calls `append` once it knows that the delivery has the job, and `finalizing.end` calls `closed`.
+Call `append` only once the delivery is known to have the job, and `closed` when the job ends.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Reads and writes the record of a job, and makes the transitions that several commands share.
 
 Only `save` writes a status, and it derives the record's mark from that status, so the two cannot disagree. A
-transition returns a new status, which its caller has to save. The handlers of commands in this package call
-this module.
+transition returns a new status, which its caller has to save.
 """
 
 from __future__ import annotations

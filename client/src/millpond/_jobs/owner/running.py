@@ -1,7 +1,7 @@
 """What happens between a job's first delivery and its end: the commands of workers, signals and messages.
 
 A worker's command counts only if its message is the one that the record names (rule J3), and if no later
-delivery of that message has begun (rule J4). `machine` calls the handlers.
+delivery of that message has begun (rule J4).
 """
 
 from __future__ import annotations

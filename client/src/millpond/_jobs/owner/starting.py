@@ -3,8 +3,6 @@
 A job that needs a unique key is stored first, with an `Application`, and cannot run yet. Its command gets the
 answer `Later` meanwhile. If another job turns out to stand for the call, the record is deleted. A *note*,
 which is a key of its own, then keeps the answer until the command is decided again.
-
-`machine` calls the handlers, and `running` calls this module for redrives and waiting edits.
 """
 
 from __future__ import annotations

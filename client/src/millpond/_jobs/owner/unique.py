@@ -5,7 +5,7 @@ whether the job has ended. So an applicant asks there, and then takes the key on
 still has the same grant. A key that was never freed therefore blocks nobody, and freeing a key only lets it
 expire.
 
-`machine` calls `take` and `free` for the commands of other owners.
+`take` and `free` handle the commands of other owners.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Chooses the addresses for the brokers of `millpond up`, and checks that they are free.
-
-Called by `supervisor`.
-"""
+"""Chooses the addresses for the brokers of `millpond up`, and checks that they are free."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ The first start may be interrupted at any point. The directory then has, in this
 4. Metadata of some voters: the voters' addresses are fixed, and the next start completes the bootstrap.
 5. `founded` in `cluster.json`: all brokers were ready, so each must have metadata.
 
-Called by `supervisor`. Other modules take the names of the directory's files from here.
+Other modules take the names of the directory's files from here.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@
 
 It is written before the first broker starts. Without it, a cluster of three that lost a broker's directory
 would look like a cluster of two.
-
-Used by `checks` and `supervisor`.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 Only one process can use a directory at a time. A temporary directory has a mark file that contains its own
 path. The directory is only removed if that path is still right, so a copied or moved directory is kept.
-
-Called by `cli/commands/up.py` and `supervisor`.
 """
 
 from __future__ import annotations

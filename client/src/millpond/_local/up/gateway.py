@@ -1,7 +1,4 @@
-"""Runs the gateway process of `millpond up`, and restarts it as `Restarts` decides.
-
-Called by `cli/commands/up.py`.
-"""
+"""Runs the gateway process of `millpond up`, and restarts it as `Restarts` decides."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Reads new lines of a broker's log file, and bounds the size of that file.
 
 Brokers write to a file and not to a pipe, so that a slow reader cannot block them.
-
-Used by `cli/screen.py`.
 """
 
 from __future__ import annotations

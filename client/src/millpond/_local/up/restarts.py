@@ -1,7 +1,5 @@
 """Decides when a broker or gateway that exited is started again, with growing pauses and a limit of
 attempts.
-
-Used by `supervisor` and `gateway`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Runs a local cluster for `millpond up`: starts, restarts and stops its brokers, and reports events.
 
 One task per broker waits for its exit and restarts it as `Restarts` decides.
-
-Called by `cli/commands/up.py`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Calls that read and change who may use the cluster: tokens and users.
-
-`millpond.admin.access` and restores of backups call them.
-"""
+"""Calls that read and change who may use the cluster: tokens and users."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Calls to group coordinators that read and change consumer groups.
-
-`millpond.admin.groups` calls them, as do backups, the gateways' delegates and transactional producers.
-"""
+"""Calls to group coordinators that read and change consumer groups."""
 
 from __future__ import annotations
 

@@ -5,8 +5,6 @@ Two requests may go to different brokers. If the second broker were behind, a ch
 So an answer that is older than the client's view is not accepted. The exception is `newest`: if all reachable
 brokers stay behind, as without a majority of voters, old metadata are better than none, and it returns them
 marked as behind.
-
-The other modules of this package call it, as does any code that must not act on a stale view (`catch_up`).
 """
 
 from __future__ import annotations

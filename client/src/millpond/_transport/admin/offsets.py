@@ -1,7 +1,6 @@
 """Requests for the offsets at the start, the end and a given time of logs, sent to the partition leaders.
 
-`list_offsets` retries until every partition has an answer, and `ask_leaders` asks once. The admin client,
-consumers, tables, backups and gateways all use them.
+`list_offsets` retries until every partition has an answer, and `ask_leaders` asks once.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Calls that read and change the queues of topics and their settings.
 
-`millpond.admin.queues` calls them. The calls about a queue's messages are in `work` and `single_messages`.
+The calls about a queue's messages are in `work` and `single_messages`.
 """
 
 from __future__ import annotations

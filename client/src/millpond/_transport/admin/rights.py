@@ -1,7 +1,6 @@
 """Calls that read and change access rules, roles, tenants and quotas.
 
-`millpond.admin.rights`, `millpond apply` and restores of backups call them. A change returns once the running
-brokers have it, or after a short wait for those that do not confirm it.
+A change returns once the running brokers have it, or after a short wait for those that do not confirm it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Calls to the schema registry, which is on the broker that leads `__schemas-0`.
-
-`millpond.admin.schemas` and backups call `ask`. The serializers of `millpond.serde` call `ask_now`.
-"""
+"""Calls to the schema registry, which is on the broker that leads `__schemas-0`."""
 
 from __future__ import annotations
 

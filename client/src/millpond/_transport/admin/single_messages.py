@@ -1,7 +1,4 @@
-"""Calls about one message of a queue, which is found by its key (rules Q14 and Q15).
-
-`millpond.admin.queue_contents` and the cluster backend of tasks call them.
-"""
+"""Calls about one message of a queue, which is found by its key (rules Q14 and Q15)."""
 
 from __future__ import annotations
 

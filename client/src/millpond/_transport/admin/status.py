@@ -3,8 +3,6 @@
 A broker's metadata are only as recent as its last contact with the controller, and do not tell which brokers
 this client can reach. So all brokers are asked at the same time, and those in contact with the controller are
 preferred.
-
-`Admin.status` calls `survey`.
 """
 
 from __future__ import annotations

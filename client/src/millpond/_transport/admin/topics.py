@@ -1,8 +1,7 @@
 """Calls that read and change topics, partitions and voters. They use the types of `_core`.
 
 A change of the metadata returns once the connection's view includes it. Trims and compactions change logs,
-and go to the partitions' leaders. `millpond.admin` calls all of this; other parts of the SDK use it to create
-the topics that they need.
+and go to the partitions' leaders.
 """
 
 from __future__ import annotations

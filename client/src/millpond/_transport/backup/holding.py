@@ -1,7 +1,4 @@
-"""Reads a cluster's state at a moment in which no transaction commits (rule 60).
-
-`backup/_moment.py` calls it.
-"""
+"""Reads a cluster's state at a moment in which no transaction commits (rule 60)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Reads a cluster's state while no scheduled message is on its way to its topic (rule 60).
 
-Such a message would be in a snapshot twice: as a record, and as one that waits. `backup/_moment.py` calls
-this.
+Such a message would be in a snapshot twice: as a record, and as one that waits.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Reads the progress of queues for a backup (rule 60).
 
 A queue's state may be too large to read while commits are held. So only its first part is read then, and the
-broker keeps a copy of the *rest*, which is read afterwards. `backup/_moment.py` calls it.
+broker keeps a copy of the *rest*, which is read afterwards.
 """
 
 from __future__ import annotations

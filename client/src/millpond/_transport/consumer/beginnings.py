@@ -1,8 +1,8 @@
 """Finds the offsets at which a group member starts to read its newly assigned partitions.
 
 These are the group's committed offsets. Without one, the consumer's `start` applies: the partition's leader
-resolves it to an offset, so that it can be committed (rule G10). `millpond.group_consumer` calls
-`Beginnings.find` for each assignment.
+resolves it to an offset, so that it can be committed (rule G10). Each assignment needs a call of
+`Beginnings.find`.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 The reading task calls `on_assign` and `on_lost` before it gets more records. So they never run concurrently
 with that task, and their exceptions reach it. `on_revoke` cannot wait until the task asks for records, since
 the group is waiting for the partitions.
-
-`millpond.group_consumer` reports assignments and losses, and `giving_up` calls `revoke` and `close`.
 """
 
 from __future__ import annotations

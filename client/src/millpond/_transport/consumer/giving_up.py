@@ -1,8 +1,7 @@
 """Releases the partitions that the group has revoked (rule G4).
 
 Once no record of a partition is in hand, the order is: wait for a transaction that has its records, call
-`on_revoke`, commit, and release. `millpond.group_consumer` calls `step` whenever a partition may have become
-free.
+`on_revoke`, commit, and release. Call `step` whenever a partition may have become free.
 """
 
 from __future__ import annotations

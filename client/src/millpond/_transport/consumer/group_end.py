@@ -1,8 +1,7 @@
 """Detects when a group has read up to the end offsets of a member with `stop` (rules 24 and 61).
 
 A member finishes only when the whole group has. Once it has read its own partitions, it polls the group's
-committed offsets until the other partitions are read too. `millpond.group_consumer` calls `find` when it
-opens, and runs `watch`.
+committed offsets until the other partitions are read too.
 """
 
 from __future__ import annotations

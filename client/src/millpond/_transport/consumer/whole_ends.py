@@ -1,7 +1,6 @@
 """Finds ends that divide no transaction, for `stop="end"` (rule 61).
 
-This module takes the readings of the offsets, and `_core.consumer.whole` decides. The callers are `own_end`,
-`group_end`, and `_transport.worker.queue_end`.
+This module takes the readings of the offsets, and `_core.consumer.whole` decides.
 """
 
 from __future__ import annotations

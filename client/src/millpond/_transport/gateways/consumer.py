@@ -9,7 +9,7 @@ gets a part of the partitions, and none is read twice.
 Newer Kafka clients let the coordinator assign. Each of them gets a delegate of its own, whose member id the
 client knows. With that id another gateway can take over the membership, as long as its session lasts.
 
-The Kafka gateway uses this through `millpond.gateways`. Programs that only want to read use
+It is for gateways, through `millpond.gateways`. Programs that only want to read use
 `client.consumer(…, group=…)`.
 """
 

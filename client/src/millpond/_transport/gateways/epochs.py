@@ -2,8 +2,7 @@
 (rule 3).
 
 There is no call of its own for this. It starts a fetch with that epoch at an offset that no log reaches, and
-the leader answers with the offset at which the logs diverge. That works with brokers of all versions. The
-gateways use it through `millpond.gateways`.
+the leader answers with the offset at which the logs diverge. That works with brokers of all versions.
 """
 
 from __future__ import annotations

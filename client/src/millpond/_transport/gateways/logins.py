@@ -1,7 +1,4 @@
-"""Asks brokers who the clients of an MQTT gateway are, and what they may do.
-
-`millpond_gateway.mqtt.logins` calls it through `millpond.gateways.check_logins`.
-"""
+"""Asks brokers who the clients of an MQTT gateway are, and what they may do."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 A client gets an *identity*, which is a producer id and an epoch, and keeps it for all its transactions. Each
 transaction also has a *name* of its own, of the same form, under which a gateway writes the client's batches
 and offsets.
-
-`millpond_gateway.kafka.transactions` calls this through `millpond.gateways.delegated_transactions`.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ adopts it together with that id and its sequence number. So only the sender retr
 twice.
 
 Nothing here takes the pipeline's lock, and an interrupt may come at any line, so the order of statements
-matters. `sync.producer` and `tasks.backends` call `fast_send`, and pass a record in doubt to
-`Pipeline.adopt`.
+matters. The caller of `fast_send` must pass a record in doubt to `Pipeline.adopt`.
 """
 
 from __future__ import annotations

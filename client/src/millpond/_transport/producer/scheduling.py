@@ -3,8 +3,7 @@
 Concurrent calls share requests. Each partition of `__scheduled` has one request under way, which is repeated
 with the same sequence number until it is answered, so that its messages are scheduled once.
 
-The functions at the end cancel, find and list scheduled messages. The callers are `millpond.schedules`,
-`staging` for transactions, and the restore of a backup.
+The functions at the end cancel, find and list scheduled messages.
 """
 
 from __future__ import annotations

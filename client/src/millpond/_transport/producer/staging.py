@@ -1,6 +1,6 @@
 """A transaction's scheduled messages and cancellations. They take effect at the commit (rule S4).
 
-`transactional` creates a `Staging` when a transaction first needs one, and `millpond.schedules` calls it.
+A `Staging` is created when a transaction first needs one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`BoundTopic`, a producer bound to one topic. The methods of `Producer` call it for every send.
+"""`BoundTopic`, a producer bound to one topic. It is on the path of every send.
 
 It serializes records, learns the topic's metadata and waits for room. Its base class `TopicIntake` chooses
 the partition and the batch. The code that runs for each record repeats some checks in place of calling a

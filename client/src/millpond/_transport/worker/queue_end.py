@@ -1,7 +1,6 @@
 """Finds the end offsets of a worker's topics, for `start="end"` and `stop="end"`.
 
-`worker.py` calls `begin_at_end`. `message_source.py` calls `queue_end`, and ends the worker when
-`QueueEnd.reached` returns.
+The worker ends when `QueueEnd.reached` returns.
 """
 
 from __future__ import annotations

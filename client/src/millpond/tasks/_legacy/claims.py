@@ -3,7 +3,7 @@ that its sender saw.
 
 The sender writes the job's status after it has sent the message, on the condition of those versions, and may
 die in between. So the worker repeats that write. A key never gets an earlier version back, so sender and
-worker reach the same verdict. `attempts` calls `counts` before it admits such a message.
+worker reach the same verdict. Ask `counts` before such a message is admitted.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@
   without a worker's help, and lets the continuation expire if one can never be done.
 - A *reminder* does the same for a single job.
 - A *watch* has a list of members, and counts them as they end.
-
-`attempts` passes these messages on to `Guards`, and `tasks._stored` calls `enqueue_members`.
 """
 
 from __future__ import annotations

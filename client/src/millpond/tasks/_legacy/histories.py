@@ -3,8 +3,6 @@
 That history is a row of keys, each with one chunk of entries, which stay until they expire. Whoever writes
 the next key first has appended. Legacy passes and callers read nothing else, so today's SDK also appends
 fences, signals and timeouts there.
-
-`passes`, `jobs`, `describing` and `repair_messages` call this module.
 """
 
 from __future__ import annotations

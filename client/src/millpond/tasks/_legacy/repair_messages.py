@@ -2,7 +2,6 @@
 
 An `edit` is a debounced call that waits for the end of a running job. A `wake` repeats a signal or a
 cancellation, or says that a job's children have ended. Each becomes a command to the job's owner (rule J9).
-`attempts` calls `handle`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Finds out from the workers' declarations whether workers of a legacy SDK are running.
 
-`releases` writes those declarations. `attempts`, `jobs` and `describing` call `running_workers`. This module
-decodes only the fields that it needs, because `deploys` imports it.
+`releases` writes those declarations. This module decodes only the fields that it needs, because `deploys`
+imports it.
 """
 
 from __future__ import annotations

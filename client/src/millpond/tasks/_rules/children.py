@@ -1,7 +1,6 @@
 """The children of a step: how a pass enqueues them, finds them again, and judges their ends (rule J6).
 
-The ids of the children follow from the step's id, so a later pass makes no second child. `passes` calls this
-module, and `tasks._steps.children` matches calls to children with it.
+The ids of the children follow from the step's id, so a later pass makes no second child.
 """
 
 from __future__ import annotations

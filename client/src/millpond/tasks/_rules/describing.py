@@ -1,7 +1,6 @@
 """Describes jobs for people and programs: their progress, their steps, and why they wait.
 
-`status.info_of` needs only a `View`. This module adds what takes further reads. `jobs`, `listing`,
-`tasks.admin` and `tasks.scans` call it.
+`status.info_of` needs only a `View`. This module adds what takes further reads.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Chooses jobs, in the same way for the console, HTTP and the command line.
 
-`JobFilter` is public. `tasks.admin` uses the rest to retry or cancel many jobs.
+`JobFilter` is public. The rest is for retrying or cancelling many jobs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Waits until jobs have ended, also through an outage.
 
 A caller waits for a change of the job's key. Nobody writes that key if the queue has lost a plain job's
-message, so the caller also asks the queue now and then. `tasks.job` and `tasks.admin` call this module.
+message, so the caller also asks the queue now and then.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A cancellation must not cut off a write to the backend or a plain function in its thread. So a branch awaits
 those to their end, and keeps the cancellation until then.
 
-The coroutine calls of `current()` each make a `TaskBranch`. `body` calls `let_branches_undo` and `close_loop`
-when an `async` body has ended. `branches` recognises some methods of `TaskBranch` by their qualified names.
+The coroutine calls of `current()` each make a `TaskBranch`. Call `let_branches_undo` and `close_loop` when an
+`async` body has ended. `branches` recognises some methods of `TaskBranch` by their qualified names.
 """
 
 from __future__ import annotations

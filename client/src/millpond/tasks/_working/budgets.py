@@ -6,7 +6,7 @@ process. Several lanes share a budget, and each lane has a `Gate` that takes the
 A job that would wait for long goes back to its queue. Its gate then waits for a place instead, and keeps that
 for the lane's next job. So a busy lane cannot keep a budget to itself.
 
-`worker` makes the budgets and gates, and `dispatch` calls `Gate.enter` and `Gate.leave` for each job.
+Each job passes `Gate.enter` and `Gate.leave`.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 An event comes with the context variables that its job had, in which the log and error trackers get it.
 
-`dispatch` makes the events of a worker, and `listeners` calls the hooks. The fixture in
-`millpond.testing.tasks` does both itself.
+The fixture in `millpond.testing.tasks` does both itself.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The job of such a body keeps its lease, and so its slot and its unique key, until the body has really ended.
 That may be after its worker has stopped.
 
-`dispatch` calls `wait` and `keep`. `worker` keeps the lanes open while `release_when_ended` runs.
+`worker` keeps the lanes open while `release_when_ended` runs.
 """
 
 from __future__ import annotations

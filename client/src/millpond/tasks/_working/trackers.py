@@ -1,6 +1,6 @@
 """The error trackers of this process. They watch all apps, also those that are made later.
 
-`millpond.sentry` adds a tracker. `body`, `listeners` and `cli/supervising.py` call them.
+`millpond.sentry` adds a tracker.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 It serves an `enqueue`, a `result`, and the write of a result whose job ran alone. It accepts only plain
 success, and after anything else its caller takes the normal path.
 
-`cluster` makes one `FastPath` for each connection. `thread`, `job` and `_working.fast_results` use it.
+`cluster` makes one `FastPath` for each connection.
 """
 
 from __future__ import annotations

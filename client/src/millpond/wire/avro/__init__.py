@@ -5,5 +5,5 @@ after the year 9999, and put no limit on the work that a few bytes can cause.
 
 `schema` parses schemas, `reading` and `writing` handle binary values, and `resolution` matches a writer's
 schema with a reader's. `json_form` converts values to plain JSON, and `from_json_schema` derives a schema for
-a model. The broker's `schemas/checker`, and the SDK's `serde` and `json_codecs`, use them.
+a model.
 """

@@ -3,8 +3,6 @@
 A row has a record's place in the page, its due time, its key, and the number of a `Note` with everything
 else. Rows share their notes. What `pack` returns is stored by coordinators and in backups, and has to stay
 readable.
-
-Only `store` uses the class `Page`.
 """
 
 from __future__ import annotations

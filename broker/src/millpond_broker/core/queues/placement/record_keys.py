@@ -1,8 +1,7 @@
 """Hashes the keys by which the records of a batch are ordered or take turns.
 
 A *source* says where such a key comes from: it is one of the constants below, or HEADER and a name. The
-hashes are stored with deferred records, so they must not change between versions. `queues/key_reader.py` and
-the embedded queue call this.
+hashes are stored with deferred records, so they must not change between versions.
 """
 
 from __future__ import annotations

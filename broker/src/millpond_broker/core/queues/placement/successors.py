@@ -1,7 +1,7 @@
 """The open records of an ordered queue by key, and the room for their successors (rule Q18).
 
 A key's *successors* are its open records behind the first one. A worker keeps them in memory although it
-cannot start them, so their size has a bound. Only `in_order` uses this module.
+cannot start them, so their size has a bound.
 """
 
 from __future__ import annotations
