@@ -14,8 +14,6 @@ from millpond.tasks._steps.expiries import Expiries
 from tests.sim.bodies.judge import report_of
 from tests.sim.tasks.mutants import Mutant
 
-pytestmark = [pytest.mark.simulated, pytest.mark.interpreter]
-
 BUGS = {
     "a value loses its type": (
         values._has_lost_type,

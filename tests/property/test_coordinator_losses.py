@@ -19,8 +19,6 @@ from millpond_broker.schemas import registry
 from tests.sim.cluster.schemas import SetChecking
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 
-pytestmark = pytest.mark.simulated
-
 BILLING = ("__transactions", partition_for(b"billing", TRANSACTIONS.partitions))
 """The log of the coordinator that has the transactional id `billing`."""
 SHOP = ("__transactions", partition_for(b"shop", TRANSACTIONS.partitions))

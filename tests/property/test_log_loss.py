@@ -17,8 +17,6 @@ from tests.sim import log_loss
 from tests.sim.cluster.script import play, replica, within
 from tests.sim.cluster.world import Anomaly
 
-pytestmark = pytest.mark.simulated
-
 COORDINATOR = partition_for(b"g", QUEUES.partitions)
 
 

@@ -20,8 +20,6 @@ from millpond_broker.queues.dead_letters import DeadLetters
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 from tests.sim.mixed.admins import MemoryStore
 
-pytestmark = pytest.mark.simulated
-
 NEVER_SYNCED = {"flush": "interval", "flush_interval_ms": 3_600_000}
 JOBS = TopicPartition("jobs", 0)
 

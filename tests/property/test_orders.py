@@ -8,8 +8,6 @@ from millpond_broker.jobs.service import JobOwners
 from tests.sim.mixed.run import plan_with_tasks, run
 from tests.sim.tasks.mutants import Mutant
 
-pytestmark = pytest.mark.simulated
-
 
 @pytest.mark.parametrize("seed", [3, 9])
 def test_orders_end_once(seed):

@@ -8,8 +8,6 @@ import pytest
 from tests.sim.cluster.disks import forgettable
 from tests.sim.cluster.script import health_problems, play, replica, state_of, values_of, within
 
-pytestmark = pytest.mark.simulated
-
 VALUES = [b"%d" % number for number in range(6)]
 LEADER, FOLLOWER, THIRD = REPLICAS = 4, 5, 6
 TOPICS = {

@@ -12,8 +12,6 @@ import pytest
 from tests.sim.mixed.run import run
 from tests.sim.mixed.standby_mutants import promotion
 
-pytestmark = pytest.mark.simulated
-
 
 @pytest.mark.parametrize(("work", "drains"), [("ledger", False), ("tasks", True)])
 def test_work_goes_on_in_the_promoted_standby(work, drains):

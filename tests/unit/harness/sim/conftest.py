@@ -2,4 +2,4 @@
 
 import pytest
 
-pytestmark = [pytest.mark.simulated, pytest.mark.portable]
+pytestmark = pytest.mark.simulated

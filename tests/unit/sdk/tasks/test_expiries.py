@@ -16,8 +16,6 @@ import pytest
 from millpond.tasks import App, JobFailed, current
 from tests.sim.bodies.outside import VirtualLoop
 
-pytestmark = pytest.mark.interpreter
-
 LONG_SECONDS = 3600
 
 
