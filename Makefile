@@ -46,6 +46,13 @@ INTEGRATION := $(NO_PROOF) and integration and not everyday and not foreign
 PROOFS := real and not foreign
 SIMULATIONS := simulated and not planted
 
+# With GATE=1, a target of a part runs only its tests with the mark `gate`, and installs only what those need.
+ONLY_GATE = $(if $(GATE),-m gate)
+AND_GATE = $(if $(GATE), and gate)
+UNLESS_GATE = $(if $(GATE),,$(1))
+
+STEPS := tests/unit/sdk/tasks tests/property/test_bodies.py $(patsubst %,tests/integration/tasks/test_%.py,steps workflows output variables)
+
 BIN := $(VENV)/bin
 # --no-compile, because few of the installed modules are ever imported.
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
@@ -132,18 +139,22 @@ up: ## three brokers in containers, healthy, on 127.0.0.1:7070 …; PORT=n other
 down: ## stop them; their data stay, but with VOLUMES=1
 	@'$(PYTHON)' deploy/docker/cluster.py down $(CLUSTER) $(if $(VOLUMES),--volumes)
 
-##@ The other tests, which `.ci/run` runs once
+##@ The other parts of the gate; with GATE=1, only the tests that `.ci/run` takes from them
 
 integration: $(VENV)/.installed-dev ## the other tests with real brokers
-	$(PYTEST) -m '$(INTEGRATION)' $(PYTEST_ARGS)
+	$(PYTEST) -m '$(INTEGRATION)$(AND_GATE)' $(PYTEST_ARGS)
 
-# Status 5 means that PYTEST_ARGS select none of the tests that run alone.
+# Both runs take place even if the first fails. Status 5 means that no test was selected, which is fine for one of them.
 proofs: $(VENV)/.installed-dev ## real clusters under faults, and the manual's programs
-	$(PYTEST) -m '$(PROOFS) and not alone' $(PYTEST_ARGS)
-	$(BIN)/python -m pytest $(call TIMED,-alone) -m alone $(PYTEST_ARGS)$(if $(PYTEST_ARGS), || [ $$? -eq 5 ])
+	$(PYTEST) -m '$(PROOFS) and not alone$(AND_GATE)' $(PYTEST_ARGS); first=$$?; \
+	$(BIN)/python -m pytest $(call TIMED,-alone) -m 'alone$(AND_GATE)' $(PYTEST_ARGS); \
+	case $$first$$? in 00|05|50) ;; [015]1|1[05]) exit 1;; *) exit 2;; esac
 
 simulations: $(VENV)/.installed-dev ## simulated clusters, crashes at every step, and searches through many cases
-	$(PYTEST) -m '$(SIMULATIONS)' $(PYTEST_ARGS)
+	$(PYTEST) -m '$(SIMULATIONS)$(AND_GATE)' $(PYTEST_ARGS)
+
+steps-check: $(VENV)/.installed-test ## the tests of steps, for any Python: PYTHON=python3.13 VENV=.venv-3.13
+	$(PYTEST) -m 'not planted' $(STEPS) $(PYTEST_ARGS)
 
 # Builds a wheel into a temporary directory. `try NAME` then enters a new directory there.
 IN_A_NEW_PLACE = set -e; where=$$(mktemp -d); trap 'rm -rf "$$where"' EXIT; \
@@ -164,38 +175,40 @@ workflow-check: .tools/actionlint/.installed ## the workflow for GitHub and the 
 	PATH="$(CURDIR)/.tools/actionlint/bin:$$PATH"; actionlint .github/workflows/*.yml && shellcheck .ci/*
 
 deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart, the alerts and the settings for proxies, by the programs that read them; upgrades and drains on Kubernetes' control plane
+ifndef GATE
 	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
 	@$(MAKE) --no-print-directory .tools/.proxies || echo "NOT TESTED behind nginx and HAProxy, which cannot be had here"
 	@$(MAKE) --no-print-directory .tools/locust/.installed || echo "NOT TESTED with Locust, which cannot be had here"
-	PATH="$(CURDIR)/.tools/bin:$$PATH" $(PYTEST_IN_TURN) tests/deploy
+endif
+	PATH="$(CURDIR)/.tools/bin:$$PATH" $(PYTEST_IN_TURN) $(ONLY_GATE) tests/deploy
 
-kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/programs/.installed .kafka/avro/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect, kcat and other clients against the Kafka gateway: needs Java 17 and Maven, and uses Go and Node.js
-	@for kit in go node python; do $(MAKE) --no-print-directory .kafka/$$kit/.installed || \
+kafka-check: $(VENV)/.installed-dev .kafka/.installed $(call UNLESS_GATE,.kafka/programs/.installed .kafka/avro/.installed) .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect, kcat and other clients against the Kafka gateway: needs Java 17 and Maven, and uses Go and Node.js
+	@for kit in $(call UNLESS_GATE,go node python); do $(MAKE) --no-print-directory .kafka/$$kit/.installed || \
 		echo "NOT TESTED: the programs in $(PROGRAMS)/$$kit, whose tools or libraries cannot be had here"; done
-	KAFKA_JARS='$(CURDIR)/.kafka' $(PYTEST_IN_TURN) tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/test_racks.py::test_the_java_client_reads_in_its_rack tests/integration/kafka/differential tests/integration/schemas/test_avro_like_java.py
+	KAFKA_JARS='$(CURDIR)/.kafka' $(PYTEST_IN_TURN) $(ONLY_GATE) tests/integration/kafka/test_programs.py tests/integration/kafka/test_tools.py tests/integration/kafka/test_java_programs.py tests/integration/kafka/test_mirror_maker.py tests/integration/kafka/test_racks.py::test_the_java_client_reads_in_its_rack tests/integration/kafka/differential tests/integration/schemas/test_avro_like_java.py
 
 go-check: $(VENV)/.installed-dev .tools/go/.staticcheck ## the Go client: vet, staticcheck, its tests with the race detector on real brokers, and beside the SDK under GO_KILLS=n kills
 	@wrong=$$(gofmt -l client/go bench/go); [ -z "$$wrong" ] || { echo "gofmt would change $$wrong" >&2; exit 1; }
 	cd client/go && go vet -race ./... && GOFLAGS=-race '$(CURDIR)/.tools/go/staticcheck' ./...
-	GO_CHECK=1 GO_KILLS=$(GO_KILLS) $(BIN)/python -m pytest --quiet $(call TIMED) -rP --numprocesses 2 --dist loadfile tests/integration/go $(PYTEST_ARGS)
+	GO_CHECK=1 GO_KILLS=$(GO_KILLS) $(BIN)/python -m pytest --quiet $(call TIMED) -rP --numprocesses 2 --dist loadfile $(ONLY_GATE) tests/integration/go $(PYTEST_ARGS)
 
 mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gateway beside a real Mosquitto, and with its clients, its bridges and MQTT.js
 	@if $(MAKE) --no-print-directory .mqtt/node/.installed; then export MQTT_JS='$(CURDIR)/.mqtt/node/node_modules'; \
 		else echo "NOT TESTED with MQTT.js, which cannot be had here"; fi; \
-	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(PYTEST_IN_TURN) \
+	PATH="$$PATH:$(CURDIR)/.mqtt/mosquitto/bin:$(CURDIR)/.mqtt/mosquitto/sbin" $(PYTEST_IN_TURN) $(ONLY_GATE) \
 		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
 
-django-check: $(VENV)/.installed-databases .tools/postgresql/.installed .tools/mysql/.installed ## Django and SQLAlchemy on a real PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
-	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' MYSQL_BIN='$(CURDIR)/.tools/mysql/bin' $(PYTEST_IN_TURN) tests/integration/databases $(PYTEST_ARGS)
+django-check: $(VENV)/.installed-databases .tools/postgresql/.installed $(call UNLESS_GATE,.tools/mysql/.installed) ## Django and SQLAlchemy on a real PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
+	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' MYSQL_BIN='$(CURDIR)/.tools/mysql/bin' $(PYTEST_IN_TURN) $(ONLY_GATE) tests/integration/databases $(PYTEST_ARGS)
 
 celery-check: export REDIS_SERVER = $(CURDIR)/.tools/redis/bin/redis-server
 celery-check: .venv-celery-NEWEST/.ready .tools/redis/.installed ## programs on the newest Celery do the same as with a real Redis
-	.venv-celery-NEWEST/bin/python -m pytest --quiet $(call TIMED) tests/integration/celery/test_like_redis.py $(PYTEST_ARGS)
+	.venv-celery-NEWEST/bin/python -m pytest --quiet $(call TIMED) $(ONLY_GATE) tests/integration/celery/test_like_redis.py $(PYTEST_ARGS)
 
 console-check: $(VENV)/.installed-dev chromium ## the console in a real browser; SHOTS=directory keeps a picture of each view
-	$(PYTEST_IN_TURN) tests/integration/console $(PYTEST_ARGS)
+	$(PYTEST_IN_TURN) $(ONLY_GATE) tests/integration/console $(PYTEST_ARGS)
 
-##@ The matrix, which `.ci/run full` adds
+##@ Only in `.ci/run full`
 
 planted-bugs: $(VENV)/.installed-dev ## the simulations find each bug that is planted in the product
 	$(PYTEST) -m planted $(PYTEST_ARGS)

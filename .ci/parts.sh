@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# What each part of `.ci/run` does. That script calls this one with the name of a part.
+# What each part of `.ci/run` does. That script calls this one with the name of a part, and with GATE=1 in the gate.
 set -euo pipefail
 
 # The machine's Python may be built without optimizations. conda-forge's takes a quarter less time.
 FASTER_PYTHON=$PWD/.tools/python-3.11/bin/python
+OLDEST_PYTHON=3.11
 BETWEEN_PYTHONS=(3.12 3.13 3.14)
 NEWEST_PYTHON=3.15
 CONTAINERS=(PROJECT=millpond-ci PORT=27070)
@@ -35,7 +36,7 @@ find_python() {
     done
 }
 
-# --- every test, once ---------------------------------------------------------------------------------------------
+# --- also in the gate ---------------------------------------------------------------------------------------------
 
 part_test() { make test; }
 
@@ -101,7 +102,9 @@ part_mqtt() {
 
 # Python 3.11 has Django 5.2 with the package django-tasks.
 part_django() {
-    if make .tools/postgresql/.installed .tools/mysql/.installed; then
+    local servers=(.tools/postgresql/.installed)
+    [ -n "${GATE:-}" ] || servers+=(.tools/mysql/.installed)
+    if make "${servers[@]}"; then
         make django-check
     else
         not_tested "with Django and SQLAlchemy: PostgreSQL or MySQL cannot be had here"
@@ -115,6 +118,33 @@ part_console() {
         not_tested "the console: Chromium cannot be had here"
     fi
 }
+
+# Make a target with a version of Python: VERSION TARGET [VARIABLE=VALUE…]
+make_with_python() {
+    local python
+    python=$(find_python "$1")
+    if [ -n "$python" ]; then
+        make "${@:2}" PYTHON="$python" VENV=".venv-$1"
+    else
+        not_tested "on Python $1 (make $2): this machine has none, and conda-forge's cannot be had"
+    fi
+}
+
+# Steps depend on how each version runs coroutines. Anything else that a version between the oldest and the newest
+# breaks is almost always broken on one of those, too.
+part_pythons() {
+    local version few="tests/unit/sdk/transport tests/unit/sdk/runtime tests/integration/sync/test_sync.py"
+    make_with_python "$NEWEST_PYTHON" steps-check
+    [ -z "${GATE:-}" ] || return 0
+    make_with_python "$OLDEST_PYTHON" steps-check
+    for version in "${BETWEEN_PYTHONS[@]}"; do
+        make_with_python "$version" steps-check
+        make_with_python "$version" test-python WORKERS=0 PYTEST_ARGS="$few ${PYTEST_ARGS:-}"
+    done
+    make_with_python "$NEWEST_PYTHON" test-python
+}
+
+# --- only in the full run -----------------------------------------------------------------------------------------
 
 # Whether a Docker engine runs, or can be started.
 has_docker() {
@@ -136,8 +166,6 @@ part_containers() {
     trap remove_containers EXIT
     env "${CONTAINERS[@]}" .venv/bin/python -m tests.deploy.in_docker
 }
-
-# --- the matrix ---------------------------------------------------------------------------------------------------
 
 part_planted_bugs() { nice -n 19 make planted-bugs WORKERS=2; }
 
@@ -177,25 +205,6 @@ part_installations() { make installations-check; }
 part_release() {
     has_docker || not_tested "the image of a release: no Docker engine here, nor can one be had"
     make release
-}
-
-test_python() {
-    local python
-    python=$(find_python "$1")
-    if [ -n "$python" ]; then
-        make test-python PYTHON="$python" VENV=".venv-$1" "${@:2}"
-    else
-        not_tested "on Python $1: this machine has none, and conda-forge's cannot be had"
-    fi
-}
-
-# What a version between the oldest and the newest breaks is almost always broken on one of them, too.
-part_pythons() {
-    local version few="tests/unit/sdk/transport tests/unit/sdk/runtime tests/integration/sync/test_sync.py"
-    for version in "${BETWEEN_PYTHONS[@]}"; do
-        test_python "$version" WORKERS=0 PYTEST_ARGS="$few ${PYTEST_ARGS:-}"
-    done
-    test_python "$NEWEST_PYTHON"
 }
 
 # Django 6 has django.tasks, and needs Python 3.12.

@@ -1,4 +1,4 @@
-# Runs the parts of `.ci/run` side by side for each change, and those of `.ci/run full` at night and for a release.
+# Runs the gate for each change, and the parts of `.ci/run full` side by side at night and for a release.
 name: checks
 
 on:
@@ -35,9 +35,8 @@ jobs:
         env:
           IS_FULL: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag' }}
         run: |
-          scope=()
-          [ "$IS_FULL" = false ] || scope=(full)
-          parts=$(.ci/run --list "${scope[@]}" | jq --raw-input . | jq --slurp --compact-output .)
+          parts='["gate"]'
+          [ "$IS_FULL" = false ] || parts=$(.ci/run --list | jq --raw-input . | jq --slurp --compact-output .)
           echo "parts=$parts" >>"$GITHUB_OUTPUT"
 
   part:

@@ -123,6 +123,7 @@ FAULTS: Final = {
 """By the one alert that each makes fire. It befalls broker 2, and of what the whole cluster tells, all."""
 
 
+@pytest.mark.gate
 def test_every_alert_has_its_fault() -> None:
     rules = [
         rule["alert"] for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]
@@ -193,6 +194,7 @@ def test_the_dashboard_shows_every_wait_that_alerts_watch() -> None:
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)")
+@pytest.mark.gate
 def test_alerts_fire_for_their_faults_and_are_quiet_otherwise(tmp_path: Path) -> None:
     tests = tmp_path / "tests.yml"
     every = [*(_test(alert) for alert in (None, *FAULTS)), _after_a_fail_over(), _after_a_group_is_deleted()]

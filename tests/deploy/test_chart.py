@@ -127,6 +127,7 @@ def environment(broker: dict[str, Any]) -> dict[str, str]:
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("values", [SECRET, EVERYTHING, PLATFORM], ids=["defaults", "everything", "platform"])
+@pytest.mark.gate
 def test_everything_that_it_makes_is_valid(tmp_path: Path, values: dict[str, Any], version: str) -> None:
     found = rendered(tmp_path, values)
     assert ("StatefulSet", "log-millpond") in found

@@ -44,6 +44,7 @@ def told(*arguments: str, hash_seed: str = "0") -> subprocess.CompletedProcess[s
     )
 
 
+@pytest.mark.gate
 def test_acknowledged_records_survive_faults() -> None:
     """A seed that fails is told with the command that runs it again."""
     ran = told("--seeds", str(SEEDS), "--seconds", str(SEED_SECONDS))

@@ -14,10 +14,9 @@ from tests.sim.tasks.mutants import (
 )
 from tests.sim.tasks.run import run
 
-pytestmark = pytest.mark.simulated
-
 
 @pytest.mark.parametrize("first", range(0, 200, 50))
+@pytest.mark.gate
 def test_every_promise_holds_whoever_dies_or_stalls_when(first):
     assert [report[:2] for report in map(run, range(first, first + 50)) if report.broken] == []
 
@@ -40,6 +39,7 @@ def test_jobs_with_steps_end_and_lose_no_signal():
     assert [(seed, broken) for seed in range(200) if (broken := steps.report_of(seed).broken)] == []
 
 
+@pytest.mark.gate
 def test_jobs_with_steps_survive_failures_cancels_retries_and_purges():
     assert [(seed, broken) for seed in range(80) if (broken := failing_steps.report_of(seed).broken)] == []
 

@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-OF_SINGLE_TESTS: Final = frozenset({"everyday", "simulated", "planted", "real", "foreign"})
+OF_SINGLE_TESTS: Final = frozenset({"everyday", "gate", "simulated", "planted", "real", "foreign"})
 """The marks that a single test may have, as well as a file or folder."""
 KINDS: Final = OF_SINGLE_TESTS | {"integration", "alone", "interpreter", "portable"}
 """The marks that a `pytestmark` gives. `pyproject.toml` describes them."""

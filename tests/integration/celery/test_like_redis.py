@@ -69,6 +69,7 @@ def rpc(rpc_url):
         yield app
 
 
+@pytest.mark.gate
 def test_rpc_keeps_results_that_are_ready_before_the_first_get(rpc, tmp_path):
     results = [task(rpc, "echo", number).delay() for number in range(6)]
     task(rpc, "touch", str(tmp_path / "done")).delay()
@@ -105,6 +106,7 @@ def test_rpc_serves_a_thread_for_each_request_and_leaves_nothing(rpc, admin):
     assert kept() <= before
 
 
+@pytest.mark.gate
 def test_a_prefix_keeps_tasks_bindings_and_results_apart(url):
     def app_of(prefix):
         options = {"global_keyprefix": prefix}

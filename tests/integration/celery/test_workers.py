@@ -38,6 +38,7 @@ def test_beat_sends_from_its_own_child_of_a_worker(with_worker, tmp_path):
         assert app.AsyncResult("tick").get(timeout=WAIT_SECONDS) == "tick"
 
 
+@pytest.mark.gate
 def test_chains_groups_and_nested_chords_keep_their_order_and_shape(app):
     assert result(chain(task(app, "add", 1, 2), task(app, "add", 10), task(app, "add", 100))) == 113
     assert result(group([task(app, "echo", number) for number in range(12)], app=app)) == list(range(12))

@@ -21,6 +21,7 @@ FAIL_OVER_SECONDS = 20.0
 """Most that a test waits for the next acknowledgement after a kill; `make failover` measures it."""
 
 
+@pytest.mark.gate
 async def test_after_any_kill_the_next_leader_continues_from_the_acknowledged_records(
     three: LocalCluster, client: Client, topic: str
 ) -> None:
@@ -121,6 +122,7 @@ async def test_a_leader_that_was_paused_acknowledges_nothing_that_its_successor_
     await load.audit(three.bootstrap)
 
 
+@pytest.mark.gate
 async def test_brokers_restart_one_after_another_and_no_send_fails(
     three: LocalCluster, client: Client, topic: str
 ) -> None:
@@ -148,6 +150,7 @@ async def test_brokers_restart_one_after_another_and_no_send_fails(
     await load.audit(three.bootstrap)
 
 
+@pytest.mark.gate
 async def test_all_are_killed_at_once_and_come_back_with_everything(
     three: LocalCluster, client: Client, topic: str
 ) -> None:

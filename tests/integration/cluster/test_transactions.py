@@ -179,6 +179,7 @@ async def test_a_copy_counts_everything_once_while_brokers_die(
     await client.admin.delete_topic(copy.source)
 
 
+@pytest.mark.gate
 async def test_a_transaction_outlives_its_coordinator_and_its_leaders(
     three: LocalCluster, client: Client, topic: str, name: str
 ) -> None:

@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from playwright.sync_api import expect
 
 from millpond.testing import LocalCluster
@@ -10,6 +11,7 @@ from tests.support.cli import Cli
 from tests.support.gateway import running
 
 
+@pytest.mark.gate
 def test_dead_letters_need_attention_with_a_link_to_their_cause(console, gateway):
     topic = gateway.topic()
     gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "job"}] * 3)

@@ -90,6 +90,7 @@ def test_why_a_job_failed_and_retrying_all_like_it_takes_four_clicks_from_the_ov
     assert page.evaluate("window.clicks") <= 4
 
 
+@pytest.mark.gate
 def test_an_app_shows_its_jobs_failures_workers_and_tasks(console, shop):
     page = console.open("/tasks")
     search(page, shop.name)
@@ -204,6 +205,7 @@ def test_a_job_says_why_it_waits_and_a_worker_of_two_queues_is_one(console, clus
             expect(rows(page)).to_have_count(1)
 
 
+@pytest.mark.gate
 def test_a_job_with_steps_gets_a_signal_and_is_retried_from_a_step(console, cluster):
     name, charged = f"shop-{uuid.uuid4().hex[:6]}", []
     app = App(name, bootstrap=cluster.bootstrap, token=cluster.admin_token, timeout=WAIT_SECONDS)

@@ -105,6 +105,7 @@ def seen(result):
 
 @pytest.mark.parametrize("backend", ["default", "outbox"])
 @pytest.mark.parametrize(("called", "args", "kwargs"), PROGRAMS)
+@pytest.mark.gate
 def test_a_program_ends_as_on_djangos_own_backend(called, args, kwargs, backend, millpond_tasks):
     """The judge stores nothing, so what it has seen goes through JSON."""
     judged = called.using(backend="judge").enqueue(*args, **kwargs)

@@ -29,6 +29,7 @@ def test_the_site_has_at_most_five_lines_of_glue():
 
 
 @pytest.mark.parametrize("engine", ["postgresql", "sqlite"])
+@pytest.mark.gate
 def test_an_upload_gets_an_email_and_a_thumbnail(engine, postgres, cluster, tmp_path):
     site = shutil.copytree(SITE, tmp_path / "site")
     dropped = {"DJANGO_SETTINGS_MODULE", *(["PGHOST"] if engine == "sqlite" else [])}

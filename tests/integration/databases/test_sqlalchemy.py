@@ -64,6 +64,7 @@ def rows(shop):
 @pytest.mark.parametrize(
     "make", [Session, sa.Engine.connect, lambda engine: scoped_session(sessionmaker(engine))]
 )
+@pytest.mark.gate
 def test_jobs_follow_commits_rollbacks_and_savepoints(shop, make, millpond_tasks):
     session = make(shop.engine)
     later = shop.note.using(outbox=session)

@@ -49,6 +49,7 @@ def follows(cluster: LocalCluster, broker: int, events: str) -> list[dict[str, o
     return [line for line in lines if line["event"] == events]
 
 
+@pytest.mark.gate
 async def test_brokers_that_do_not_vote_do_everything_else(
     five: LocalCluster, client: Client, topic: str
 ) -> None:

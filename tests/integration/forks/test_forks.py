@@ -43,6 +43,7 @@ def run(encrypted, name):
     return run
 
 
+@pytest.mark.gate
 def test_children_and_grandchildren_send_while_a_busy_parent_keeps_its_connections(run):
     assert run("under_traffic") == (0, "")
 

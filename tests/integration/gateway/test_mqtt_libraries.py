@@ -24,6 +24,7 @@ def mqtt(cluster: LocalCluster) -> Iterator[Gateway]:
 
 
 @pytest.mark.parametrize("old", [False, True], ids=["5.0", "3.1.1"])
+@pytest.mark.gate
 def test_paho(mqtt, name, old):
     with (
         closing(Device("sensor", mqtt, old=old)) as sensor,

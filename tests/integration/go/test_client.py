@@ -28,6 +28,7 @@ def run(command, where, **variables):
     return done.stdout
 
 
+@pytest.mark.gate
 def test_the_go_tests_pass_on_a_cluster_with_tls_and_tokens():
     with LocalCluster(3, secure=True, config={"security.required": True}) as cluster:
         run(

@@ -65,6 +65,7 @@ nothing.enqueue()
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.gate
 def test_a_program_ends_well(program, millpond_cluster, name):
     ended = subprocess.run(
         [sys.executable, "-c", START + PROGRAMS[program], name],

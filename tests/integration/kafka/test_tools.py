@@ -53,6 +53,7 @@ def test_topics_and_settings(gateways: tuple[str, str], name: str):
 
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
+@pytest.mark.gate
 def test_records_and_groups(gateways: tuple[str, str], name: str, protocol: str):
     address = gateways[0]
     lines = [f"key-{number % 7}:value {number}" for number in range(100)]
@@ -108,6 +109,7 @@ def test_kafka_connect_copies_a_file_through_a_topic(gateways: tuple[str, str], 
     assert sink.read_text() == lines
 
 
+@pytest.mark.gate
 def test_kcat(gateways: tuple[str, str], name: str):
     unpacked = Path(JARS or "", "kcat")
     program = shutil.which("kcat") or str(unpacked / "bin" / "kcat")

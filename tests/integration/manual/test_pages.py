@@ -39,12 +39,14 @@ PAGES = [
     [page for page in PAGES if page.name not in FOLLOWED_ELSEWHERE and blocks(page.read_text(), "python")],
     ids=lambda page: page.name,
 )
+@pytest.mark.gate
 def test_the_programs_of_a_page_print_what_it_shows(page, tmp_path):
     with LocalCluster() as cluster, ExitStack() as workers:
         for block in blocks(page.read_text(), "python"):
             run(cluster, tmp_path, workers, block)
 
 
+@pytest.mark.gate
 def test_the_fragments_are_python():
     pages = [*PAGES, *sorted((ROOT / "docs/reference/behaviour").glob("*.md"))]
     fragments = [(page, code) for page in pages for _, code, _ in blocks(page.read_text(), "py")]

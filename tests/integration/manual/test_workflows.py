@@ -75,6 +75,7 @@ class Deployment:
         return (self.directory / "effects").read_text().splitlines()
 
 
+@pytest.mark.gate
 def test_the_programs_of_the_guide_repeat_only_the_function_whose_worker_is_killed(tmp_path):
     with LocalCluster() as cluster, ExitStack() as stack, ThreadPoolExecutor(len(PROGRAMS)) as threads:
         deployments = [Deployment(code, tmp_path, cluster, stack) for _, code, _ in PROGRAMS]

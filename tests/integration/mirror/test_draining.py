@@ -19,6 +19,7 @@ async def role_of(client):
     return (await mirror.status(client)).role
 
 
+@pytest.mark.gate
 async def test_a_drain_loses_nothing_and_can_be_reversed(pair):
     await fill(pair.source)
     await pair.source.admin.create_topic("deleted")

@@ -16,6 +16,7 @@ from tests.support.waiting import WAIT_SECONDS as WAIT
 HOUR = timedelta(hours=1)
 
 
+@pytest.mark.gate
 def test_a_continuation_that_is_retried_still_waits_for_its_batch(world):
     @world.app.task
     def member() -> None: ...

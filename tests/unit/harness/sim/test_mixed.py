@@ -35,6 +35,7 @@ def test_a_planted_bug_is_found_by_name(mutant: Mutant) -> None:
 
 
 @pytest.mark.timeout(600)  # before it fails for something unreached, it makes four runs with all features
+@pytest.mark.gate
 def test_all_features_together_keep_their_promises_and_reach_all_that_is_no_exception() -> None:
     """Any change of the code makes a seed another run, so further runs follow while something is missing."""
     report = run(Plan(3, features=NAMES))
