@@ -1,6 +1,7 @@
-"""The targets of the Makefile select tests by marks, and import only the files that they need."""
+"""A test's place or mark says where it runs, and the manual says what to run for a change in each folder."""
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,9 @@ import pytest
 from tests.support.marks import KINDS, OF_SINGLE_TESTS, kinds_of, may_select
 
 TESTS = Path(__file__).parents[1]
+ROOT = TESTS.parent
+
+with_ci = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="a source distribution has no .ci")
 
 
 def test_the_other_kinds_are_only_given_to_files_and_folders():
@@ -35,6 +39,72 @@ def test_make_test_has_real_brokers_for_each_feature():
     own = [each for each in folders if "foreign" not in kinds_of(each)]
     lacking = {each.name for each in own if not may_select("everyday", each)}
     assert lacking == WITHOUT_EVERYDAY_TESTS.keys()
+
+
+def test_no_file_repeats_a_mark_of_its_folder():
+    for path in TESTS.rglob("test_*.py"):
+        named = set(re.findall(r"mark\.(\w+)", path.read_text(encoding="utf-8")))
+        assert not named & kinds_of(path.parent), path
+
+
+SHARES_OF_THE_GATE = {
+    "integration": ("integration and not real and not foreign and not everyday", "integration"),
+    "proofs": ("real and not foreign", "integration"),
+    "simulations": ("simulated", "."),
+    "kafka": ("foreign", "integration/kafka"),
+    "go": ("foreign", "integration/go"),
+    "django": ("foreign", "integration/databases"),
+    "console": ("foreign", "integration/console"),
+    "deploy": ("foreign", "deploy"),
+    "celery": ("foreign", "integration/celery"),
+    "mqtt": ("foreign", "integration/gateway"),
+}
+"""The parts of which the gate runs only the marked tests, each with the marks and the folder of its tests."""
+
+
+@with_ci
+def test_each_part_of_the_gate_has_a_test_in_it():
+    in_gate = re.search(r"IN_GATE=\((.*)\)", (ROOT / ".ci/run").read_text(encoding="utf-8"))[1].split()
+    assert set(in_gate) - SHARES_OF_THE_GATE.keys() == {"test", "demo", "install", "docs", "pythons"}
+    for part, (marks, folder) in SHARES_OF_THE_GATE.items():
+        assert may_select(f"gate and {marks}", TESTS / folder), part
+
+
+def test_a_test_of_the_gate_is_in_a_part_that_selects_by_that_mark():
+    """On any other test the mark would mislead: that test runs in `make test`, or only in the full run."""
+    shares = [(marks, TESTS / folder) for marks, folder in SHARES_OF_THE_GATE.values()]
+    for path in TESTS.rglob("test_*.py"):
+        if path == Path(__file__) or not may_select("gate", path):
+            continue
+        assert any(path.is_relative_to(folder) and may_select(marks, path) for marks, folder in shares), path
+        for decorators in re.findall(r"(?m)(?:^@.*\n)+", path.read_text(encoding="utf-8")):
+            marks = set(re.findall(r"mark\.(\w+)", decorators))
+            assert "gate" not in marks or not marks & {"everyday", "planted"}, path
+
+
+def table_rows(heading):
+    """The rows of the tables under a heading of the page for contributors. A cell is a list of its names."""
+    page = (ROOT / "docs/internals/contributing.md").read_text(encoding="utf-8")
+    section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    rows = [line.strip("|").split("|") for line in section.splitlines() if line.startswith("| `")]
+    return [[re.findall(r"`(.+?)`", cell) for cell in row] for row in rows]
+
+
+@with_ci
+def test_the_manual_describes_each_part_and_asks_for_no_other():
+    parts = subprocess.check_output([ROOT / ".ci/run", "--list"], text=True).split()
+    described = [part for row in table_rows("The parts of `.ci/run`") for part in row[0]]
+    assert sorted(described) == sorted(parts)
+    assert {part for row in table_rows("What to run for a change") for part in row[2]} <= set(parts)
+
+
+def test_each_source_folder_has_one_row_that_says_what_to_run():
+    rows = table_rows("What to run for a change")
+    named = [ROOT / parent / name for (parent,), names, _ in rows for name in names]
+    packages = {each.parent for each in ROOT.glob("*/src/*/__init__.py")}
+    packages |= {each.parent for each in ROOT.glob("*/src/*/*/__init__.py")}
+    assert packages - set(named) == set()
+    assert [folder for folder in named if not folder.is_dir() or named.count(folder) > 1] == []
 
 
 @pytest.mark.parametrize(
