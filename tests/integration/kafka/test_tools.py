@@ -52,8 +52,7 @@ def test_topics_and_settings(gateways: tuple[str, str], name: str):
     assert "retention.ms" not in told
 
 
-@pytest.mark.parametrize("protocol", ["classic", "consumer"])
-@pytest.mark.gate
+@pytest.mark.parametrize("protocol", [pytest.param("classic", marks=pytest.mark.gate), "consumer"])
 def test_records_and_groups(gateways: tuple[str, str], name: str, protocol: str):
     address = gateways[0]
     lines = [f"key-{number % 7}:value {number}" for number in range(100)]
