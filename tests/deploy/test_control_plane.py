@@ -170,8 +170,9 @@ def test_a_released_chart_is_upgraded_in_place(plane: ControlPlane, tmp_path: Pa
     security = plane.must("GET", path)["spec"]["template"]["spec"]["securityContext"]
     assert (security["runAsUser"], security["fsGroup"], security["runAsNonRoot"]) == (1234, 10001, True)
 
-    refused = plane.helm(namespace, "networkPolicy.enabled=true", options=["--reuse-values"])
-    assert "use --reset-then-reuse-values" in refused.stderr
+    if "networkPolicy" not in yaml.safe_load((tmp_path / "deploy/helm/millpond/values.yaml").read_text()):
+        refused = plane.helm(namespace, "networkPolicy.enabled=true", options=["--reuse-values"])
+        assert "use --reset-then-reuse-values" in refused.stderr
     upgraded = plane.helm(namespace, "networkPolicy.enabled=true", options=["--reset-then-reuse-values"])
     assert upgraded.returncode == 0, upgraded.stderr
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.alone  # the peer ports are in its data, and another te
 
 async def test_a_cluster_of_the_first_version_is_found_again(tmp_path: Path) -> None:
     """Also in another place."""
-    expected = extracted("up", "2", tmp_path / "kept")
+    expected = extracted("up", "aca6f84", tmp_path / "kept")
     (tmp_path / "kept" / EXPECTED).unlink()
     with up(tmp_path, "--data", "kept", "--port", "0") as one:
         addresses = ",".join(broker["client"] for broker in one.ready["brokers"])

@@ -1,4 +1,4 @@
-"""Unpacks what earlier versions have stored, and checks that a cluster has all of it."""
+"""Unpacks what releases have stored, and checks that a cluster has all of it."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from millpond.client import Client
 from tests.integration.stored.make import EXPECTED, archive
 
 
-def extracted(kind: str, version: str, to: Path) -> dict[str, Any]:
+def extracted(kind: str, release: str, to: Path) -> dict[str, Any]:
     """What has to be in it."""
-    with tarfile.open(archive(kind, version)) as files:
+    with tarfile.open(archive(kind, release)) as files:
         files.extractall(to, filter="data")
     return json.loads((to / EXPECTED).read_text(encoding="utf-8"))
 

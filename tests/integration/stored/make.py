@@ -1,8 +1,7 @@
-"""Makes the data directories beside this file, each with the code of the version that it belongs to: `python
--m tests.integration.stored.make`.
+"""Makes the archives beside this file, each with the code of its release: `python -m
+tests.integration.stored.make`.
 
-Run it for each release and each new version of a format. Directories that exist stay as they are: that they
-were made long ago is what they are good for.
+Archives that exist stay as they are: that they were made long ago is what they are good for.
 """
 
 from __future__ import annotations
@@ -16,81 +15,58 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tests.support.history import RELEASED, SOURCES, NoHistory, extract_source
+from tests.support.history import RELEASED, ROOT, SOURCES, NoHistory, extract_source
 
 HERE: Final = Path(__file__).parent
-LEVELS: Final = {
-    2: RELEASED[0],
-    3: "6069f6b",
-    4: "00574bf",
-    5: "c325af8",
-    6: "2aa1131",
-    7: "6532a6b3",
-    8: "2c31163e",
-    9: "20a5b580",
-    10: "7646ad98",
-    11: "49ae3d25",
-    12: "d6539890",
-    13: "c0bb2319",
-    14: "286e6d03",
-    15: "d9c9be43",
-    16: "db05031a",
+RELEASES_OF: Final = {
+    "broker": RELEASED,
+    "queue": RELEASED,
+    "up": RELEASED[:1],
+    "jobs": RELEASED[RELEASED.index("2e65ba788") :],
 }
-"""A commit with each feature level: the last one, where there is a later level."""
-RELEASES: Final = RELEASED[RELEASED.index("dcfd3290") :]
-"""The releases that have archives of their own. For earlier ones, those of their feature levels stand in."""
-VERSIONS: Final = {
-    **{str(level): commit for level, commit in LEVELS.items()},
-    **{release: release for release in RELEASES},
-}
-"""The commit for each name that archives have: a feature level, or a release."""
-KINDS: Final = ("broker", "queue")
-"""Those that there is one of for each version. There is one `up`, of the first."""
+"""The releases that have an archive of each kind."""
 EXPECTED: Final = "expected.json"
+LEFT_OUT: Final = ("log", "lock", "holder", "broker.toml")
+"""Files that a start writes anew, and that tell of the machine."""
 
 
-def make(kind: str, version: str, code: Path) -> None:
-    """One directory, with what has to be found in it."""
+def make(kind: str, release: str) -> None:
+    """Make one archive, with what has to be found in it."""
     with tempfile.TemporaryDirectory() as name:
-        directory = Path(name) / "data"
-        paths = os.pathsep.join(str(code / source) for source in SOURCES)
-        done = subprocess.run(
-            [sys.executable, "-P", HERE / "fill.py", kind, directory],
-            env={**os.environ, "PYTHONPATH": paths},
-            capture_output=True,
-            check=False,
+        code, directory = Path(name) / "code", Path(name) / "data"
+        extract_source(release, code)
+        program = [HERE / "fill_jobs.py"] if kind == "jobs" else [HERE / "fill.py", kind]
+        paths = [*(code / source for source in SOURCES), ROOT]
+        printed = subprocess.check_output(
+            [sys.executable, "-P", *program, directory],
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))},
         )
-        assert done.returncode == 0, done.stderr.decode()
-        (directory / EXPECTED).write_text(json.dumps(json.loads(done.stdout), indent=1), encoding="utf-8")
-        with tarfile.open(archive(kind, version), "w:xz") as files:
+        (directory / EXPECTED).write_text(json.dumps(json.loads(printed), indent=1), encoding="utf-8")
+        with tarfile.open(archive(kind, release), "w:xz") as files:
             files.add(directory, ".", filter=_plain)
 
 
 def _plain(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    """Without who made it, and when, and without logs."""
-    if entry.name.endswith(("/log", "/lock")):
+    """Leave out who made it, and where."""
+    if Path(entry.name).name in LEFT_OUT:
         return None
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = ""
     return entry
 
 
-def archive(kind: str, version: str) -> Path:
+def archive(kind: str, release: str) -> Path:
     """Where it is."""
-    return HERE / f"{kind}-{version}.tar.xz"
+    return HERE / f"{kind}-{release}.tar.xz"
 
 
 def main() -> None:
-    for version, commit in VERSIONS.items():
-        kinds = (*KINDS, "up") if commit == RELEASED[0] else KINDS
-        missing = [kind for kind in kinds if not archive(kind, version).exists()]
-        if not missing:
-            continue
-        with tempfile.TemporaryDirectory() as code:
-            extract_source(commit, Path(code))
-            for kind in missing:
-                make(kind, version, Path(code))
-                print(archive(kind, version).name, archive(kind, version).stat().st_size, "bytes")
+    for kind, releases in RELEASES_OF.items():
+        for release in releases:
+            path = archive(kind, release)
+            if not path.exists():
+                make(kind, release)
+                print(path.name, path.stat().st_size, "bytes")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Today's code opens what earlier versions have stored, and finds all of it (docs/reference/formats.md)."""
+"""Today's code opens what releases have stored, and finds all of it (docs/reference/formats.md)."""
 
 from __future__ import annotations
 
@@ -9,19 +9,20 @@ import pytest
 from millpond import embedded
 from millpond.testing import LocalCluster
 from tests.integration.stored.archives import check, extracted
-from tests.integration.stored.make import EXPECTED, VERSIONS
+from tests.integration.stored.make import EXPECTED
+from tests.support.history import RELEASED
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-async def test_a_broker_has_all_that_an_earlier_one_stored(tmp_path: Path, version: str) -> None:
-    expected = extracted("broker", version, tmp_path)
+@pytest.mark.parametrize("release", RELEASED)
+async def test_a_broker_has_all_that_a_release_stored(tmp_path: Path, release: str) -> None:
+    expected = extracted("broker", release, tmp_path)
     async with LocalCluster(data_dir=tmp_path) as cluster, cluster.client(timeout=30.0) as client:
         await check(client, expected)
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-def test_an_embedded_queue_has_all_that_an_earlier_one_stored(tmp_path: Path, version: str) -> None:
-    expected = extracted("queue", version, tmp_path)
+@pytest.mark.parametrize("release", RELEASED)
+def test_an_embedded_queue_has_all_that_a_release_stored(tmp_path: Path, release: str) -> None:
+    expected = extracted("queue", release, tmp_path)
     (tmp_path / EXPECTED).unlink()
     with embedded.open(tmp_path) as queue:
         found = [

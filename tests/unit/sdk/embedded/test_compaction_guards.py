@@ -40,7 +40,7 @@ def test_a_queue_that_has_had_a_worker_is_not_compacted(directory: Path) -> None
 def test_a_queue_with_workers_of_an_earlier_version_opens_and_loses_no_job(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    expected = extracted("queue", "6", tmp_path)
+    expected = extracted("queue", "519d3508", tmp_path)
     with embedded.open(tmp_path, config=COMPACT) as queue:
         queue.produce_many([(b"same", b"first"), (b"same", b"second")])
         for partition in queue._store.data:
