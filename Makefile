@@ -21,7 +21,7 @@ ON_CLOUD = $(if $(CLOUD),--sync-ms 2)
 
 # `make search` begins at a seed that no earlier search had, unless FIRST is given, and upgrades from these versions.
 SEARCH_SEEDS ?= 200
-SEARCH_FROM ?= $(shell cat tests/upgrade/released.txt)
+SEARCH_FROM ?= $(shell tail -n 1 tests/upgrade/released.txt)
 
 # Compose: found by itself, v2 before v1, or named: make up COMPOSE=docker-compose. Where containers reach the package
 # index through this machine's own network only: MILLPOND_BUILD_NETWORK=host make up
@@ -311,7 +311,7 @@ chaos: $(VENV)/.installed-dev ## MINUTES=n of faults on three containers: SEED=n
 	COMPOSE='$(COMPOSE)' $(BIN)/python -m tests.chaos --minutes $(MINUTES) --nemesis $(NEMESIS) \
 		$(if $(SEED),--seed $(SEED)) $(CHAOS_ARGS)
 
-upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
+upgrade: $(VENV)/.installed-dev ## three brokers of the last release, or FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
 
 bank: $(VENV)/.installed-dev ## MINUTES=n of kills for the bank of docs/examples and its brokers: SEED=n

@@ -1,4 +1,4 @@
-"""The CPU time for a gigabyte of large records, beside that of the last release: `python -m bench.copies`.
+"""The CPU time for a gigabyte of large records, beside that of an earlier release: `python -m bench.copies`.
 
 Both versions run at once, each with its own SDK, and take turns. Reads find the records in the page cache.
 """

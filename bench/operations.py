@@ -1,6 +1,6 @@
 """Sends to many partitions on a volume that limits operations a second: `python -m bench.operations`.
 
-One broker of today and one of the last release take turns. Records come at a fixed rate, each for any
+One broker of today and one of an earlier release take turns. Records come at a fixed rate, each for any
 partition, and their time counts from when they were due.
 """
 

@@ -137,4 +137,4 @@ YARDSTICKS: Final = {
         "millpond", partial(_on_millpond, brokers=3, name="earlier"), _MILLPOND
     ),
 }
-"""The last release of this product. They take part only when they are named."""
+"""An earlier release of this product. They take part only when they are named."""

@@ -1,6 +1,6 @@
 """What one task costs in system calls, messages and syncs: `python -m bench.tasks.counts`.
 
-It needs `strace`, `ss` and a C compiler. The last release is counted beside this version.
+It needs `strace`, `ss` and a C compiler. An earlier release is counted beside this version.
 """
 
 from __future__ import annotations

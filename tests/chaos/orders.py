@@ -1,8 +1,8 @@
 """Orders with steps, while workers, signalling callers and brokers are killed, and a release adds and
 reorders steps: `python -m tests.chaos.orders --orders 1000`.
 
-With `--restore`, a backup is made under load, and later replaces the cluster. With `--released`, all programs
-begin on the last released millpond, and are upgraded one by one.
+With `--restore`, a backup is made under load, and later replaces the cluster. With `--legacy`, all programs
+begin on the legacy release, and are upgraded one by one.
 
 Each process appends what it does to one file, whose order the judge takes for the order of time.
 """
@@ -32,7 +32,7 @@ END_SECONDS = 900
 BACKING_UP, RESTORED = ["cluster", "-", "backup"], ["cluster", "-", "restored"]
 PROGRAMS = ("worker 0", "caller 0", "worker 1", "caller 1")
 UPGRADED_IN_ROUND = dict(zip(PROGRAMS, (0, 1, 2, 2), strict=True))
-"""With `--released`: from which round of kills on each program starts with today's millpond."""
+"""With `--legacy`: from which round of kills on each program starts with today's millpond."""
 
 
 def note(*words):
@@ -125,21 +125,21 @@ class Run:
         self._start_cluster()
         stack.callback(app.close)
         stack.callback(self._kill_programs)
-        if options.released:
-            from tests.support.history import SOURCES, extract_source  # noqa: PLC0415 - programs do without it
+        if options.legacy:
+            from tests.support.history import LEGACY, SOURCES, extract_source  # noqa: PLC0415 - not for programs
 
-            extract_source("dcfd3290", self._directory)
-            self._released_path = os.pathsep.join(str(self._directory / source) for source in SOURCES)
+            extract_source(LEGACY, self._directory)
+            self._legacy_path = os.pathsep.join(str(self._directory / source) for source in SOURCES)
 
     def _start_cluster(self):
         self._cluster = self._stack.enter_context(LocalCluster(brokers=3))
         os.environ["MILLPOND_BOOTSTRAP"] = self._cluster.bootstrap
 
-    def _spawn(self, *words, is_released):
+    def _spawn(self, *words, is_legacy):
         is_new = 3 * sum(it[0] == "signalled" for it in notes()) > self._count
         variables = os.environ | {"RELEASE": "new" if is_new else "old"}
-        if is_released:
-            variables["PYTHONPATH"] = self._released_path
+        if is_legacy:
+            variables["PYTHONPATH"] = self._legacy_path
         return subprocess.Popen([sys.executable, "-m", *words], env=variables, stderr=subprocess.DEVNULL)
 
     def _start(self, name, round_):
@@ -147,8 +147,8 @@ class Run:
         words = ["millpond", "tasks", "run", "tests.chaos.orders:app", "--log-level", "error"]
         if kind == "caller":
             words = ["tests.chaos.orders", "--orders", str(self._count), "--approve", number]
-        is_released = self._options.released and round_ < UPGRADED_IN_ROUND[name]
-        self._processes[name] = self._spawn(*words, is_released=is_released)
+        is_legacy = self._options.legacy and round_ < UPGRADED_IN_ROUND[name]
+        self._processes[name] = self._spawn(*words, is_legacy=is_legacy)
 
     def _kill_programs(self):
         for process in self._processes.values():
@@ -159,8 +159,8 @@ class Run:
         return len({it[1] for it in notes() if it[2] == "confirm"}) == self._count
 
     def _await_work(self):
-        """A kill has to hit processes at work. They may have none if a released caller was refused."""
-        first, latest = len(notes()), time.monotonic() + (5 if self._options.released else 30)
+        """A kill has to hit processes at work. They may have none if a legacy caller was refused."""
+        first, latest = len(notes()), time.monotonic() + (5 if self._options.legacy else 30)
         while len(notes()) < first + self._count and time.monotonic() < latest and not self._is_over():
             time.sleep(self._draw.uniform(0.2, 1))
 
@@ -192,11 +192,9 @@ class Run:
             self._start(name, round_)
 
     def _enqueue(self):
-        """With `--released`, today's millpond makes only every fourth order."""
-        if self._options.released:
-            old = self._spawn(
-                "tests.chaos.orders", "--orders", str(self._count), "--enqueue", is_released=True
-            )
+        """With `--legacy`, today's millpond makes only every fourth order."""
+        if self._options.legacy:
+            old = self._spawn("tests.chaos.orders", "--orders", str(self._count), "--enqueue", is_legacy=True)
             assert old.wait(END_SECONDS) == 0
         enqueue(range(self._count))
         app.close()  # a restore changes the cluster
@@ -212,7 +210,7 @@ class Run:
                 if self._options.restore and (round_, turn) == (0, 4):
                     self._back_up_and_restore(round_)
                 self._kill(victim, round_)
-            is_upgraded = not self._options.released or round_ >= max(UPGRADED_IN_ROUND.values())
+            is_upgraded = not self._options.legacy or round_ >= max(UPGRADED_IN_ROUND.values())
             if (self._is_over() and is_upgraded) or time.monotonic() >= until:
                 break
 
@@ -233,7 +231,7 @@ def main():
     parser.add_argument("--orders", type=int, default=1000)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--restore", action="store_true", help="replace the cluster by a backup of it")
-    parser.add_argument("--released", action="store_true", help="begin with the last released millpond")
+    parser.add_argument("--legacy", action="store_true", help="begin with the legacy release")
     parser.add_argument("--approve", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--enqueue", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()

@@ -1,4 +1,4 @@
-"""Machines that a released `millpond init` has set up are upgraded as the manual says."""
+"""Machines that the last release's `millpond init` has set up are upgraded as the manual says."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from tests.machines.site import (
     site_of,
     wait_for_successor,
 )
+from tests.support.history import RELEASED
 from tests.support.recipes import ROOT, recipe
 from tests.support.waiting import block_until
 
@@ -25,8 +26,6 @@ pytestmark = [
     pytest.mark.skipif(not IMAGE.exists(), reason="needs a machine's image and root: make systemd-check"),
     pytest.mark.timeout(1800),
 ]
-
-FIRST_WITH_INIT = "dcfd3290"
 
 
 def try_a_damaged_wheel_and_the_new_units_alone(site: Site) -> None:
@@ -40,18 +39,17 @@ def try_a_damaged_wheel_and_the_new_units_alone(site: Site) -> None:
     site.wait_until_healthy()
     host.run(f"sudo sh {host.name}/install.sh --restart")
     site.wait_until_healthy()
-    assert host.shows(BROKER, "ActiveState") == "activating"
+    assert is_active(host)
 
 
-def test_machines_of_a_released_version_are_upgraded_while_clients_write() -> None:
-    if subprocess.run(["git", "cat-file", "-e", FIRST_WITH_INIT], cwd=ROOT, check=False).returncode:
+def test_machines_of_the_last_release_are_upgraded_while_clients_write() -> None:
+    if subprocess.run(["git", "cat-file", "-e", RELEASED[-1]], cwd=ROOT, check=False).returncode:
         print("NOT TESTED: an upgrade under systemd, since this clone lacks the history")
         pytest.skip("this clone lacks the history")
-    with site_of(FIRST_WITH_INIT) as site:
+    with site_of(RELEASED[-1]) as site:
         block_until(lambda: site.admin.succeeds(". cluster/admin/env; millpond topic create old"))
         site.follow("echo before | millpond produce old")
         (old,) = {broker["version"] for broker in site.brokers()}
-        assert exposure(site.hosts[0], BROKER) > EXPOSURE_MAX
         site.hosts[0].run("echo '# edited' | sudo tee -a /etc/millpond/broker.toml")
         gateways = [host.shows(GATEWAY, "MainPID") for host in site.hosts]
 

@@ -11,7 +11,9 @@ from deploy.version import GitFailed, git, is_shallow
 
 ROOT = Path(__file__).parents[2]
 RELEASED = tuple((ROOT / "tests/upgrade/released.txt").read_text(encoding="utf-8").split())
-"""The commits and tags that users may run, oldest first. Today's code works beside each."""
+"""The commits and tags that users may run, oldest first. Only the last has a rolling upgrade to today."""
+LEGACY = "dcfd3290"
+"""The last release with the protocol of tasks from before jobs had owners."""
 SOURCES = ("client/src", "broker/src")
 EARLIER_VERSION = "0.0.0+earlier"
 """The version that extracted source reports."""

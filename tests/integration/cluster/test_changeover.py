@@ -1,4 +1,4 @@
-"""A running cluster of the first version gets today's, and encryption, one broker at a time."""
+"""A running cluster of the last release gets today's code, and encryption, one broker at a time."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from tests.upgrade.cluster import UpgradedCluster
 
 
 @pytest.fixture
-def first_version(tmp_path: Path) -> Path:
+def last_release(tmp_path: Path) -> Path:
     """The source of that commit."""
-    extract_source(RELEASED[0], tmp_path)
+    extract_source(RELEASED[-1], tmp_path)
     return tmp_path
 
 
 @pytest.mark.timeout(300)
-async def test_brokers_change_over_one_by_one_while_records_are_written(first_version: Path) -> None:
+async def test_brokers_change_over_one_by_one_while_records_are_written(last_release: Path) -> None:
     """Twice: first both kinds of connections are accepted, which gives clients time, and then only one. Until
     all brokers have the new version, they can go back to the old one. Every record is accounted for.
     """
-    async with UpgradedCluster(first_version) as cluster:
+    async with UpgradedCluster(last_release) as cluster:
         encrypted = set_up_tls(cluster.data_dir)
         ca = encrypted["tls.peer_ca"]
         load = Load("written", range(3))

@@ -17,7 +17,7 @@ from millpond.tasks import App, JobFailed
 from millpond.testing import LocalCluster
 from tests.integration.tasks import legacy_shop
 from tests.integration.tasks.conftest import working
-from tests.support.history import SOURCES, extract_source
+from tests.support.history import LEGACY, SOURCES, extract_source
 from tests.support.waiting import WAIT_SECONDS, block_until, until
 
 
@@ -47,7 +47,7 @@ async def test_a_restarted_broker_fires_timers_without_a_command_and_protects_it
 @pytest.fixture
 def start_legacy(name, millpond_cluster, tmp_path):
     """Starts an action of `legacy_shop` on the legacy SDK."""
-    extract_source("dcfd3290", tmp_path)
+    extract_source(LEGACY, tmp_path)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(str(tmp_path / it) for it in SOURCES)}
     with ExitStack() as stack:
 
