@@ -13,6 +13,7 @@ from millpond_broker.core.schedules import messages
 from millpond_broker.metadata import command_codec, raft_log
 from millpond_broker.rpc.peers import handshake
 from millpond_broker.storage import directory
+from tests.support.history import RELEASED
 
 PAGE = Path(__file__).parents[2] / "docs/reference/formats.md"
 
@@ -35,3 +36,20 @@ WRITTEN = {
 def test_the_page_has_the_number_of_every_format() -> None:
     rows = re.findall(r"^\| ([^|]+) \| [^|]+ \| (\d+) \|$", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
     assert {name: int(number) for name, number in rows} == WRITTEN
+
+
+def levels_of_releases() -> dict[str, int]:
+    rows = re.findall(r"^\| `([\w.]+)` \| (\d+) \|", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
+    return {release: int(level) for release, level in rows}
+
+
+def test_the_page_has_every_release_that_is_tested() -> None:
+    """A release gets its row before its tag, and is tested only after that."""
+    listed = tuple(levels_of_releases())
+    assert RELEASED in (listed, listed[:-1])
+
+
+def test_all_that_is_not_released_shares_one_feature_level() -> None:
+    released = max(levels_of_releases().values())
+    assert f"shares level {released + 1}." in PAGE.read_text(encoding="utf-8")
+    assert commands.FEATURE_LEVEL in (released, released + 1)

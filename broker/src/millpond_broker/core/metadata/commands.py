@@ -46,7 +46,10 @@ next one. What each level adds:
   a change of `min_insync` keeps the ELR; damaged batches can be given up; a backup holds commits;
   queues store their workers, and groups their patterns; brokers check ordered queues before a topic grows;
   queues defer the messages that only wait, take turns, and have rates by key; replicas serve each other
-  idempotency keys.
+  idempotency keys; logs have a journal, and seal a segment after its successor has begun; `__scheduled`
+  stores accepted losses; queues have `filter` and `give_up_after`; companions name their topic; balancing is
+  automatic; there are tunnels, and the right `view`; the metadata remember two proposers for each broker;
+  brokers report refused writes, buckets of latencies, parked messages and the processes of workers.
 - 12: whoever reads the progress of a queue names the leader epochs of its log, and a load says where the
   log has lost records.
 - 13: transactional ids and skipped schema ids are stored with their coordinator's leader epoch.
