@@ -26,6 +26,13 @@ INTERRUPTED = ("pack", "confirm", "refund")
 """The steps in which the worker is killed."""
 WAITS = {"sleeping": "nap", "signalled": "approved", "chatting": "go on", "parent": "running"}
 """The step in which each of these jobs waits."""
+FOR_YEARS = {
+    "tasks.shop.queue-default": {"retention_ms": -1},
+    "tasks.shop.state": {"delete_retention_ms": int(shop.KEEP.total_seconds() * 1000)},
+}
+"""A standby has no queue that would keep its messages. And a mirror that may have missed a tombstone copies
+its topic anew.
+"""
 PROCESSES = multiprocessing.get_context("spawn")
 
 
@@ -78,15 +85,15 @@ def begin_jobs(**place: Any) -> str:
 
 async def copy(source: LocalCluster, standby: LocalCluster) -> None:
     async with source.client() as east, standby.client() as west:
-        for topic in await east.admin.list_topics():
-            if ".queue-" in topic.name:  # a standby has no queue that would keep its messages for years
-                await east.admin.alter_topic(topic.name, config={"retention_ms": -1})
+        for topic, config in FOR_YEARS.items():
+            await east.admin.alter_topic(topic, config=config)
+        told: asyncio.Queue[mirror.MirrorStatus] = asyncio.Queue()
         async with asyncio.timeout(30), asyncio.TaskGroup() as group:
-            running = group.create_task(mirror.run(east, west, every=0.5))
+            running = group.create_task(mirror.run(east, west, every=0.5, on_status=told.put_nowait))
             for _ in range(2):  # the first moment is applied once the second is complete
                 now = time.time()
-                while (moment := (await mirror.status(west)).moment) is None or moment.timestamp() < now:
-                    await asyncio.sleep(0.1)
+                while (moment := (await told.get()).moment) is None or moment.timestamp() < now:
+                    pass
             running.cancel()
 
 
