@@ -38,7 +38,7 @@ from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
-from millpond_broker.core.metadata.incarnations import new_incarnation
+from millpond_broker.core.metadata.incarnations import new_incarnation, start_number
 from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.features import Features
 from millpond_broker.groups.coordinator import Groups
@@ -198,6 +198,8 @@ class Broker:
         self._cleaning = cleaning
         self._new_id = new_id
         self._boot_id = boot_id
+        self.start_number = 0
+        """Tells this start from all others, for clients."""
         self._peers = streams
         self._open_metadata = open_metadata or self._open_single_voter_log
         self._answer_bootstrap = answer_bootstrap
@@ -249,6 +251,7 @@ class Broker:
         options = self.options
         streams = self._peers
         incarnation = new_incarnation(self._boot_id, self._new_id())
+        self.start_number = start_number(incarnation)
         me = Peer(options.broker_id, directory.directory_id, incarnation, b"")
         peer_requests = PeerRequests(me, self._answer_bootstrap, self._voter_role, self.tunnel_ends)
         self.peer_address = options.peer_address

@@ -52,7 +52,7 @@ class OffsetService:
             answers.append(await self._answer_query(query, max(0, written_left)))
             written_left -= len(query.written)
             await asyncio.sleep(0)  # a look-up by time decodes a batch: let other tasks run
-        return offsets_pb2.ListOffsetsResponse(offsets=answers)
+        return offsets_pb2.ListOffsetsResponse(offsets=answers, broker_start=self._broker.start_number)
 
     async def _admit_and_confirm(
         self, queries: Iterable[offsets_pb2.OffsetQuery]

@@ -83,3 +83,4 @@ class StandbyGauges:
             age_seconds = max(0, self._clock.now_ms() - self._summary.moment_ms) / 1000
         yield "standby_moment_age_seconds", {}, age_seconds
         yield "standby_gaps", {}, self._summary.gaps
+        yield "standby_source_gone_back", {}, int(bool(self._summary.loss))

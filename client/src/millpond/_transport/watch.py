@@ -226,6 +226,11 @@ class Watch:
                     if found.cluster_id not in (update.changed.cluster_id, b""):
                         self.search.tried[address] = Unreached.OTHER_CLUSTER
                         break
+                    if heard and version < self._view().version <= update.changed.version:
+                        # The broker has caught up. If its cluster was put back to an earlier copy, its
+                        # changes do not continue this view. A new watch begins with the whole metadata.
+                        is_useless = False
+                        break
                     self._on_update(update, address, whole=not heard)
                     version = update.changed.version
                 heard = True

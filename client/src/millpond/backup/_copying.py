@@ -17,13 +17,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from millpond._core.backup import chains
+from millpond._core.backup.comparing import may_lose_records
 from millpond._core.backup.planning import fallback_copy, usable, within
 from millpond._core.backup.snapshot import (
     NO_TERM,
@@ -36,7 +37,7 @@ from millpond._core.backup.snapshot import (
     Stamps,
     TopicCopy,
 )
-from millpond._transport.admin.ends import Logs
+from millpond._transport.admin.ends import Logs, is_wait_for_transaction
 from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
 from millpond._transport.backup.holding import CommitsSeen, Hold
@@ -49,11 +50,13 @@ from millpond.backup._scope import Scope
 from millpond.backup._side_by_side import SMALL_AT_ONCE, both, side_by_side
 from millpond.backup.schemas import read_schemas
 from millpond.client import Client
+from millpond.producer import TRANSACTION_SECONDS_MAX
 from millpond.wire.errors import (
     BrokerNotReady,
     CorruptBatch,
     MillpondError,
     OffsetOutOfRange,
+    OperationTimeout,
 )
 from millpond.wire.record import TopicPartition
 from millpond.wire.schemas import SCHEMAS_TOPIC
@@ -112,6 +115,11 @@ class Destination(Protocol):
     async def begin_round(self, topics: Mapping[str, calls.StoredTopic]) -> None:
         """Prepare for the records of these topics."""
 
+    async def note_loss(self, key: TopicPartition) -> None:
+        """A log has lost records that were copied, although its settings do not allow that. Unless this
+        raises, the run goes on without them.
+        """
+
     async def add_records(self, records: Records) -> Piece:
         """Store records. They are durable after the next `flush`, at the latest."""
 
@@ -138,14 +146,18 @@ class Earlier(NamedTuple):
     """By topic id and partition, the copies that are to be made anew if their logs have ever grown since."""
     commits: CommitsSeen | None = None
     """Given by a program whose runs follow each other within seconds."""
+    leaderships: Mapping[TopicPartition, int | None] = {}
+    """Likewise: under which leader each copy was last compared with its log."""
+    has_gone_back: bool = False
+    """Whether the cluster is known to have lost records since those copies."""
 
 
 class Copied(NamedTuple):
     """The result of a run."""
 
     snapshot: Snapshot
-    began_ms: int
-    """The snapshot has all that was acknowledged before this time."""
+    began_at: float
+    """The snapshot has all that was acknowledged before this time, by the loop's clock."""
     logs: Logs
     """The offsets of the logs at the snapshot's moment."""
     hold: Hold | None
@@ -187,7 +199,16 @@ class Copier:
         snapshot_id: str,
         earlier: Earlier,
         progress: Progress,
+        on_waiting: Callable[[OperationTimeout], Awaitable[None]] | None = None,
     ) -> None:
+        """With `on_waiting`, open transactions are waited for beyond the client's time-out, until their own.
+        It is called each time that the client's has passed.
+        """
+        self._on_waiting = on_waiting
+        self._leaderships = earlier.leaderships
+        self._has_gone_back = earlier.has_gone_back
+        self._unproven: set[TopicPartition] = set()
+        """The copies that were continued although compaction kept them from being compared."""
         self._client = client
         self._scope = scope
         self._connection = client.connection
@@ -222,11 +243,11 @@ class Copier:
         has_begun = False
         while True:
             rounds += 1
-            began_ms = time.time_ns() // 1_000_000
+            began_at = connection.loop.time()
             self._moment_ms = self._now_ms()
             moment, hold = await moments.find(is_dry=is_dry)
             self._logs = moment.logs
-            cut = await self._scope.ask_readable(partial(find_cut, connection, moment.logs, hold))
+            cut = await self._find_cut(hold)
             if any(await both(self._scope.add_new_partitions(), self._add_new_topics(is_dry=is_dry))):
                 if rounds >= ROUNDS_MAX:
                     raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
@@ -242,7 +263,8 @@ class Copier:
             new_records -= await self._copy_all(wanted, cut)
             marks = [*moment.marks, *marks_of(cut.ends)]
             changes = await both(self._drop_lost_records(marks), self._scope.adopt_changed_policies())
-            if not any(changes) and not cut.is_invalidated:
+            has_dropped_copies = self._drop_unproven_copies()
+            if not any(changes) and not has_dropped_copies and not cut.is_invalidated:
                 break
             if rounds >= ROUNDS_MAX:
                 await self._save_progress()
@@ -280,7 +302,7 @@ class Copier:
         records = sum(each.end - each.copy.log_start for each in wanted.values())
         return Copied(
             snapshot,
-            began_ms,
+            began_at,
             moment.logs,
             hold,
             moments.held_s,
@@ -290,6 +312,18 @@ class Copier:
             moments.doubt,
             moments.are_brokers_too_old,
         )
+
+    async def _find_cut(self, hold: Hold | None) -> Cut:
+        connection = self._connection
+        deadline = connection.deadline(TRANSACTION_SECONDS_MAX + connection.timeout)
+        while True:
+            try:
+                return await self._scope.ask_readable(partial(find_cut, connection, self._logs, hold))
+            except OperationTimeout as error:
+                may_end = is_wait_for_transaction(error) and not deadline.expired(connection.loop.time())
+                if self._on_waiting is None or not may_end:
+                    raise
+                await self._on_waiting(error)
 
     def _now_ms(self) -> int:
         """The time since 1970. It goes on from the run's beginning, even if the clock is set back."""
@@ -301,8 +335,28 @@ class Copier:
         losses = await find_losses(self._connection, self._scope, marks)
         for mark, start in losses.items():
             if mark.key in self._copies and start < self._copies[mark.key].end:
+                await self._note_loss(mark.key)
                 self._copies[mark.key] = self._copies[mark.key].up_to(start)
         return bool(losses)
+
+    async def _note_loss(self, key: TopicPartition) -> None:
+        topic = self._connection.view.topics.get(key.topic)
+        if topic is not None and not may_lose_records(topic.config):
+            self._has_gone_back = True
+            await self._destination.note_loss(key)
+
+    def _drop_unproven_copies(self) -> bool:
+        """Once a log has gone back, drop the copies that could not be compared. True if there were any."""
+        if not self._has_gone_back:
+            return False
+        keys = self._unproven & self._copies.keys()
+        self._unproven = set()
+        for key in keys:
+            self._begin_anew(key, self._copies[key].log_start)
+        return bool(keys)
+
+    def _begin_anew(self, key: TopicPartition, log_start: int) -> None:
+        self._copies[key] = PartitionCopy(log_start=log_start, end=log_start, term=self._copies[key].term)
 
     async def _add_new_topics(self, *, is_dry: bool) -> bool:
         """Return whether there are new topics. Copies of deleted ones with their names are dropped."""
@@ -414,9 +468,10 @@ class Copier:
         term = topic.partitions[key.partition].leader_epoch
         retention_ms = chains.tombstone_ms(topic.config)
         is_short = _is_short(self._copies[key], end)
+        is_compared = self._is_compared(key)
         while True:
             copy = self._copies[key]
-            if copy.end >= end and copy.term == term:
+            if copy.end >= end and copy.term == term and (is_compared or not copy.pieces):
                 chain = chains.caught_up(
                     copy.chain, end=copy.end, moment_ms=self._moment_ms, retention_ms=retention_ms
                 )
@@ -430,24 +485,34 @@ class Copier:
                     start=copy.end,
                     end=end,
                     last_epoch=copy.last_epoch,
+                    last_record=copy.last_record,
+                    needs_proof=self._has_gone_back,
                     credit_bytes=SHORT_BYTES if is_short else CREDIT_BYTES,
                 ) as reader:
                     await self._read(key, reader, min(SHORT_BYTES, PIECE_BYTES) if is_short else PIECE_BYTES)
                 cut.check(key, reader)
+                is_compared = True
+                if reader.is_unproven:
+                    self._unproven.add(key)
                 self._copies[key] = replace(self._copies[key], end=max(end, reader.offset), term=term)
             except _TombstoneLost:
                 self._copies[key] = PartitionCopy(log_start=copy.log_start, end=copy.log_start, term=term)
                 cut.is_invalidated = True
                 return
-            except Diverged as error:
-                self._copies[key] = self._copies[key].up_to(error.offset)
             except OffsetOutOfRange as error:
-                if error.log_start > self._copies[key].end:
-                    self._copies[key] = PartitionCopy(
-                        log_start=error.log_start, end=error.log_start, term=term
-                    )
-                else:
-                    self._copies[key] = self._copies[key].up_to(error.log_end)
+                if error.log_start <= self._copies[key].end:
+                    await self._note_loss(key)
+                self._copies[key] = PartitionCopy(log_start=error.log_start, end=error.log_start, term=term)
+            except Diverged:
+                # No part of the copy can stay: the epochs may agree further than the records do.
+                await self._note_loss(key)
+                self._begin_anew(key, self._logs[key].log_start)
+
+    def _is_compared(self, key: TopicPartition) -> bool:
+        """Whether an earlier run has compared a copy under this leader, so that the log has only grown."""
+        log = self._logs[key]
+        has_same_leader = bool(log.broker_start) and self._leaderships.get(key) == log.leadership
+        return has_same_leader and self._copies[key].end <= log.log_end
 
     async def _read(self, key: TopicPartition, reader: RecordReader, piece_bytes: int) -> None:
         """Store all that `reader` has. Raises _TombstoneLost before it stores anything behind such a gap."""
@@ -484,7 +549,9 @@ class Copier:
         is_stable = end <= self._logs[key].stable_end
         records = Records(key, parts, start, end, epoch, is_stable, after=copy)
         piece = (await self._destination.add_records(records))._replace(epoch=epoch)
-        self._copies[key] = replace(copy, end=end, pieces=(*copy.pieces, piece))
+        self._copies[key] = replace(
+            copy, end=end, pieces=(*copy.pieces, piece), last_record=reader.last_record
+        )
         now = self._connection.loop.time()
         if now - self._noted_at >= SAVE_SECONDS:
             self._noted_at = now

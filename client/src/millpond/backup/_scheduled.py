@@ -93,7 +93,7 @@ class ScheduledReader:
         if copy is None or stamp is None or copy.described.stamp is None:
             return None
         before = copy.described.stamp
-        has_only_grown = before.epoch == stamp.epoch and before.end <= stamp.end
+        has_only_grown = before.leadership == stamp.leadership and before.end <= stamp.end
         has_same_topics = topic_ids.issuperset(copy.described.topics)
         lacks_no_topic = topic_ids.isdisjoint(copy.described.other_topics)
         return copy if has_only_grown and has_same_topics and lacks_no_topic else None

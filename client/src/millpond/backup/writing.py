@@ -45,6 +45,7 @@ from millpond.wire.as_dict import AsDict
 from millpond.wire.errors import (
     CorruptBatch,
 )
+from millpond.wire.record import TopicPartition
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -250,6 +251,12 @@ class _BackupRun:
 
     async def begin_round(self, topics: Mapping[str, calls.StoredTopic]) -> None:
         pass  # files need no preparation
+
+    async def note_loss(self, key: TopicPartition) -> None:
+        self._scope.notes.append(
+            f"{key.topic}-{key.partition} no longer has records that were backed up, so it is copied anew;"
+            " only earlier snapshots may have them"
+        )
 
     async def add_records(self, records: Records) -> Piece:
         return await self._writer.add(records.parts, records.start, records.end)

@@ -14,23 +14,29 @@ from typing import Final
 
 from crc32c import crc32c
 
-from millpond._core.backup.snapshot import Piece, Snapshot, TopicCopy
+from millpond._core.backup.comparing import has_records, stamp_of
+from millpond._core.backup.snapshot import Piece, RecordStamp, Snapshot, TopicCopy
 from millpond._core.mirror import copies
 from millpond._core.mirror.head import Mark, Moment
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup.calls import StoredTopic
 from millpond._transport.backup.holding import CommitsSeen, Hold
+from millpond._transport.backup.records import read_batch
 from millpond.backup._copying import Copied, Copier, Earlier, Progress, Records
 from millpond.backup._scope import Scope
-from millpond.backup._side_by_side import side_by_side
+from millpond.backup._side_by_side import both, side_by_side
 from millpond.client import Client
 from millpond.mirror._applying import Applier
+from millpond.mirror._losses import LossGuard
 from millpond.mirror._roles import begin_empty, check_source, check_source_role, first_error
 from millpond.mirror._staging import Staging, now_ms
 from millpond.mirror._topics import Wanted
 from millpond.wire.copied_batches import parts_of
-from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond.wire.errors import InvalidConfig, MillpondError, OperationTimeout
 from millpond.wire.record import TopicPartition
+
+EMPTY_BATCHES_MAX: Final = 10
+"""How many batches without records, such as the markers of transactions, a search for a record passes."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -49,9 +55,22 @@ class _Everything(Container[str]):
 class Follower:
     """Call `open` once the role is set, and then `copy_moment` again and again."""
 
-    def __init__(self, source: Client, standby: Client, *, rate: int | None, progress: Progress) -> None:
-        """`rate`: the most bytes a second."""
+    def __init__(
+        self,
+        source: Client,
+        standby: Client,
+        *,
+        rate: int | None,
+        progress: Progress,
+        accepted_loss: str | None = None,
+        is_patient: bool = False,
+    ) -> None:
+        """`rate`: the most bytes a second. `is_patient`: wait for open transactions as long as they last."""
         self.staging: Final = Staging(standby.connection)
+        self._guard = LossGuard(source.connection, self.staging, accepted_loss)
+        self._is_patient = is_patient
+        self._leaderships: dict[TopicPartition, int | None] = {}
+        """Those of the last complete moment, if this object has copied it."""
         self._source = source
         self._standby = standby
         self._applier = Applier(standby, self.staging)
@@ -81,6 +100,7 @@ class Follower:
             await begin_empty(connection, self.staging, source_id.hex())
         if self.staging.head.complete is not None:
             await self._apply()
+            await self._guard.check()
 
     async def copy_moment(self) -> Copied | None:
         """Try to complete and apply one moment. Returns None if it has to be tried again; the summary's
@@ -112,13 +132,26 @@ class Follower:
         head = self.staging.head
         self._staged = set()
         self._diverged = set()
-        await check_source_role(self._source.connection)
+        await both(check_source_role(self._source.connection), self.staging.read_clock())
         snapshots = [] if head.complete is None else [head.complete.snapshot]
         earlier_copies = copies.earlier_copies(head) | await self._direct_copies()
-        earlier = Earlier(snapshots, earlier_copies, _Everything(), commits=self._commits)
+        earlier = Earlier(
+            snapshots,
+            earlier_copies,
+            _Everything(),
+            commits=self._commits,
+            leaderships=self._leaderships,
+            has_gone_back=head.loss is not None,
+        )
         scope = Scope(self._source.connection, (), None)
         copier = Copier(
-            self._source, self, scope, snapshot_id=f"mirror-{now_ms()}", earlier=earlier, progress=self
+            self._source,
+            self,
+            scope,
+            snapshot_id=f"mirror-{now_ms()}",
+            earlier=earlier,
+            progress=self,
+            on_waiting=self._say_waiting if self._is_patient else None,
         )
         try:
             copied = await copier.run()
@@ -132,6 +165,10 @@ class Follower:
             if not await self._continues(name, topic):
                 self._diverged.add(name)
         return copied
+
+    async def _say_waiting(self, error: OperationTimeout) -> None:
+        self.staging.summary = self.staging.summary._replace(problem=f"in the source, still {error.what}")
+        await self.staging.save()
 
     async def _continues(self, name: str, topic: TopicCopy) -> bool:
         if not copies.is_placed(self.staging.head, name, topic.id):
@@ -162,9 +199,23 @@ class Follower:
             for key in keys:
                 log_end = (await self._applier.topics.bounds(key)).log_end
                 mark = head.marks.get(copy_id, {}).get(str(key.partition))
-                partitions.append(copies.direct_copy(log_end, mark))
+                partitions.append(copies.direct_copy(log_end, mark, await self._last_record(key)))
             found[topic_id] = TopicCopy(id=topic_id, request={}, partitions=tuple(partitions))
         return found
+
+    async def _last_record(self, key: TopicPartition) -> RecordStamp | None:
+        """Return the last record of the standby's log, if it is in one of the last batches."""
+        connection = self._standby.connection
+        bounds = await self._applier.topics.bounds(key)
+        end = bounds.log_end
+        for _ in range(EMPTY_BATCHES_MAX):
+            if end <= bounds.log_start:
+                break
+            batch, _ = await read_batch(connection, connection.view.topics[key.topic], key.partition, end - 1)
+            if has_records(batch.header):
+                return stamp_of(batch)
+            end = batch.header.base_offset
+        return None
 
     def _begin_anew(self, name: str, ids: Mapping[str, str], why: str) -> None:
         copies.begin_anew(self.staging.head, name, ids)
@@ -183,14 +234,23 @@ class Follower:
             ]
             for name, topic in copied.snapshot.topics.items()
         }
-        moment = copies.moment_of(head, copied.snapshot, copied.began_ms, stable_ends)
+        moment = copies.moment_of(
+            head, copied.snapshot, self.staging.standby_ms(copied.began_at), stable_ends
+        )
         if copied.are_brokers_too_old:
             head.add_note(now_ms(), "until the source is upgraded, a fail-over may repeat scheduled messages")
         for gap in copies.gaps_in(head.complete, moment):
             head.gaps += 1
             self._note(gap)
+        for text in copies.made_anew(head.complete, moment):
+            self._note(text)
+        if head.loss is not None:
+            self._note(f"the loss {head.loss.id} was accepted: the standby follows its source back in time")
         head.complete = moment
         head.unfinished = None
+        head.loss = None
+        head.source_version = self._source.connection.view.version
+        self._leaderships = {key: log.leadership for key, log in copied.logs.items()}
         self.staging.summary = self.staging.summary._replace(problem="", copied_records=0, wanted_records=0)
         await self.staging.save()
         return moment
@@ -245,6 +305,10 @@ class Follower:
         with self._calling_standby():
             async with self._making_room():
                 await self._applier.topics.make(wanted, only=self._direct)
+
+    async def note_loss(self, key: TopicPartition) -> None:
+        with self._calling_standby():
+            await self._guard.found(f"{key.topic}-{key.partition} no longer has records that were copied")
 
     async def add_records(self, records: Records) -> Piece:
         data = b"".join(records.parts)

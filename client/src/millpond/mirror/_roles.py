@@ -17,6 +17,7 @@ from millpond._transport.backup.calls import read_metadata
 from millpond._transport.backup.standby import ClusterRole
 from millpond._transport.connection import Connection
 from millpond.client import Client
+from millpond.mirror._losses import GONE_BACK
 from millpond.mirror._staging import Staging
 from millpond.mirror._topics import Topics
 from millpond.wire.errors import InvalidRequest, MillpondError, MirrorFenced, UnsupportedFormat
@@ -31,7 +32,7 @@ _OTHER_SOURCE: Final = "the source has become another cluster; the standby keeps
 def is_final(error: MillpondError) -> bool:
     """Whether a mirror has to end with this error, because trying again cannot help."""
     if isinstance(error, InvalidRequest):
-        return error.reason == _OTHER_SOURCE
+        return error.reason == _OTHER_SOURCE or error.reason.startswith(GONE_BACK)
     return isinstance(error, MirrorFenced | UnsupportedFormat)
 
 

@@ -21,7 +21,7 @@ from millpond.client import Client
 from millpond.mirror._following import Follower
 from millpond.mirror._rights import follow_rights
 from millpond.mirror._roles import acting, checked_pair, first_error, is_final
-from millpond.mirror._staging import now_ms
+from millpond.mirror._staging import Staging
 from millpond.mirror._status import MirrorStatus, status_of
 from millpond.wire.durations import Duration
 from millpond.wire.errors import ClusterUnavailable, InvalidConfig, MillpondError
@@ -45,6 +45,7 @@ async def run(
     rate: int | None = None,
     progress: Progress | None = None,
     on_status: Callable[[MirrorStatus], None] | None = None,
+    accept_loss: str | None = None,
 ) -> NoReturn:
     """Keep a standby up to date with its source, until this is cancelled. It outlasts outages of both.
 
@@ -52,10 +53,12 @@ async def run(
     rate: the most bytes a second that are copied.
     progress: is told about the first copy.
     on_status: is called after each moment, and after each error.
+    accept_loss: the `loss` of the standby's status. The mirror then goes on although its source has gone back
+        in time, and the standby loses what only it has. Connect `source` anew for that.
 
     Both clients need the right to administer their cluster, and `standby` must not be used for anything else
-    meanwhile. Raises InvalidRequest if the standby is neither empty nor this source's, and MirrorFenced once
-    it is promoted, or another mirror has begun.
+    meanwhile. Raises InvalidRequest if the standby is neither empty nor this source's, or if the source has
+    gone back in time; and MirrorFenced once the standby is promoted, or another mirror has begun.
     """
     every_s = seconds(every, "every")
     if not 0 < every_s < math.inf:
@@ -68,7 +71,15 @@ async def run(
     mirror = _Mirror(source, standby, role, every_s, on_status or (lambda _: None))
     with acting(standby):
         while True:
-            await mirror.follow(Follower(source, standby, rate=rate, progress=progress or Silent()))
+            follower = Follower(
+                source,
+                standby,
+                rate=rate,
+                progress=progress or Silent(),
+                accepted_loss=accept_loss,
+                is_patient=True,
+            )
+            await mirror.follow(follower)
 
 
 class _Mirror:
@@ -91,7 +102,8 @@ class _Mirror:
         self._on_status = on_status
         self._failures = 0
         self._problem = ""
-        self._summary = Summary()
+        self._staging = Staging(standby.connection)
+        """The last one that has written a head."""
 
     async def follow(self, follower: Follower) -> None:
         """Work until an error that may pass, and then pause. Raises any other."""
@@ -159,5 +171,8 @@ class _Mirror:
             await follow_rights(self._source.connection, self._standby.connection, follower.staging)
 
     def _report(self, follower: Follower) -> None:
-        self._summary = follower.staging.written or self._summary
-        self._on_status(status_of(self._role, self._summary._replace(problem=self._problem), now_ms()))
+        if follower.staging.written is not None:
+            self._staging = follower.staging
+        summary = self._staging.written or Summary()
+        now_ms = self._staging.standby_ms()
+        self._on_status(status_of(self._role, summary._replace(problem=self._problem), now_ms))

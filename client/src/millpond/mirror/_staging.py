@@ -110,6 +110,8 @@ class Staging:
         """The size of all blobs that were staged since they were last staged again."""
         self._needed_from: int | None = None
         """The offset of the first record that the last written head names, if any."""
+        self._clock_offset_ms: float | None = None
+        """What to add to the loop's clock to get the standby's. It errs towards the past."""
         self._trim_at = 0.0
         self._writing_records = asyncio.Lock()
         self._writing_head = asyncio.Lock()
@@ -117,6 +119,7 @@ class Staging:
     async def load(self) -> None:
         """Read the last head. From then on, no earlier holder of the role can stage anything."""
         await side_by_side(_Log.open, (self._records, self._states, self._heads))
+        await self.read_clock()
         data = await self._heads.read(None)
         if data is None:
             return
@@ -132,6 +135,17 @@ class Staging:
         await side_by_side(read, values["own_blobs"])
         self.head = head_of(values, blobs)
         self._needed_from = copies.first_staged_offset(self.head)
+
+    async def read_clock(self) -> None:
+        """Ask the standby for its time. It tells ages by its own clock, so a head's times are by that."""
+        _, standby_ms = await standby.read_summary(self._connection)
+        self._clock_offset_ms = standby_ms - 1000 * self._connection.loop.time()
+
+    def standby_ms(self, at: float | None = None) -> int:
+        """Return the standby's time now, or at a time of the loop's clock; 0 before `load`."""
+        if self._clock_offset_ms is None:
+            return 0
+        return int(self._clock_offset_ms + 1000 * (self._connection.loop.time() if at is None else at))
 
     # --- records ----------------------------------------------------------------------------------------
 
@@ -245,7 +259,7 @@ class Staging:
 
     def _current_summary(self) -> Summary:
         head = self.head
-        summary = self.summary._replace(written_ms=now_ms(), notes=tuple(head.notes), gaps=head.gaps)
+        summary = self.summary._replace(written_ms=self.standby_ms(), notes=tuple(head.notes), gaps=head.gaps)
         if head.complete is None:
             return summary
         return summary._replace(moment_ms=head.complete.at_ms, topics=len(head.complete.snapshot.topics))

@@ -29,7 +29,8 @@ class MirrorStatus(AsDict):
     None until the first copy is complete. The mirror was last heard of `silent` seconds ago, and `problem` is
     why it made no progress then. During a long copy, it has `copied_records` of `wanted_records`. `gaps`
     counts the times that the source has deleted records before they were copied. `held_share` is the share of
-    the time for which the mirror holds the source's commits.
+    the time for which the mirror holds the source's commits. `loss` is an id if the mirror has stopped
+    because its source has gone back in time.
     """
 
     role: Role
@@ -44,6 +45,7 @@ class MirrorStatus(AsDict):
     gaps: int = 0
     held_share: float = 0.0
     notes: tuple[MirrorNote, ...] = ()
+    loss: str = ""
 
 
 async def status(client: Client) -> MirrorStatus:
@@ -71,6 +73,7 @@ def status_of(role: ClusterRole, summary: Summary, now_ms: int) -> MirrorStatus:
         gaps=summary.gaps,
         held_share=summary.held_share,
         notes=tuple(MirrorNote(at=time_of(at_ms), text=text) for at_ms, text in summary.notes),
+        loss=summary.loss,
     )
 
 

@@ -38,10 +38,12 @@ class OffsetQuery(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., timestamp: _Optional[int] = ..., next_offset: _Optional[int] = ..., written: _Optional[_Iterable[int]] = ..., uncommitted: bool = ..., with_replicas: bool = ..., shift: _Optional[int] = ..., with_size: bool = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class ListOffsetsResponse(_message.Message):
-    __slots__ = ("offsets",)
+    __slots__ = ("offsets", "broker_start")
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    BROKER_START_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.RepeatedCompositeFieldContainer[PartitionOffsets]
-    def __init__(self, offsets: _Optional[_Iterable[_Union[PartitionOffsets, _Mapping]]] = ...) -> None: ...
+    broker_start: int
+    def __init__(self, offsets: _Optional[_Iterable[_Union[PartitionOffsets, _Mapping]]] = ..., broker_start: _Optional[int] = ...) -> None: ...
 
 class PartitionOffsets(_message.Message):
     __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record", "size_bytes", "epochs", "diverged_at")

@@ -26,3 +26,8 @@ def new_incarnation(boot_id: str, random_id: bytes) -> bytes:
 def have_same_boot(incarnation: bytes, other: bytes) -> bool:
     """Whether two starts were on one machine, which was not restarted between them."""
     return incarnation[:_BOOT_BYTES] == other[:_BOOT_BYTES]
+
+
+def start_number(incarnation: bytes) -> int:
+    """Return 64 bits that tell a start from others, and reveal nothing of its incarnation."""
+    return int.from_bytes(hashlib.blake2b(incarnation, digest_size=8).digest())

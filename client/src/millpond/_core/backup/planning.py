@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from itertools import takewhile
 
 from millpond._core.backup.snapshot import NO_TERM, GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
@@ -53,7 +52,7 @@ def durable(copy: PartitionCopy, files: Container[str]) -> PartitionCopy:
     pieces = tuple(takewhile(lambda piece: piece.file in files, copy.pieces))
     if pieces == copy.pieces:
         return copy
-    return replace(copy, end=pieces[-1].end if pieces else copy.log_start, pieces=pieces)
+    return copy.cut_to(pieces, pieces[-1].end if pieces else copy.log_start)
 
 
 def fallback_copy(

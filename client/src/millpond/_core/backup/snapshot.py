@@ -62,6 +62,15 @@ class Chain(NamedTuple):
     """For how long the log kept tombstones at that time."""
 
 
+class RecordStamp(NamedTuple):
+    """Tells a record from another at the same offset (see `comparing.py`)."""
+
+    offset: int
+    timestamp: int
+    crc: int
+    """CRC-32C of its key and value."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class PartitionCopy:
     """The records of one partition from `log_start` up to `end`. The first piece may begin before."""
@@ -74,6 +83,8 @@ class PartitionCopy:
     """
     pieces: tuple[Piece, ...] = ()
     chain: Chain = field(default_factory=Chain)
+    last_record: RecordStamp | None = None
+    """None if the copy has no record, was cut short, or is of an earlier version."""
 
     @property
     def last_epoch(self) -> int | None:
@@ -88,8 +99,14 @@ class PartitionCopy:
     def up_to(self, offset: int) -> PartitionCopy:
         """Return the copy without the pieces that reach past `offset`, where the log has diverged."""
         pieces = tuple(piece for piece in self.pieces if piece.end <= offset)
-        end = pieces[-1].end if pieces else self.log_start
-        return replace(self, end=end, pieces=pieces)
+        return self.cut_to(pieces, pieces[-1].end if pieces else self.log_start)
+
+    def cut_to(self, pieces: tuple[Piece, ...], end: int) -> PartitionCopy:
+        """Return the copy with only its first pieces."""
+        has_last_record = self.last_record is not None and self.last_record.offset < end
+        return replace(
+            self, end=end, pieces=pieces, last_record=self.last_record if has_last_record else None
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,10 +139,10 @@ class QueueProgress(NamedTuple):
 
 
 class LogStamp(NamedTuple):
-    """A log's high watermark, and the leader epoch there. While both stay, the log has not changed."""
+    """A log's high watermark, and its `OffsetAnswer.leadership`. While both stay, the log has not changed."""
 
     end: int
-    epoch: int
+    leadership: int
 
 
 class Page(NamedTuple):
@@ -215,6 +232,7 @@ def encode(snapshot: Snapshot) -> bytes:
     # What only later backups need is put where earlier versions ignore it.
     for topic in values["topics"].values():
         topic["chains"] = [partition.pop("chain") for partition in topic["partitions"]]
+        topic["last_records"] = [partition.pop("last_record") for partition in topic["partitions"]]
     values["requests"] = {**values["requests"], "stamps": values.pop("stamps")}
     # So is this. Without it, those versions restore the queues as they always have.
     values["queues"] = [queue[:-1] for queue in snapshot.queues]
@@ -289,11 +307,13 @@ def _parse_stamps(scheduled: Sequence[Any], schemas: Sequence[int] | None) -> St
 
 def _parse_topic_copy(values: Mapping[str, Any]) -> TopicCopy:
     chains = values.get("chains") or [()] * len(values["partitions"])
+    last_records = values.get("last_records") or [None] * len(values["partitions"])
     partitions = tuple(
         PartitionCopy(
             **{**partition, "pieces": tuple(Piece(*piece) for piece in partition["pieces"])},
             chain=Chain(*chain),
+            last_record=last_record and RecordStamp(*last_record),
         )
-        for partition, chain in zip(values["partitions"], chains, strict=True)
+        for partition, chain, last_record in zip(values["partitions"], chains, last_records, strict=True)
     )
     return TopicCopy(id=values["id"], request=values["request"], partitions=partitions)

@@ -13,7 +13,14 @@ from typing import Final
 from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.planning import within
 from millpond._core.backup.rights import RIGHTS
-from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
+from millpond._core.backup.snapshot import (
+    GroupPosition,
+    PartitionCopy,
+    Piece,
+    RecordStamp,
+    Snapshot,
+    TopicCopy,
+)
 from millpond._core.mirror.head import Head, Mark, Moment
 from millpond.wire.record import TopicPartition
 
@@ -67,14 +74,16 @@ def applied_to(copy: PartitionCopy, log_end: int) -> PartitionCopy:
     return replace(copy, end=max(copy.end, log_end), pieces=(applied_piece(0, log_end, epoch), *rest))
 
 
-def direct_copy(log_end: int, mark: Mark | None) -> PartitionCopy:
+def direct_copy(log_end: int, mark: Mark | None, last_record: RecordStamp | None) -> PartitionCopy:
     """Return the copy of a partition that is being filled directly: all that the standby's log has. `mark`
     was stored before the last append, if there was one.
     """
     if mark is None or not log_end:
         return PartitionCopy()
     pieces = (applied_piece(0, log_end, mark.epoch),)
-    return PartitionCopy(end=log_end, term=mark.epoch, pieces=pieces, chain=mark.chain)
+    return PartitionCopy(
+        end=log_end, term=mark.epoch, pieces=pieces, chain=mark.chain, last_record=last_record
+    )
 
 
 def resumable(copy: PartitionCopy) -> PartitionCopy:
@@ -176,6 +185,14 @@ def gaps_in(earlier: Moment | None, later: Moment) -> Iterator[str]:
                 yield f"gap in {name}-{number}: the source has deleted {offsets} before they were copied"
 
 
+def made_anew(earlier: Moment | None, later: Moment) -> Iterator[str]:
+    """Describe the topics whose name the source has given to a new topic."""
+    old_ids = {} if earlier is None else ids_of(earlier.snapshot)
+    for name, topic in later.snapshot.topics.items():
+        if old_ids.get(name, topic.id) != topic.id:
+            yield f"the source has made {name} anew, and the standby has replaced its copy"
+
+
 def moment_of(head: Head, snapshot: Snapshot, at_ms: int, stable_ends: Mapping[str, list[int]]) -> Moment:
     """Make a snapshot the moment after the head's last complete one, with the deleted topics that stay."""
     requests = {kind: its for kind, its in snapshot.requests.items() if kind not in RIGHTS}
@@ -234,7 +251,7 @@ def _only_applied(topic: TopicCopy) -> TopicCopy:
     partitions = []
     for copy in topic.partitions:
         pieces = tuple(piece for piece in copy.pieces if piece.file == APPLIED)
-        partitions.append(replace(copy, end=max(applied_end(copy), copy.log_start), pieces=pieces))
+        partitions.append(copy.cut_to(pieces, max(applied_end(copy), copy.log_start)))
     return replace(topic, partitions=tuple(partitions))
 
 

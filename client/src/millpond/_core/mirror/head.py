@@ -33,7 +33,7 @@ class Moment(NamedTuple):
 
     snapshot: Snapshot
     at_ms: int
-    """It has all that was acknowledged before this time."""
+    """It has all that was acknowledged before this time, by the standby's clock."""
     stable_ends: Mapping[str, list[int]]
     """For each topic, up to where each partition is applied before a promotion."""
     copy_ids: Mapping[str, str]
@@ -48,6 +48,14 @@ class Mark(NamedTuple):
     epoch: int
     """Their leader epoch in the source."""
     chain: Chain
+
+
+class Loss(NamedTuple):
+    """The source has gone back in time since the last complete moment."""
+
+    id: str
+    """By which an operator accepts it."""
+    evidence: str
 
 
 @dataclass(kw_only=True)
@@ -74,6 +82,9 @@ class Head:
     """
     notes: list[tuple[int, str]] = field(default_factory=list)
     gaps: int = 0
+    source_version: int = 0
+    """The version of the source's metadata when the last moment was completed."""
+    loss: Loss | None = None
 
     def add_note(self, now_ms: int, text: str) -> bool:
         """Keep something for operators, unless it is kept already. Returns whether it is new."""
@@ -104,7 +115,8 @@ def values_of(head: Head, put: Callable[[bytes], str]) -> dict[str, Any]:
 def head_of(values: Mapping[str, Any], blobs: Mapping[str, bytes]) -> Head:
     """The reverse of `values_of`, given its blobs. Raises UnsupportedFormat."""
     check_format(values)
-    head = Head(**{each.name: values[each.name] for each in fields(Head)})
+    head = Head(**{each.name: values[each.name] for each in fields(Head) if each.name in values})
+    head.loss = head.loss and Loss(*head.loss)
     if values["complete"] is not None:
         head.complete = Moment(
             **values["complete"] | {"snapshot": _loaded(values["complete"]["snapshot"], blobs)}

@@ -29,6 +29,7 @@ markers, to get them.
 POLL_SECONDS: Final = 0.01
 """The first interval between two requests to the leaders."""
 POLL_SECONDS_MAX: Final = 0.25
+_WAITING: Final = "waiting for the transaction that is open"
 
 Logs = dict[TopicPartition, OffsetAnswer]
 
@@ -67,9 +68,14 @@ async def wait_until_stable(
     for key in _blocked_partitions(written, logs):
         if logs[key].held_records:
             where = f"{key.topic}-{key.partition} at offset {logs[key].stable_end}"
-            what = f"waiting for the transaction that is open in {where} (see `millpond transaction list`)"
+            what = f"{_WAITING} in {where} (see `millpond transaction list`)"
             raise OperationTimeout(what=what, timeout=deadline.timeout)
     return logs
+
+
+def is_wait_for_transaction(error: OperationTimeout) -> bool:
+    """Whether `wait_until_stable` has given up on an open transaction, and not on a broker."""
+    return error.what.startswith(_WAITING)
 
 
 async def written_ends(

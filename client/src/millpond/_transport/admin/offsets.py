@@ -96,6 +96,8 @@ class OffsetAnswer(NamedTuple):
     """
     diverged_at: int | None = None
     """Where the reader at `next_offset` continues, if the log has lost records that it has read."""
+    broker_start: int = 0
+    """A random number that is new at each start of the leader. 0 if the broker is too old."""
 
     def epoch_for(self, offset: int) -> int | None:
         """Return the leader epoch to store beside an offset (rule 3), or None if the offset is not committed.
@@ -103,6 +105,12 @@ class OffsetAnswer(NamedTuple):
         The epoch at the high watermark serves for every offset up to there.
         """
         return self.epochs.get(self.high_watermark) if offset <= self.high_watermark else None
+
+    @property
+    def leadership(self) -> int | None:
+        """The leader's start and its epoch, as one number. While that stays, the log only grows."""
+        epoch = self.epoch_for(self.high_watermark)
+        return None if epoch is None else self.broker_start << 32 | epoch
 
     @property
     def stable_end(self) -> int:
@@ -213,6 +221,7 @@ async def _ask_leader(
                 told.size_bytes if told.HasField("size_bytes") else None,
                 dict(told.epochs),
                 told.diverged_at if told.HasField("diverged_at") else None,
+                response.broker_start,
             )
     return answers, failed
 

@@ -239,9 +239,8 @@ async def read_stamps(connection: Connection, outage: Outage, name: str) -> dict
     stamps = {}
     with suppress(Forbidden), outage.tolerated(name):
         for key, log in (await written_ends(connection, questions, connection.deadline(None))).items():
-            epoch = log.epoch_for(log.high_watermark)
-            if epoch is not None:
-                stamps[key.partition] = LogStamp(log.high_watermark, epoch)
+            if log.leadership is not None:
+                stamps[key.partition] = LogStamp(log.high_watermark, log.leadership)
     return stamps
 
 

@@ -9,6 +9,8 @@ from typing import Final, NamedTuple, Self
 
 import grpc.aio
 
+from millpond._core.backup.comparing import Comparison, compare, has_records, stamp_of
+from millpond._core.backup.snapshot import RecordStamp
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.whole import lacks_records
 from millpond._transport.channel import WRITE_ERRORS
@@ -19,7 +21,7 @@ from millpond._transport.retry import Retry
 from millpond._transport.silence import WholeMessages
 from millpond._transport.stream_pump import half_close, status_of
 from millpond.v1 import fetch_pb2 as pb
-from millpond.wire.batch import parse_batch
+from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.copied_batches import batch_from_offset
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
 from millpond.wire.header import BatchHeader, parse_header
@@ -41,11 +43,7 @@ class StoredBatches(NamedTuple):
 
 
 class Diverged(Exception):
-    """The log has lost records that were read. From `offset` on it has others, or none."""
-
-    def __init__(self, offset: int) -> None:
-        super().__init__(f"the log has other records from offset {offset} on")
-        self.offset: Final = offset
+    """The log has lost records that were read. It has others in their place, or none."""
 
 
 class RecordReader:
@@ -60,10 +58,23 @@ class RecordReader:
         start: int,
         end: int,
         last_epoch: int | None,
+        last_record: RecordStamp | None = None,
+        needs_proof: bool = False,
         is_uncommitted: bool = False,
         credit_bytes: int = CREDIT_BYTES,
     ) -> None:
-        """`last_epoch`: the leader epoch of the record before `start`, if it was read."""
+        """`last_epoch`: the leader epoch of the record before `start`, if it was read.
+
+        `last_record`: the last one before `start`. It is compared with the log whenever a stream is opened.
+        `needs_proof`: the log counts as diverged also if compaction has removed that record.
+        """
+        self.is_unproven = False
+        """Whether compaction had removed the last record when it was to be compared."""
+        self._needs_proof = needs_proof
+        self._last_record = last_record
+        self._last_batch: Batch | None = None
+        """The last batch with records, until it is decoded for its stamp."""
+        self._is_compared = False
         self.offset = start
         self.last_epoch = last_epoch
         self.compacted_to = 0
@@ -82,6 +93,14 @@ class RecordReader:
         self._connection = connection
         self._call: WholeMessages | None = None
         self._has_begun = False
+
+    @property
+    def last_record(self) -> RecordStamp | None:
+        """The last record before `offset`, if it is known."""
+        if self._last_batch is not None:
+            self._last_record = stamp_of(self._last_batch)
+            self._last_batch = None
+        return self._last_record
 
     async def __aenter__(self) -> Self:
         return self
@@ -130,9 +149,12 @@ class RecordReader:
             raise await status_of(call, link, "Fetch")
         for part in pb.FetchResponse.FromString(data).fetched:  # there is one subscription
             if part.HasField("diverged_at"):
-                raise Diverged(part.diverged_at)
+                raise Diverged
             if part.HasField("error"):
                 raise error_of(part.error)
+            if not self._is_compared:
+                await self._compare()
+                self._is_compared = True
             if not self._has_begun:
                 self._has_begun = True
                 self.first_compacted_to = part.compacted_to
@@ -142,6 +164,24 @@ class RecordReader:
                     await call.write(pb.FetchRequest(credit_bytes=len(part.batches)).SerializeToString())
                 return self._verify_and_advance(part.batches)
         return None
+
+    async def _compare(self) -> None:
+        """Raise Diverged if the log has another record in place of the last one that was read."""
+        stamp = self.last_record
+        if stamp is None or self._is_uncommitted:
+            return
+        try:
+            batch, compacted_to = await read_batch(
+                self._connection, self._topic, self._partition, stamp.offset
+            )
+        except OffsetOutOfRange as error:
+            if stamp.offset < error.log_start:
+                return  # retention has removed all that could differ
+            raise Diverged from None
+        found = compare(stamp, batch, compacted_to)
+        self.is_unproven |= found is Comparison.REMOVED
+        if found is Comparison.DIFFERENT or (self.is_unproven and self._needs_proof):
+            raise Diverged
 
     def _verify_and_advance(self, data: bytes) -> StoredBatches | None:
         """Verify the batches, drop those past the end, and advance the offset. Raises CorruptBatch."""
@@ -156,7 +196,9 @@ class RecordReader:
         view = memoryview(data)
         while at < len(data) and self.offset < self._end:
             header = parse_header(view, at)
-            parse_batch(view[at : at + header.size_bytes])
+            batch = parse_batch(view[at : at + header.size_bytes])
+            if has_records(header):
+                self._last_batch = batch
             start = header.base_offset if start is None else start
             has_gaps |= lacks_records(header, self.offset, self.compacted_to)
             at += header.size_bytes
@@ -169,6 +211,7 @@ class RecordReader:
         leader = self._connection.view.leader(self._topic.name, self._partition)
         if leader is None:
             raise NotLeader(topic=self._topic.name, partition=self._partition)
+        self._is_compared = False
         link = self._connection.link(leader.id)
         call = link.raw_stream(FETCH, "Fetch", may_move=False)
         self._call = WholeMessages(call, link, can_write=True)
@@ -191,3 +234,15 @@ class RecordReader:
             call = self._call.call
             self._call = None
             await half_close(call)
+
+
+async def read_batch(
+    connection: Connection, topic: TopicView, partition: int, offset: int
+) -> tuple[Batch, int]:
+    """Return the committed batch at an offset, and how far the log is compacted. Raises as `RecordReader`."""
+    async with RecordReader(
+        connection, topic, partition, start=offset, end=offset + 1, last_epoch=None, credit_bytes=1
+    ) as reader:
+        taken = await reader.next()
+    assert taken is not None, "the reader has not reached its end"
+    return parse_batch(taken.data[: parse_header(taken.data).size_bytes]), reader.compacted_to

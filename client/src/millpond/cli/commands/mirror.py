@@ -109,8 +109,16 @@ async def _as_source(opening: Awaitable[Client]) -> AsyncIterator[Client]:
     metavar="MIB",
     help="Copy at most this many MiB a second.  [default: no limit]",
 )
+@click.option(
+    "--accept-loss",
+    metavar="ID",
+    help="Go on although the source has gone back in time, and give up what only the standby has."
+    " The mirror names the id when it stops.",
+)
 @common
-def run(common: CommonOptions, *, source: Source, every: float, rate: float | None) -> int:
+def run(
+    common: CommonOptions, *, source: Source, every: float, rate: float | None, accept_loss: str | None
+) -> int:
     """Keep the cluster of -b a standby of the one of --from, until stopped. Run it beside the source.
 
     It copies topics with their settings, groups, queues, jobs, scheduled messages, schemas and rights. The
@@ -120,8 +128,8 @@ def run(common: CommonOptions, *, source: Source, every: float, rate: float | No
     It needs the right to administer both. The source gets only the credentials and TLS settings of the
     options --from-… and the variables MILLPOND_FROM_…, and never those of the standby.
 
-    The exit status is 4 if starting it again cannot help: a promotion or another mirror has taken over, or
-    these clusters cannot be source and standby.
+    The exit status is 4 if starting it again cannot help: a promotion or another mirror has taken over, the
+    source has gone back in time, or these clusters cannot be source and standby.
 
     Examples:
       millpond mirror run --from east:7070 -b west:7070
@@ -155,7 +163,14 @@ def run(common: CommonOptions, *, source: Source, every: float, rate: float | No
         )
         async with _as_source(opening) as primary:
             following = partial(
-                mirror.run, primary, standby, every=every, rate=rate_bytes, progress=log, on_status=log.show
+                mirror.run,
+                primary,
+                standby,
+                every=every,
+                rate=rate_bytes,
+                progress=log,
+                on_status=log.show,
+                accept_loss=accept_loss,
             )
             # Only the first checks of `run` fail for an outage.
             await _until_up(following, lambda error: log.waiting(str(error)))

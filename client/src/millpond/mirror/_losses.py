@@ -1,0 +1,75 @@
+"""Stops a mirror whose source has gone back in time, until an operator has decided (rule M3).
+
+The standby may then be the only place that has the lost records. The head keeps the loss, so the mirror stays
+stopped also when the source no longer shows it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import Final, NoReturn
+
+from millpond._core.mirror.head import Loss
+from millpond._transport.admin.metadata import BEHIND_SECONDS, newest
+from millpond._transport.channel import NOTHING
+from millpond._transport.connection import Connection
+from millpond.mirror._staging import Staging
+from millpond.wire.errors import BrokerNotReady, InvalidRequest
+
+GONE_BACK: Final = "the source has gone back in time"
+
+
+class LossGuard:
+    """Guards one standby. `accepted` is the id of a loss that the operator has accepted."""
+
+    def __init__(self, source: Connection, staging: Staging, accepted: str | None) -> None:
+        self._source = source
+        self._staging = staging
+        self._accepted = accepted
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the next moment is to replace what the source has lost."""
+        loss = self._staging.head.loss
+        return loss is not None and loss.id == self._accepted
+
+    async def check(self) -> None:
+        """Raise InvalidRequest for a loss that is stored, or that the version of the metadata shows."""
+        head = self._staging.head
+        if self.is_accepted:
+            return
+        if head.loss is not None:
+            await self._stop(head.loss)
+        if await self._has_older_metadata():
+            await asyncio.sleep(BEHIND_SECONDS)  # a broker that only lags catches up, or loses contact
+            if await self._has_older_metadata():
+                await self.found("its metadata are older than those of the last moment")
+
+    async def _has_older_metadata(self) -> bool:
+        head = self._staging.head
+        metadata, _ = await newest(self._source, NOTHING, self._source.deadline(None))
+        is_older = metadata.cluster_id.hex() == head.source and metadata.version < head.source_version
+        if is_older and metadata.out_of_touch:
+            raise BrokerNotReady(reason="the source's broker that answers has no contact with a controller")
+        return is_older
+
+    async def found(self, evidence: str) -> None:
+        """Store a loss and raise InvalidRequest, unless it is accepted or there is no moment to protect."""
+        head = self._staging.head
+        if head.complete is None or self.is_accepted:
+            return
+        # Each loss has another id, so a flag that is left in a service's command accepts no later one.
+        loss_id = hashlib.blake2b(f"{head.source} {head.complete.at_ms}".encode(), digest_size=4).hexdigest()
+        head.loss = head.loss or Loss(loss_id, evidence)
+        await self._stop(head.loss)
+
+    async def _stop(self, loss: Loss) -> NoReturn:
+        reason = (
+            f"{GONE_BACK}: {loss.evidence}. The mirror has stopped, and the standby keeps what it has."
+            " Either promote the standby, or give up what only it has:"
+            f" start the mirror with --accept-loss {loss.id}"
+        )
+        self._staging.summary = self._staging.summary._replace(problem=reason, loss=loss.id)
+        await self._staging.save()
+        raise InvalidRequest(reason=reason)
