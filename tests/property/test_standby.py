@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from tests.sim.mixed.run import run
-from tests.sim.mixed.standby_mutants import promotion
+from tests.sim.mixed.standby_mutants import promotion, rollback
 
 
 @pytest.mark.parametrize(("work", "drains"), [("ledger", False), ("tasks", True)])
@@ -28,3 +28,13 @@ def test_work_goes_on_in_a_cluster_that_was_drained_and_promoted_again():
         compared = f"{kind} compared after a drain"
         assert report.counts[compared] == report.counts[f"west {compared}"] == 1
     assert report.counts["moves back"] == report.counts["standbys judged"] == 1
+
+
+@pytest.mark.parametrize(
+    ("accepts", "outcome"),
+    [(False, "standbys judged"), (True, "standbys that followed a rollback, told: True")],
+)
+def test_a_mirror_stops_for_a_source_that_goes_back_until_the_operator_decides(accepts, outcome):
+    report = run(rollback(accepts=accepts, writes=0)(0))
+    assert (report.anomaly, report.detail) == (None, "")
+    assert report.counts["mirrors that stopped for a rollback"] == report.counts[outcome] == 1

@@ -153,6 +153,13 @@ class Voters:
         if known is not image and known != image:
             raise ImagesDiffer(f"at version {image.version}: {known} and {image}")
 
+    def go_back_to(self, version: int) -> None:
+        """Forget all later commands, as when the disks of all brokers are put back. None of them may run."""
+        self.log = [entry for entry in self.log if entry.index <= version]
+        self.snapshots = {index: image for index, image in self.snapshots.items() if index <= version}
+        self._kept = dict.fromkeys(self.ids, version)
+        self._pending = []
+
     def _append(self, data: bytes) -> Entry:
         # Entries that are no commands have indexes, too.
         index = self.last_index + (1 if self.random.random() < 0.9 else 2)

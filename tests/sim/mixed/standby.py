@@ -5,7 +5,10 @@ Unless the plan lets the source vanish, it goes on after the promotion, so that 
 as always. After a drain, it is opened again by force.
 
 A drained source that has vanished may instead start again, become the standby of its successor, and be
-promoted by a second drain. It is then judged in the place of the first standby.
+promoted by a second drain. It is then judged in the place of the first standby. A source that is not drained
+may go back in time before the promotion (`rollback`).
+
+false-loss          a mirror stops only for a source that may have lost committed records
 """
 
 from __future__ import annotations
@@ -15,19 +18,21 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from random import Random
 from typing import Final
+from unittest.mock import patch
 
 from millpond import mirror
 from millpond.client import Client
+from millpond.mirror._staging import Staging
 from millpond.wire.errors import InvalidRequest, MillpondError, MirrorFenced
 from tests.sim.cluster.disks import ROT
 from tests.sim.cluster.nemesis import FAR_SECONDS, Mix, Nemesis
-from tests.sim.cluster.ports import EPOCH_MS
 from tests.sim.cluster.run import ALL_FAULTS, START_SECONDS
 from tests.sim.cluster.world import Anomaly, Neighbour, World
 from tests.sim.mixed.admins import Admin
 from tests.sim.mixed.context import Phase, Program, RunContext
 from tests.sim.mixed.orders import AppHistory
 from tests.sim.mixed.promoted import Promotion, StandbyChecker, go_on_with_orders, orders_as_of
+from tests.sim.mixed.rollback import DiskCopy, Rollback, goes_back, may_have_lost
 from tests.sim.mixed.standby_state import compare_at_promotions
 
 FAULTS: Final = tuple(kind for kind in ALL_FAULTS if kind not in (ROT, "clock", "wrong clock", "client dies"))
@@ -52,7 +57,8 @@ class Site:
         self.cluster = cluster
         self._may_strike = may_strike
         self.is_promoted = False
-        self._mirrors: list[Mirror] = []
+        self.rollback: Rollback | None = None
+        self.mirrors: list[Mirror] = []
         is_replicated = len(self.cluster.hosts) > 1
         count = self.random.choice((1, 2, 4)) if context.faults else 0
         kinds = self.random.sample(FAULTS if is_replicated else ("kill", "power", "stop", "pause"), count)
@@ -69,14 +75,22 @@ class Site:
         self.context.world.loop.call_later(LOOK_SECONDS, self._look)
         if self.is_promoted:
             return
-        running = [each for each in self._mirrors if not each.has_ended]
+        running = [each for each in self.mirrors if not each.has_ended]
         if not running:
             self._start_mirror()
         elif self._has_faults and self.random.random() < LOOK_SECONDS / 3:
             self._strike(running[-1], self.random.choice(MISHAPS))
 
     def _start_mirror(self) -> None:
-        self._mirrors.append(Mirror(self, f"mirror{len(self._mirrors)} to {self.cluster.domain}"))
+        self.mirrors.append(Mirror(self, f"mirror{len(self.mirrors)} to {self.cluster.domain}"))
+
+    def accepted(self, status: mirror.MirrorStatus) -> str | None:
+        """Return the loss that the next mirror is to accept. Raises Anomaly for one that cannot have been."""
+        if self.rollback is not None:
+            return self.rollback.accepted_loss
+        if status.loss and not may_have_lost(self.context):
+            raise Anomaly("false-loss", status.problem)
+        return status.loss or None
 
     def _strike(self, victim: Mirror, mishap: str) -> None:
         self.context.world.count(f"mirror {mishap}")
@@ -138,8 +152,9 @@ class Mirror(Program):
     async def once(self, client: Client) -> None:
         every = self.knob("mirrors every", 0.3, 1.0, 2.0)
         async with await self.connect_to(self._site.cluster) as standby:
+            loss = self._site.accepted(await mirror.status(standby))
             try:
-                await mirror.run(client, standby, every=every, on_status=self._count)
+                await mirror.run(client, standby, every=every, on_status=self._count, accept_loss=loss)
             except (MirrorFenced, InvalidRequest) as error:
                 self.heard(error)
                 await asyncio.sleep(1.0)  # its successor would be refused too
@@ -163,6 +178,15 @@ class Promoter(Admin):
         )  # those are promised a message while one is ready
         super().__init__(site.context, f"promoter of {site.cluster.domain}", self._nothing, 0.0)
         self.neighbour = site.source
+        self._began_at = _note_beginnings_of_moments(site.context)
+        self._disk_copy: DiskCopy | None = None
+        if not self.drains and goes_back(site.context):
+            self.world.loop.call_later(
+                self.knob("copies disks after", self.random.uniform(0.0, 6.0)), self._copy_disks
+            )
+
+    def _copy_disks(self) -> None:
+        self._disk_copy = DiskCopy(self.world)
 
     async def _nothing(self, *_given: object) -> None: ...
 
@@ -172,6 +196,9 @@ class Promoter(Admin):
     async def once(self, client: Client) -> None:
         await asyncio.sleep(self.knob("promotes after", self.random.uniform(1.0, PROMOTED_WITHIN_SECONDS)))
         async with await self.connect_to(self._site.cluster) as standby:
+            if not await self._is_to_promote(standby):
+                self._site.is_promoted = self.stopping = self.context.is_standby_settled = True
+                return
             promotion = None
             while promotion is None:
                 try:
@@ -190,6 +217,23 @@ class Promoter(Admin):
         self.context.is_standby_settled = True
         await self._after_promotion(client, promotion)
         self.stopping = True
+
+    async def _is_to_promote(self, standby: Client) -> bool:
+        """Let the source go back, if the run has that. Returns False if the standby has followed it."""
+        site = self._site
+        if self._disk_copy is None:
+            return True
+        while site.rollback is None:
+            has_moment = (await mirror.status(standby)).moment is not None
+            if may_have_lost(self.context):
+                return True
+            if has_moment and self.context.phase is not Phase.BUSY:
+                survivors = site.mirrors if self.knob("mirror survives", False, True) else []
+                site.rollback = Rollback(self.context, self._disk_copy, site.cluster, [self, *survivors])
+            await asyncio.sleep(LOOK_SECONDS)
+        while not site.rollback.stopping:
+            await asyncio.sleep(LOOK_SECONDS)
+        return site.rollback.is_to_promote
 
     async def _after_promotion(self, client: Client, promotion: Promotion) -> None:
         context = self.context
@@ -217,7 +261,7 @@ class Promoter(Admin):
 
     def _promotion(self, moment: float) -> Promotion:
         now = self.model.now()
-        at = now if self.drains else moment - EPOCH_MS / 1000
+        at = now if self.drains else self._began_at[round(1000 * moment)]
         return Promotion(at, now)
 
     async def _end_drain(self, client: Client) -> None:
@@ -225,11 +269,25 @@ class Promoter(Admin):
             await self.insist(lambda: mirror.reopen(client, force=True))
 
 
+def _note_beginnings_of_moments(context: RunContext) -> dict[int, float]:
+    """Return the true time of each moment from now on, by its time on the standby's clock."""
+    began_at: dict[int, float] = {}
+    standby_ms = Staging.standby_ms
+
+    def noting(staging: Staging, at: float | None = None) -> int:
+        at_ms = standby_ms(staging, at)
+        if at is not None:
+            began_at.setdefault(at_ms, at)
+        return at_ms
+
+    context.patches.enter_context(patch.object(Staging, "standby_ms", noting))
+    return began_at
+
+
 def _moves_back(context: RunContext) -> bool:
     """Whether the first cluster is to be promoted again. One that has lost data may never be whole."""
-    has_lost = context.world.rotted or "a loss" in context.faults or "journal loss" in context.features
     is_wanted = context.knob(Random(f"return {context.world.seed}"), "moves back", False, True, True)
-    return context.source_vanishes and is_wanted and not has_lost
+    return context.source_vanishes and is_wanted and not may_have_lost(context)
 
 
 class Failback(Program):

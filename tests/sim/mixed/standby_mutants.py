@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, Final
 
 from millpond._transport.backup import restoring
@@ -9,6 +10,7 @@ from millpond._transport.backup.holding import Hold
 from millpond.backup import _moment
 from millpond.backup._letters import LetterWatch
 from millpond.mirror import _draining, _promoting
+from millpond.mirror._losses import LossGuard
 from tests.sim.mixed.planting import Mutant
 from tests.sim.mixed.scenarios import Scenario, scenario
 
@@ -17,6 +19,14 @@ def promotion(*features: str, drains: bool = False, **knobs: Any) -> Scenario:
     """A short run without faults, with a standby of one broker."""
     knobs |= {"drains": drains, "promotes_after": 2.0, "mirrors_every": 0.3, "standby_brokers": 1}
     return scenario("standby", *features, seconds=2.5, **{"standby_was_in_use": False} | knobs)
+
+
+def rollback(*, accepts: bool, writes: int | None) -> Scenario:
+    """A run whose source goes back by a second, and then `writes` more records than it has lost."""
+    plan = promotion(
+        goes_back=True, copies_disks_after=1.0, accepts_the_loss=accepts, writes_after_a_rollback=writes
+    )
+    return lambda seed: replace(plan(seed), source_vanishes=True)
 
 
 async def _no_notes(*_given: object) -> list[str]:
@@ -38,6 +48,12 @@ async def _no_offsets(_watch: LetterWatch) -> dict[object, object]:
 
 
 STANDBY: Final = (
+    Mutant(
+        "a mirror follows its source back in time (rule M3)",
+        ("standby-destroyed",),
+        ((LossGuard, "found", _nothing),),
+        rollback(accepts=False, writes=3),
+    ),
     Mutant(
         "a promotion installs no states of queues (rule M4)",
         ("restored-twice",),

@@ -87,8 +87,9 @@ def _compare(source: World, successor: World) -> None:
             wanted, found = read(source), read(successor)
         except _NotLoaded:
             continue
-        if "access" in wanted and _has_changed_rights_while_closed(source):
-            wanted["access"] = found["access"]
+        for key in _grants_changed_while_closed(source):
+            wanted.pop(key, None)
+            found.pop(key, None)
         for key in sorted(wanted.keys() | found.keys(), key=repr):
             if wanted.get(key) != found.get(key):
                 told = f"of {kind}, {key} is {found.get(key)}, and was {wanted.get(key)}"
@@ -97,13 +98,28 @@ def _compare(source: World, successor: World) -> None:
             source.count(f"{kind} compared after a drain")
 
 
-def _has_changed_rights_while_closed(world: World) -> bool:
-    """Whether rights were changed so late that they may count only for the old cluster."""
-    index = world.voters.last_index
-    snapshots = world.voters.snapshots  # only the latest are kept
-    while snapshots[index].role.is_read_only and index - 1 in snapshots:
-        index -= 1
-    return snapshots[index].access != world.image.access
+def _grants_changed_while_closed(world: World) -> set[Any]:
+    """Return the grants that were changed so late that the change may count only for the old cluster."""
+    latest = _grants(world.image)
+    changed = set()
+    for _, image in sorted(world.voters.snapshots.items(), reverse=True):
+        grants = _grants(image)
+        changed |= {key for key in latest.keys() | grants.keys() if latest.get(key) != grants.get(key)}
+        if not image.role.is_read_only:
+            break
+    return changed
+
+
+def _grants(image: MetadataImage) -> State:
+    """Return each token, user, rule, member and quota under a key of its own."""
+    access = _plain(image.access, {})
+    found = {}
+    for kind, grants in (access.pop("rights") | access).items():
+        if isinstance(grants, Mapping):
+            found |= {("access", kind, repr(key)): grant for key, grant in grants.items()}
+        else:
+            found |= {("access", kind, repr(grant)): True for grant in grants}
+    return found
 
 
 def _plain(value: Any, names: Mapping[Any, str]) -> Any:
@@ -149,7 +165,8 @@ def _coordinators(world: World, topic: internal_topics.InternalTopic, path: str)
 
 def _metadata(world: World) -> State:
     names = _names(world)
-    found: State = _plain(world.image, names)
+    found: State = _plain(world.image, names) | _grants(world.image)
+    del found["access"]
     for topic in world.image.topics.values():
         if not internal_topics.is_internal(topic.topic_id):
             found[names[topic.topic_id]] = _plain(topic, names), len(topic.partitions)
