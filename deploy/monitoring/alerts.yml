@@ -366,6 +366,14 @@ groups:
           summary: The standby's last complete moment is {{ $value }} s old
           description: A promotion would lose all that came later. `millpond mirror status` says what holds the mirror up.
 
+      - alert: MillpondStandbySourceGoneBack
+        expr: max by (job) (millpond_standby_source_gone_back) > 0
+        labels: {severity: critical}
+        annotations:
+          runbook_url: docs/operate/runbook.md#a-standby
+          summary: The source has lost data that the standby has, and the mirror has stopped
+          description: Promote the standby, or accept the loss. `millpond mirror status` says how.
+
       - alert: MillpondStandbyGap
         expr: max by (job) (millpond_standby_gaps) > min by (job) (min_over_time(millpond_standby_gaps[1h]))
         labels: {severity: warning}

@@ -59,6 +59,7 @@ BY_BROKER: Final = {
     'millpond_scheduled_set_aside{topic="emails"}': "0",
     'millpond_idempotency_window_seconds{topic="orders",partition="0"}': "86400",
     "millpond_standby_moment_age_seconds": "4",
+    "millpond_standby_source_gone_back": "0",
     "millpond_standby_gaps": "1",  # from long ago
     'millpond_cluster_role{role="standby"}': "1",
     'millpond_cluster_role{role="closed"}': "0",
@@ -117,6 +118,7 @@ FAULTS: Final = {
         'millpond_idempotency_window_seconds{topic="orders",partition="0"}': "600"
     },
     "MillpondStandbyBehind": {"millpond_standby_moment_age_seconds": "0+60"},
+    "MillpondStandbySourceGoneBack": {"millpond_standby_source_gone_back": "1"},
     "MillpondStandbyGap": {"millpond_standby_gaps": "1+1"},
     "MillpondPromotionUnfinished": {'millpond_cluster_role{role="closed"}': "1"},
 }
