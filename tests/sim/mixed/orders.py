@@ -1,10 +1,12 @@
 """Jobs of tasks on the simulated brokers, with purges and a restore (rules J1 to J7, and J15).
 
 An order stores a step, sleeps, calls a child and waits for a signal. Its body drives the real `Pass`.
-Some orders emit before their step, in it, and at their end.
+Some orders emit before their step, in it, and at their end. A *payout* is a job with `retries=0`.
 
 job-unfinished  every job whose caller has got an answer ends, also in the restored copy of its app
-job-lost        it is done, unless its queue was purged
+job-lost        it is done, unless its queue was purged, or it is a payout that has lost its worker
+payout-doubled  a payout that had begun before a standby's moment does not run there. The restored app has
+                another name, and so a new queue, which knows of no attempt
 step-changed    all passes and the result have the value of a step that was acknowledged
 child-doubled   an order has one child
 job-unlisted    an order that is done is in the list of those
@@ -14,10 +16,11 @@ output-wrong    a reader that goes on from its cursor shows what an order that i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import Any, Final
 
 from msgspec import Raw, json
@@ -27,6 +30,7 @@ from millpond._jobs.call import Options, TaskCall, call_of, decode_call
 from millpond._jobs.history import Entry
 from millpond._jobs.output.lines import parse_cursor
 from millpond._jobs.selection import Position, Selection
+from millpond._jobs.status import Status
 from millpond.backup import back_up, restore
 from millpond.client import Client
 from millpond.tasks._rules.attempts import AttemptOutcome, Attempts
@@ -41,7 +45,7 @@ from millpond.tasks.context import Current
 from millpond.tasks.handling import attempt
 from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError, TopicExists, UnknownJob
 from millpond.worker import Message
-from tests.sim.cluster.world import Anomaly
+from tests.sim.cluster.world import Anomaly, World
 from tests.sim.mixed.admins import Admin, MemoryStore
 from tests.sim.mixed.context import POLL_SECONDS, Phase, Program, ProgramPool, RunContext
 from tests.sim.mixed.watch import UNWATCHED
@@ -50,12 +54,29 @@ from tests.support.output import shown
 
 TOPICS: Final = ("state", "queue-default")
 LISTED_SHARE: Final = 0.2
+PAYOUT_SECONDS: Final = 4.0
 LONG_WORD: Final = "." * 1100
 """It moves the lines before it to a chunk."""
 
 
 def emits(job: str) -> bool:
     return job[-1] in "01234"
+
+
+def _epochs(world: World) -> list[int]:
+    """Return the leader epochs of the partitions that have the jobs and the states of their queues."""
+    topics = (it for it in world.image.topics.values() if it.name.startswith(("tasks.", "__queues")))
+    return [partition.leader_epoch for topic in topics for partition in topic.partitions]
+
+
+@dataclass
+class Payout:
+    """What is known of a job with `retries=0`."""
+
+    has_same_leaders: Callable[[], bool]
+    """Whether no leader has changed since it was ordered. A new one may not know of its lease (rule Q3)."""
+    began_at: float = inf
+    was_given_back: bool = False
 
 
 @dataclass
@@ -72,6 +93,9 @@ class AppHistory:
     """By the number of their order."""
     items: dict[str, list[OutputItem]] = field(default_factory=dict)
     """What was read of each job's output."""
+    payouts: dict[str, Payout] = field(default_factory=dict)
+    paid_elsewhere: set[str] = field(default_factory=set)
+    """In a standby: the payouts that must not run."""
     may_be_purged: bool = False
     is_open: bool = True
     """Whether its topics may be used."""
@@ -93,8 +117,14 @@ class AppHistory:
             self.app,
             unfinished=[job for job, at in self.ordered_at.items() if at < time],
             charges={job: self.charges[job] for job, at in self.charged_at.items() if at < time},
+            paid_elsewhere=self._paid_before(time),
             may_be_purged=self.may_be_purged,
         )
+
+    def _paid_before(self, time: float) -> set[str]:
+        """Return the payouts that a copy with all from before this time must know to have begun."""
+        begun = {job: it for job, it in self.payouts.items() if it.began_at < time}
+        return {job for job, it in begun.items() if it.has_same_leaders() and not it.was_given_back}
 
     def charged(self, job: str, value: bytes) -> None:
         if (known := self.charges.setdefault(job, value)) != value:
@@ -142,6 +172,19 @@ class Customer(_User):
         await self.rest(0.4)
 
 
+class Payer(_User):
+    """It enqueues payouts."""
+
+    async def once(self, client: Client) -> None:
+        await self.rest(PAYOUT_SECONDS)
+        jobs, epochs = self.jobs(client), _epochs(self.world)
+        call = self.new_call(jobs, "once", 0)
+        self.app_history.payouts[call.id] = Payout(lambda: _epochs(self.world) == epochs)
+        await jobs.enqueue(call, is_named=False)
+        self.app_history.unfinished.append(call.id)
+        self.app_history.ordered_at[call.id] = self.model.now()
+
+
 class Approver(_User):
     """It signals each order, and judges its end."""
 
@@ -160,6 +203,9 @@ class Approver(_User):
             status = (await jobs.inspect(job, "default")).status
         except UnknownJob:
             raise Anomaly("job-lost", f"job {job} of {app_history.app} is unknown") from None
+        if status.call.task == "once":
+            self._judge_payout(status)
+            return
         if emits(job):
             await self._read_on(jobs, job, to_the_end=status.is_final)
         if not status.is_final:
@@ -174,6 +220,18 @@ class Approver(_User):
             raise Anomaly("job-lost", f"job {job} of {app_history.app} is {status.phase}")
         app_history.unfinished.remove(job)
         self.world.count(f"orders {status.phase} in {app_history.app}")
+
+    def _judge_payout(self, status: Status) -> None:
+        if not status.is_final:
+            return
+        app_history, job = self.app_history, status.call.id
+        is_lost = status.last_error is not None and status.last_error.type == "WorkerLost"
+        is_purged = app_history.may_be_purged and status.phase == "expired"
+        if not (status.phase == "done" or is_lost or is_purged):
+            raise Anomaly("job-lost", f"payout {job} of {app_history.app} is {status.phase}")
+        app_history.unfinished.remove(job)
+        where = "a standby, begun before" if job in app_history.paid_elsewhere else app_history.app
+        self.world.count(f"payouts {status.phase} in {where}")
 
     async def _read_on(self, jobs: Jobs, job: str, *, to_the_end: bool) -> None:
         items = self.app_history.items.setdefault(job, [])
@@ -234,9 +292,29 @@ class OrderWorker(_User):
             self.heard(error)
             if message.outcome is None:
                 message.release(0.5)
+                self._note_given_back(call.id)
+        except asyncio.CancelledError:
+            if not self.goes_on:  # a worker that closes gives back what it has not settled in time
+                self._note_given_back(call.id)
+            raise
+
+    def _note_given_back(self, job: str) -> None:
+        if (payout := self.app_history.payouts.get(job)) is not None:
+            payout.was_given_back = True
+
+    async def _pay(self, job: str) -> AttemptOutcome:
+        if job in self.app_history.paid_elsewhere:
+            raise Anomaly("payout-doubled", f"job {job} of {self.app_history.app} runs again in the standby")
+        if (payout := self.app_history.payouts.get(job)) is not None:
+            payout.began_at = min(payout.began_at, self.model.now())
+        await asyncio.sleep(PAYOUT_SECONDS)
+        return AttemptOutcome("done", b"1")
 
     async def _run(self, jobs: Jobs, _task: object, job: Current, admission: Admission) -> AttemptOutcome:
-        if (call := job.message).task == "child":
+        call = job.message
+        if call.task == "once":
+            return await self._pay(call.id)
+        if call.task == "child":
             if self.app_history.children.setdefault(json.decode(call.arguments)["key"], call.id) != call.id:
                 raise Anomaly("child-doubled", f"job {call.id} of {self.app_history.app} is a second child")
             return AttemptOutcome("done", b"1")
@@ -338,6 +416,7 @@ def begin(context: RunContext) -> None:
     changes = ("join", "leave", "die", "pause", "cut")
     ProgramPool(context, "customer", partial(Customer, context, app_history=shop)).begin(2, changes=changes)
     ProgramPool(context, "clerk", partial(OrderWorker, context, app_history=shop)).begin(2, changes=changes)
+    Payer(context, "payer", shop)
     OrderWorker(context, "copier", copy)
     OrderAdmin(context, shop, copy)
     for app_history in (shop, copy):

@@ -52,6 +52,7 @@ def the_app():
     tasks = {"plain": {}, "unique": unique, "child": {}, "graceful": unique | {"graceful_cancel": True}}
     for name, options in tasks.items():
         app.task(name=name, retries=[1] * 50, **options)(body)
+    app.task(name="once", retries=0)(body)
     return app
 
 

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import (
     BrokerNotReady,
     CorruptBatch,
@@ -24,14 +25,16 @@ from millpond.wire.errors import (
     StorageFailed,
     StorageFull,
 )
+from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.known_lines import KnownLines
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.metadata.image import STAGING_ID_PREFIX
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
-from millpond_broker.core.queues.messages import Answer, Request, decode_head, decode_piece
+from millpond_broker.core.queues.messages import Answer, Request, decode_head, decode_piece, reply_parts
 from millpond_broker.core.queues.pending_dead_letters import LettersOnTheirWay, letters_on_their_way
 from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.restoring import RestoreSteps
+from millpond_broker.core.queues.saving import count_failures, failures_if_workers_die
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.acting import acting_since, check_acting
 from millpond_broker.queues.dispatcher import Handover
@@ -76,19 +79,36 @@ class Saving:
     """
 
     def __init__(
-        self, partitions: ReplicaManager, read_part: Callable[[ReadProgress, bytes], Awaitable[bytes]]
+        self,
+        partitions: ReplicaManager,
+        read_part: Callable[[ReadProgress, bytes], Awaitable[bytes]],
+        dispatchers: Dispatchers,
+        now_ms: Callable[[], int],
     ) -> None:
         self._partitions = partitions
         self._read_part = read_part
+        self._dispatchers = dispatchers
+        self._now_ms = now_ms
 
     async def first(self, key: Key) -> Part:
-        """Return the first part of a group's progress in a partition that this broker leads, as it is now."""
-        _, topic_id, number = key
+        """Return the first part of a group's progress in a partition that this broker leads, as it is now.
+
+        In a queue of tasks, each attempt that may be running counts as lost.
+        """
+        group, topic_id, number = key
         partition = self._partitions.find(bytes.fromhex(topic_id), number)
         _, leader = partition.leading()
+        # The leases come first: one that ends meanwhile is then either among them, or in the stored state.
+        failures = {}
+        table = self._dispatchers.running(group, partition.topic_id, number)
+        if table is not None and is_queue_of_app(partition.name.topic.removesuffix(DEAD_LETTERS)):
+            failures = failures_if_workers_die(table, self._now_ms())
         rest, lines = split_part(await self._read_part(ReadProgress(key, history=partition.history()), b""))
-        state, _ = decode_head(lines.split(b"\n"))
+        state, pages = decode_head(lines.split(b"\n"))
         progress = state.progress
+        if failures:
+            count_failures(progress, failures)
+            lines = b"\n".join([*reply_parts(state), *pages])
         committed = max(leader.high_watermark, leader.epoch_start)
         end = max(progress.leased_to, progress.head)
         return Part(lines, rest, end, committed, leader.term.leader_epoch, letters_on_their_way(progress))

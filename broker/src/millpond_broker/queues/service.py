@@ -164,7 +164,7 @@ class WorkQueues:
         self._single = SingleMessages(self._dispatchers, clock)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers, clock.now_ms)
         """Restores records and queues from backups."""
-        self.saving: Final = Saving(partitions, self._read_part_for_backup)
+        self.saving: Final = Saving(partitions, self._read_part_for_backup, self._dispatchers, clock.now_ms)
         self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
         self.growth: Final = Growth(metadata, partitions, self._dispatchers, others, broker_id)
