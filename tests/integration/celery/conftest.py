@@ -45,7 +45,7 @@ def with_worker(millpond_cluster):
     from tests.integration.celery.project import make_app  # noqa: PLC0415 - as above
 
     @contextmanager
-    def running(*flags, url=None, **settings):
+    def running(*flags, url=None, is_killed=False, **settings):
         url = url or f"millpond://{millpond_cluster.bootstrap}/t{uuid.uuid4().hex[:10]}"
         worker = subprocess.Popen(
             [sys.executable, "-m", "celery", "--app", "tests.integration.celery.project", "worker", *flags],
@@ -56,8 +56,9 @@ def with_worker(millpond_cluster):
         try:
             with make_app(url, **settings) as app:
                 yield app
-            worker.terminate()
-            assert worker.wait(90) == 0
+            if not is_killed:
+                worker.terminate()
+                assert worker.wait(90) == 0
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(worker.pid, signal.SIGKILL)

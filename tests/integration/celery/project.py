@@ -87,6 +87,13 @@ def report_and_wait_for(self, path):
     return "seen"
 
 
+@shared_task
+def touch_and_wait_for(began, path):
+    Path(began).touch()
+    while not Path(path).exists():
+        time.sleep(0.02)
+
+
 @shared_task(time_limit=0.5)
 def hang():
     time.sleep(600)

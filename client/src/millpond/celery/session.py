@@ -17,6 +17,7 @@ from millpond import errors
 from millpond.celery.address import Address
 from millpond.sync.client import Client, connect
 from millpond.sync.lazy_table import LazyTable
+from millpond.wire.jobs import CELERY_CLIENT_ID
 
 if TYPE_CHECKING:
     from millpond.celery._replies import Replies
@@ -44,7 +45,7 @@ _locals: dict[tuple[int, Address], LocalQueues] = {}
 def _connect(address: Address, timeout: float) -> Client:
     return connect(
         address.bootstrap or None,
-        client_id="millpond-celery",
+        client_id=CELERY_CLIENT_ID,
         timeout=timeout,
         token=None if address.user else address.secret or None,
         token_file=address.token_file,

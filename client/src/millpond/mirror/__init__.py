@@ -8,7 +8,8 @@ reads its records.
   topics.
 - `_losses` stops a mirror whose source has gone back in time.
 - `_topics`, `_schemas` and `_rights` make those things as the source has them.
-- `_promoting` opens a standby, and `_draining` closes its source before.
+- `_promoting` opens a standby, and `_draining` closes its source before. `_celery` asks Celery's workers
+  what they run.
 """
 
 from millpond.mirror._draining import LeftJob

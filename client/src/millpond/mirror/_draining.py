@@ -17,6 +17,7 @@ from millpond._transport.connection import Connection
 from millpond.backup._copying import Copied, Silent
 from millpond.backup._side_by_side import side_by_side
 from millpond.client import Client
+from millpond.mirror._celery import unfinished_work
 from millpond.mirror._following import Follower
 from millpond.mirror._rights import follow_rights
 from millpond.mirror._roles import fence_mirror
@@ -28,12 +29,14 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
-from millpond.wire.jobs import is_queue_of_app
+from millpond.wire.jobs import CELERY_CLIENT_ID, is_queue_of_app
 from millpond.wire.standby import Role
 
 POLL_SECONDS: Final = 0.2
 COPY_SECONDS: Final = 2.0
 """The time between two moments while jobs are still running."""
+CELERY_SECONDS: Final = 1.0
+"""The time between two questions to Celery's workers."""
 ASK_SECONDS: Final = 3.0
 """How long a drain that has failed waits for the standby's role, before it opens the source again."""
 LEFT_MAX: Final = 1000
@@ -42,7 +45,8 @@ LEFT_MAX: Final = 1000
 
 @dataclass(frozen=True, kw_only=True)
 class LeftJob(AsDict):
-    """A message that a worker still held when its cluster was closed. It runs again in the promoted one.
+    """A message that a worker still held when its cluster was closed. It comes again in the promoted one.
+    There a task's job has lost an attempt, and so fails if it had begun and has `retries=0`.
 
     `id` is a task's job id, and otherwise the id of the message.
     """
@@ -156,18 +160,23 @@ async def _check_nothing_is_restored(source: Connection) -> None:
 async def _until_idle(
     source: Client, follower: Follower, timeout_s: float
 ) -> tuple[tuple[LeftJob, ...], tuple[str, ...]]:
-    """Wait until no message is leased and no member has a partition, and keep copying meanwhile. Returns the
-    jobs and the groups that are left at the time-out.
+    """Wait until no message is leased, no member has a partition and Celery runs no task, and keep copying
+    meanwhile. Returns the jobs that are left at the time-out, and notes on the rest.
     """
     loop = source.connection.loop
     until = loop.time() + timeout_s
     copied_at = loop.time()
     while True:
-        queues = await _busy_queues(source)
+        queues, celery_workers = await _look_at_queues(source)
         groups = await _busy_groups(source)
-        if not (queues or groups) or loop.time() >= until:
-            break
-        await asyncio.sleep(POLL_SECONDS)
+        is_late = loop.time() >= until
+        celery_notes = []
+        if is_late or not (queues or groups):  # before that, a prefetched task may begin after the answer
+            for namespace, workers in sorted(celery_workers.items()):
+                celery_notes += await unfinished_work(source, namespace, len(workers))
+            if is_late or not celery_notes:
+                break
+        await asyncio.sleep(CELERY_SECONDS if celery_notes else POLL_SECONDS)
         if loop.time() - copied_at >= COPY_SECONDS:
             await follower.copy_moment()
             copied_at = loop.time()
@@ -175,19 +184,25 @@ async def _until_idle(
     notes = [
         f"members of {group} were still reading, and get their uncommitted records again" for group in groups
     ]
-    return tuple(left), tuple(notes)
+    return tuple(left), (*notes, *celery_notes)
 
 
-async def _busy_queues(source: Client) -> list[tuple[str, str]]:
+async def _look_at_queues(source: Client) -> tuple[list[tuple[str, str]], dict[str, set[str]]]:
+    """Return the topics and groups that have leased messages, and the ids of Celery's workers by group."""
     busy = []
+    celery_workers: dict[str, set[str]] = {}
 
     async def look(queue: Any) -> None:
         with suppress(UnknownTopic, UnknownGroup):
-            if (await source.admin.describe_queue(queue.topic, queue.group)).leased:
+            described = await source.admin.describe_queue(queue.topic, queue.group)
+            if described.leased:
                 busy.append((queue.topic, queue.group))
+            for member in described.members:
+                if member.client_id == CELERY_CLIENT_ID:
+                    celery_workers.setdefault(queue.group, set()).add(member.id)
 
     await side_by_side(look, await source.admin.list_queues())
-    return sorted(busy)
+    return sorted(busy), celery_workers
 
 
 async def _busy_groups(source: Client) -> list[str]:

@@ -52,6 +52,8 @@ live. A key of an app's state with this time to live, or more, expires only afte
 """
 
 NEVER_MS: Final = (1 << 63) - 1
+CELERY_CLIENT_ID: Final = "millpond-celery"
+"""The `client_id` of Celery's processes, by which a queue's members are known to be Celery's."""
 
 _QUEUE: Final = re.compile(r"(?:.+\.)?tasks\..+\.queue-.+(?<!\.dlq)")
 _CELERY_QUEUE: Final = re.compile(r"(?:.+\.)?([\w-]+)\.queue-.+(?<!\.dlq)")
