@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from millpond.cli.hints import here
 from millpond.cli.output import counted, printable
+from millpond.wire.jobs import is_queue_of_app
 
 if TYPE_CHECKING:
     from millpond.mirror import MirrorStatus, Promoted
@@ -82,10 +83,10 @@ def promoted_lines(name: str, source: str, promoted: Promoted) -> list[str]:
         lines.append(f"  it has all that {source} has acknowledged")
     if promoted.closed_seconds is not None:
         lines.append(f"  writes were refused for {promoted.closed_seconds:.1f} s")
-    lines += [
-        f"  runs again: {job.id} of {job.topic} in the group {job.group}, which {job.worker} still had"
-        for job in promoted.left
-    ]
+    for job in promoted.left:
+        unless = ", unless it had begun with retries=0" if is_queue_of_app(job.topic) else ""
+        what = f"{job.id} of {job.topic} in the group {job.group}"
+        lines.append(f"  runs again{unless}: {what}, which {job.worker} still had")
     lines += [f"  kept, although the source had deleted it: {topic}" for topic in promoted.deleted]
     mirror_back = f"millpond mirror run --from {name} -b {source}"
     if promoted.is_drained:
