@@ -239,13 +239,7 @@ def test_the_guide_can_be_followed_from_its_first_block_to_its_last(
         before = uids()
         reader.follow("Backups")
         assert uids() == before
-        saved = tmp_path / "volumes/millpond-backups"
-        with node.broker().sync_client() as client:
-            client.admin.delete_topic("orders")
-        token = str(node.broker().admin_token)
-        assert "restored 1 topic" in node.run(
-            ["millpond", "restore", str(saved), "--topic", "orders"], MILLPOND_TOKEN=token
-        )
+        assert "restored 1 topic" in reader.follow("Restore")
 
         reader.follow("Upgrades and drains")
         assert {image.rpartition(":")[2] for image in images()} == {"0.2"}

@@ -71,7 +71,7 @@ async def test_a_restored_cluster_has_what_the_other_one_had(
         found = await contents(empty)
         for part, value in expected.items():
             assert found[part] == value, part
-        with pytest.raises(InvalidRequest, match="exist already: emails, empty"):
+        with pytest.raises(InvalidRequest, match="exist already: emails, "):
             await restore(empty, store)
         assert "exist already" in (await restore(empty, store, dry_run=True)).notes[0]
         with pytest.raises(TopicExists):

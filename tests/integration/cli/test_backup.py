@@ -18,9 +18,9 @@ def test_a_topic_is_backed_up_deleted_and_restored(cli: Cli, tmp_path: Path) -> 
     assert not Path(where).exists()
     (saved,) = cli.json("backup", where, "--topic", topic)
     assert (saved["records"], saved["new_records"], saved["notes"]) == (2, 2, [])
-    assert cli.json("restore", where, "--list") == [
-        {"snapshot": saved["id"], "topics": 1, "records": 2, "missing": []}
-    ]
+    (listed,) = cli.json("restore", where, "--list")
+    assert listed.pop("cluster") in cli.text("restore", where, "--list").split()
+    assert listed == {"snapshot": saved["id"], "topics": 1, "records": 2, "missing": []}
 
     assert "already exists" in cli.refusal("restore", where)
     assert "no snapshot has the topic 'other'" in cli.refusal("restore", where, "--topic", "other")

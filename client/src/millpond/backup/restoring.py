@@ -2,17 +2,17 @@
 
 Topics are created with the setting `restoring`, which closes them to all other clients. They are opened once
 everything is restored: records at their offsets, the positions of groups, queues and scheduled messages. An
-interrupted restore continues when it is called again.
+interrupted restore continues when it is called again. `_replacing` removes unused topics that are in the way.
 """
 
 from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from crc32c import crc32c
 
@@ -20,11 +20,13 @@ from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.renaming import renamed
 from millpond._core.backup.rights import RIGHTS, absent, without_moved
 from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
+from millpond._core.backup.succession import candidates, left_behind
 from millpond._transport.admin import topics as admin
 from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring as calls
-from millpond._transport.backup.calls import read_metadata
+from millpond._transport.backup.calls import read_metadata, topic_of
+from millpond.backup import _replacing as replacing
 from millpond.backup._beginnings import restore_beginnings
 from millpond.backup._installing import create_topic, replay_requests, schedule_again
 from millpond.backup._origins import complete_lineages
@@ -33,6 +35,7 @@ from millpond.backup.schemas import restore_schemas, stranger
 from millpond.backup.store import Store
 from millpond.backup.writing import Progress, Silent, read_snapshot, snapshots
 from millpond.client import Client
+from millpond.tasks.backends.names import app_in, app_of_queue
 from millpond.wire.as_dict import AsDict
 from millpond.wire.copied_batches import Part, nothing_in, parts_of
 from millpond.wire.errors import (
@@ -51,6 +54,8 @@ from millpond.wire.schemas import SCHEMAS_TOPIC
 
 NAMED_MAX: Final = 10
 """The most topics named in an error, or rights in a note."""
+CREATIONS_MAX: Final = 5
+"""The most attempts to create a topic that running services create too."""
 OF_GATEWAYS: Final = ("mqtt.", "kafka.")
 """The prefixes of the topics that gateways create when they start."""
 
@@ -94,12 +99,17 @@ async def restore(
     one that has these topics. A single topic can get another name, `as_name`. With `dry_run`, only check that
     everything can be read, and note what would block the restore.
 
+    If the store has snapshots of unrelated clusters, an empty cluster is passed over. If several remain, this
+    raises InvalidRequest unless `snapshot` chooses one.
+
     Users, tokens, rules and quotas come only with a whole snapshot, and only to another cluster, in which no
     access was ever withdrawn. They are those of the last snapshot. Otherwise `restore_rights` brings them.
 
-    The client needs the right to administer the cluster. Raises TopicExists for a topic that exists,
-    GroupNotEmpty for a group with members, CorruptBatch for a damaged backup, UnsupportedFormat for one of a
-    later version, and OSError.
+    A topic that exists is replaced if it never had a record, and no message is scheduled for it.
+
+    The client needs the right to administer the cluster. Raises TopicExists or InvalidRequest for other
+    topics that exist, GroupNotEmpty for a group with members, CorruptBatch for a damaged backup,
+    UnsupportedFormat for one of a later version, and OSError.
     """
     if as_name is not None and len({*topics}) != 1:
         raise InvalidRequest(reason="exactly one topic can be restored under another name")
@@ -109,7 +119,7 @@ async def restore(
         snapshot is None
         and not topics
         and chosen.choice
-        and (whole := await _last_full_snapshot_id(store, found))
+        and (whole := await _last_full_snapshot_id(store, found, chosen.cluster))
     ):
         only = ", ".join(chosen.choice)
         notes.append(f"the last snapshot was made only of {only}; the last of the whole cluster is {whole}")
@@ -132,12 +142,12 @@ async def restore_rights(
     that exist keep their secrets. Raises as `restore`.
     """
     found = await _require_snapshot_ids(store, snapshot)
-    chosen = await read_snapshot(store, snapshot or found[-1])
+    chosen, notes = await _last_snapshot_with_topics(store, [snapshot] if snapshot else found, ())
     connection = client.connection
     present = await read_metadata(connection, connection.deadline(None))
     rights, moved = without_moved(chosen.requests, present.requests)
     added = absent(rights, present.requests, _now_ms())
-    notes = _notes_on_moved_principals(moved)
+    notes += _notes_on_moved_principals(moved)
     if not dry_run:
         notes += await replay_requests(connection, rights, RIGHTS, _now_ms())
         present = await read_metadata(connection, connection.deadline(None))
@@ -175,22 +185,50 @@ async def _last_snapshot_with_topics(
 ) -> tuple[Snapshot, list[str]]:
     """Return the last snapshot that has all the topics, or else the last of all; and notes on that choice.
 
-    Users ask for a topic after it was deleted, when later snapshots may have been made without it.
+    Users ask for a topic after it was deleted, when later snapshots may have been made without it. Raises
+    InvalidRequest if it is not clear which cluster is meant.
     """
     last = await read_snapshot(store, ids[-1])
-    if missing := [name for name in topics if name not in last.topics]:
-        for name in reversed(ids[:-1]):
-            earlier = await read_snapshot(store, name)
-            if earlier.topics.keys() >= {*topics}:
-                return earlier, [f"the last snapshot does not have {missing[0]}; this is from {name}"]
-    return last, []
+    lasts: dict[str, Snapshot] = {}
+    for name in reversed(ids):
+        try:
+            snapshot = last if name == ids[-1] else await read_snapshot(store, name)
+        except (CorruptBatch, UnsupportedFormat):
+            if not lasts:  # it may be the one that is wanted
+                raise
+            continue
+        if snapshot.topics.keys() >= {*topics}:
+            lasts.setdefault(snapshot.cluster, snapshot)
+    chosen, *others = candidates([*lasts.values()], topics) or [last]
+    if others:
+        choices = "; ".join(
+            f"{each.id} of cluster {each.cluster}, with {each.records:,} records"
+            for each in (chosen, *others)[:NAMED_MAX]
+        )
+        raise InvalidRequest(
+            reason=f"{store.where} has snapshots of unrelated clusters, so choose one with --snapshot."
+            f" The last of each: {choices}"
+        )
+    notes = []
+    if missing := [name for name in topics if name not in last.topics and chosen is not last]:
+        notes.append(f"the last snapshot does not have {missing[0]}; this is from {chosen.id}")
+    elif chosen is not last:
+        notes.append(f"the last snapshot is of another cluster, and has no records; this is from {chosen.id}")
+    if not topics and not chosen.choice:
+        notes += [
+            f"{other.id} of an earlier cluster has topics that are not restored: {_name_list(names)}"
+            for other in lasts.values()
+            if other.id < chosen.id and (names := left_behind(other, chosen))
+        ]
+    return chosen, notes
 
 
-async def _last_full_snapshot_id(store: Store, ids: Sequence[str]) -> str | None:
-    """Return the id of the latest readable snapshot that covers all topics, or None."""
+async def _last_full_snapshot_id(store: Store, ids: Sequence[str], cluster: str) -> str | None:
+    """Return the id of a cluster's latest readable snapshot that covers all topics, or None."""
     for name in reversed(ids):
         with suppress(CorruptBatch, UnsupportedFormat):
-            if not (await read_snapshot(store, name)).choice:
+            snapshot = await read_snapshot(store, name)
+            if snapshot.cluster == cluster and not snapshot.choice:
                 return name
     return None
 
@@ -206,6 +244,21 @@ def _select_topics(snapshot: Snapshot, names: Sequence[str]) -> dict[str, TopicC
         for name in owners_first(found)
         if not names or any(owner in names for owner in (name, *owners_of(ids, name)))
     }
+
+
+def _refuse_used_topics(names: Sequence[str]) -> NoReturn:
+    """Raise InvalidRequest, with advice for topics that are in the way and have had messages."""
+    apps = sorted({app for name in names if (app := app_in(name) or app_of_queue(name))})
+    writers = [f"the workers and callers of the app {app}" for app in apps]
+    if any(name.startswith(OF_GATEWAYS) for name in names):
+        writers.append("the gateways")
+    if not all(app_in(name) or app_of_queue(name) or name.startswith(OF_GATEWAYS) for name in names):
+        writers.append("their producers")
+    raise InvalidRequest(
+        reason=f"topics that have had messages exist already: {_name_list(names)}. Stop"
+        f" {' and '.join(writers)}, save what you need of these messages, run `millpond topic delete` for"
+        " each topic, and restore again. Or choose other topics with --topic"
+    )
 
 
 def _marker_from_text(name: str) -> str:
@@ -229,6 +282,8 @@ class _RestoreRun:
         self._topics: dict[str, TopicCopy] = {}
         self._notes: list[str] = []
         self._missing: list[str] = []
+        self._replaced: set[str] = set()
+        """The unused topics that are in the way."""
         self._epochs: dict[TopicPartition, int | None] = {}
         """The leader epoch at the end of each partition that is filled."""
 
@@ -256,7 +311,8 @@ class _RestoreRun:
         is_filled = self._are_topics_filled()
         try:
             if not is_filled:
-                await self._check_conflicts(positions)
+                await self._check_topics(is_dry=is_dry)
+                await self._check_groups(positions)
                 await self._check_schemas(topics)
         except (GroupNotEmpty, InvalidRequest, TopicExists) as error:
             if not is_dry:
@@ -290,6 +346,11 @@ class _RestoreRun:
                 self._client.admin, snapshot.requests, self._topics if topics else ()
             )
             self._missing += [f"a schema was refused: {refusal}" for refusal in refusals]
+        if self._replaced:
+            self._notes.append(
+                f"topics without messages {'would be' if is_dry else 'were'} replaced, with their settings"
+                f" and queues: {_name_list(sorted(self._replaced))}"
+            )
         if is_filled:
             self._notes.append("an earlier run has filled the topics, and has told of scheduled messages")
         scheduled = 0 if is_filled else await self._restore_scheduled(is_dry=is_dry)
@@ -329,6 +390,10 @@ class _RestoreRun:
         tells a later run that the open topics belong to this restore.
         """
         alter = self._client.admin.alter_topic
+        # A companion that a client has created meanwhile has inherited the setting.
+        for name in replacing.with_companions(self._client, self._topics):
+            if name not in self._topics and self._marker_of(name) != "0":
+                await alter(name, unset=["restoring"])
         for last in [*self._topics][-1:]:
             await alter(last, config={"restoring": self._all_filled_marker()})
         for name in self._topics:
@@ -336,31 +401,35 @@ class _RestoreRun:
 
     # --- checks ---------------------------------------------------------------------------------------
 
-    async def _check_conflicts(self, positions: dict[str, list[GroupPosition]]) -> None:
-        """Raise if topics or groups block the restore. In a restore under another name, groups with members
-        are removed from `positions` instead.
-        """
+    def _marker_of(self, name: str) -> str:
+        return topic_of(self._connection, name).config.get("restoring", "0")
+
+    def _topics_in_the_way(self, names: Collection[str]) -> list[str]:
+        """Those of these topics that exist, with their companions, unless this restore has created them."""
+        ours = {self._restoring_marker(topic) for topic in self._topics.values()}
+        found = replacing.with_companions(self._client, names)
+        return [name for name in found if self._marker_of(name) not in ours]
+
+    async def _check_topics(self, *, is_dry: bool) -> None:
+        """Raise if a topic that cannot be replaced blocks the restore."""
         await catch_up(self._connection, self._connection.deadline(None))
-        known = self._connection.view.topics
-        there = [
-            name
-            for name, topic in self._topics.items()
-            if name in known and known[name].config.get("restoring") != self._restoring_marker(topic)
-        ]
-        if half := [name for name in there if known[name].config.get("restoring", "0") != "0"]:
+        there = self._topics_in_the_way(self._topics)
+        if not is_dry:
+            await replacing.reopen(self._client, there)  # after an interruption
+        open_topics = [name for name in there if not replacing.is_closed(self._client, name)]
+        if half := [name for name in open_topics if self._marker_of(name) != "0"]:
             reason = f"{half[0]} has a part of another snapshot: restore that one, or delete the topic"
             raise InvalidRequest(reason=reason)
-        if there:
-            if len(there) == 1:
-                raise TopicExists(topic=there[0])
-            advice = (
-                "gateways have created them: stop those, and delete these topics"
-                if all(name.startswith(OF_GATEWAYS) for name in there)
-                else "delete them, or choose the topics to restore"
-            )
-            raise InvalidRequest(
-                reason=f"{len(there)} of these topics exist already: {_name_list(there)}; {advice}"
-            )
+        if used := [name for name in open_topics if not await replacing.is_unused(self._client, name)]:
+            if len({*there} & self._topics.keys()) == 1 and used[0] in self._topics:
+                raise TopicExists(topic=used[0])
+            _refuse_used_topics(used)
+        self._replaced.update(there)
+
+    async def _check_groups(self, positions: dict[str, list[GroupPosition]]) -> None:
+        """Raise if a group with members blocks the restore. In a restore under another name, such groups are
+        removed from `positions` instead.
+        """
         for listing in await list_groups(self._connection, self._connection.deadline(None)):
             if listing.group in positions and listing.members:
                 if not self._is_beside:
@@ -398,15 +467,41 @@ class _RestoreRun:
     # --- topics and records ---------------------------------------------------------------------------
 
     async def _create_topics(self) -> None:
-        ids = {name: topic.id for name, topic in self._snapshot.topics.items()}
-        for name, topic in self._topics.items():
-            if name in self._connection.view.topics:
-                continue  # from an earlier run
-            request = self._request_for(name)
-            request["config"] = {**request.get("config", {}), "restoring": self._restoring_marker(topic)}
-            owner = next(owners_of(ids, name), None)
-            owner_request = None if owner is None else self._request_for(owner)
-            self._notes += await create_topic(self._connection, request, owner_request)
+        await self._close_unused(self._topics)
+        for name in self._topics:
+            for attempts_left in reversed(range(CREATIONS_MAX)):
+                try:
+                    await self._create_topic(name)
+                    break
+                except TopicExists:  # a running service was faster
+                    if not attempts_left:
+                        raise
+                    await catch_up(self._connection, self._connection.deadline(None))
+
+    async def _close_unused(self, names: Collection[str]) -> None:
+        """Close all topics that are in the way of these, or none. Raises if one has got a message."""
+        there = self._topics_in_the_way(names)
+        for name in there:
+            is_closed = replacing.is_closed(self._client, name)
+            if not is_closed and not await replacing.close_if_unused(self._client, name):
+                await replacing.reopen(self._client, self._topics_in_the_way(self._topics))
+                _refuse_used_topics([name])
+        self._replaced.update(there)
+
+    async def _create_topic(self, name: str) -> None:
+        """Create a topic, in the place of an unused one if need be."""
+        if name in self._topics_in_the_way([name]):
+            await self._close_unused([name])
+            await self._client.admin.delete_topic(name)
+        elif name in self._connection.view.topics:
+            return  # from an earlier run
+        ids = {each: topic.id for each, topic in self._snapshot.topics.items()}
+        request = self._request_for(name)
+        marker = self._restoring_marker(self._topics[name])
+        request["config"] = {**request.get("config", {}), "restoring": marker}
+        owner = next(owners_of(ids, name), None)
+        owner_request = None if owner is None else self._request_for(owner)
+        self._notes += await create_topic(self._connection, request, owner_request)
 
     def _request_for(self, name: str) -> dict[str, Any]:
         """Return the request for a topic of the snapshot, with notes that name its origin (rule M6)."""

@@ -26,6 +26,10 @@ SNAPSHOTS: Final = "snapshots"
 FILES: Final = "files"
 UNFINISHED: Final = "unfinished"
 """The file that lists what a run has copied so far. The next run continues from there."""
+KEEP: Final = ".keep"
+"""The suffix of a file beside a snapshot that may have records which the cluster has lost. While the file is
+there, the snapshot is not removed.
+"""
 BESIDE: Final = ".new"
 """The suffix of a file until it is completely written."""
 _OURS: Final = frozenset((SNAPSHOTS, FILES, UNFINISHED, LOCK, UNFINISHED + BESIDE))

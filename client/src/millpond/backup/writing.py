@@ -33,6 +33,7 @@ from millpond.backup._scope import Scope, Stopped
 from millpond.backup.store import (
     FILE_NAME,
     FILES,
+    KEEP,
     SNAPSHOT_ID,
     SNAPSHOTS,
     UNFINISHED,
@@ -93,6 +94,8 @@ class Listed(_Counts):
 
     missing: tuple[str, ...] = ()
     """What an incomplete snapshot lacks. Not a field, since programs unpack the tuple."""
+    cluster: str | None = None
+    """The id of the cluster that the snapshot is of; None if it is damaged. Not a field either."""
 
 
 async def list_snapshots(store: Store) -> list[Listed]:
@@ -103,6 +106,7 @@ async def list_snapshots(store: Store) -> list[Listed]:
             snapshot = await read_snapshot(store, name)
             found.append(Listed(name, len(snapshot.topics), snapshot.records))
             found[-1].missing = tuple(gap.text for gap in snapshot.missing)
+            found[-1].cluster = snapshot.cluster
         except CorruptBatch:
             found.append(Listed(name, None, None))
     return found
@@ -119,9 +123,9 @@ async def back_up(
     stopped: Stopped | None = None,
 ) -> Saved:
     """Add a snapshot of the cluster, or only of some topics with what belongs to them. With `keep`, only that
-    many snapshots of the same topics are kept; older ones are removed first, which makes room on a full disk.
-    The last complete snapshot always stays. With `dry_run`, nothing is written, and the result says what
-    would be.
+    many snapshots of this cluster and the same topics are kept; older ones are removed first, which makes
+    room on a full disk. The last complete snapshot always stays, and so does the last one with records that
+    the cluster has lost. With `dry_run`, nothing is written, and the result says what would be.
 
     Partitions that have no leader for the client's time-out, or are damaged, do not stop the backup: check
     `missing` of the result. `stopped` is for `millpond backup --data-dir`.
@@ -129,49 +133,76 @@ async def back_up(
     The client needs the right to administer the cluster. Raises UnknownTopic, OSError, what the brokers
     report, and OperationTimeout if committed records wait behind a transaction that does not end.
     """
-    await check_not_standby(client.connection)
-    if keep is not None and not dry_run:
-        await prune(store, keep, _sorted_topic_names(topics))
-    scope = Scope(client.connection, _sorted_topic_names(topics), stopped)
-    saved = await _BackupRun(store, scope).run(client, progress or Silent(), is_dry=dry_run)
-    if keep is not None and not dry_run:
-        await prune(store, keep, _sorted_topic_names(topics))
-    return saved
+    connection = client.connection
+    await check_not_standby(connection)
+    choice = _sorted_topic_names(topics)
+    run = _BackupRun(store, Scope(connection, choice, stopped))
+    if keep is None or dry_run:
+        return await run.run(client, progress or Silent(), is_dry=dry_run)
+    cluster = (await calls.read_metadata(connection, connection.deadline(None))).cluster.hex()
+    await prune(store, keep, cluster, choice)
+    saved = await run.run(client, progress or Silent(), is_dry=False)
+    notes = await prune(store, keep, cluster, choice)
+    return replace(saved, notes=(*saved.notes, *notes))
 
 
 def _sorted_topic_names(topics: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted({*topics}))
 
 
-async def prune(store: Store, keep: int, choice: tuple[str, ...] = ()) -> None:
-    """Remove all but the last `keep` snapshots of these topics, and the files that only they used. Nothing is
-    removed if a kept one is damaged, because its files are unknown. The last complete one always stays.
+async def prune(store: Store, keep: int, cluster: str, choice: tuple[str, ...]) -> list[str]:
+    """Remove all but the last `keep` snapshots of this cluster and these topics, and the files that only they
+    used. Nothing is removed if a kept one is damaged, because its files are unknown. The last complete one
+    always stays. Returns notes on the snapshots that only the operator can remove.
     """
     needed: set[str] = set()
     with suppress(FileNotFoundError, CorruptBatch):
         needed |= decode(await store.read(UNFINISHED)).files
+    entries = {*await store.names(SNAPSHOTS)}
     old = []
+    notes = []
+    of_others: dict[str, list[str]] = {}
     has_complete = False
     for name in reversed(await snapshots(store)):
         try:
             snapshot = await read_snapshot(store, name)
         except CorruptBatch:
             if keep > 0 or not has_complete:
-                return
+                return []
             old.append(name)
             continue
-        if snapshot.choice == choice:
-            keep -= 1
-        if snapshot.choice == choice and keep < 0 and (has_complete or snapshot.missing):
+        if snapshot.cluster != cluster:
+            of_others.setdefault(snapshot.cluster, []).append(name)
+        is_counted = (snapshot.cluster, snapshot.choice) == (cluster, choice)
+        keep -= is_counted
+        is_surplus = is_counted and keep < 0 and (has_complete or bool(snapshot.missing))
+        has_complete |= is_counted and not snapshot.missing
+        if is_surplus and _keep_file(name) not in entries:
             old.append(name)
-        else:
-            needed |= snapshot.files
-        has_complete |= snapshot.choice == choice and not snapshot.missing
+            continue
+        needed |= snapshot.files
+        if is_surplus:
+            notes.append(
+                f"snapshot {name} stays, because it may have records that the cluster has lost;"
+                f" to let it go, delete the file {_keep_file(name)}"
+            )
     for name in old:
         await store.remove(f"{SNAPSHOTS}/{name}")
     for file in await store.names(FILES):
         if file not in needed and FILE_NAME.fullmatch(file):
             await store.remove(file)
+    return [*notes, *(_note_on_other_cluster(other, names) for other, names in of_others.items())]
+
+
+def _keep_file(snapshot_id: str) -> str:
+    return f"{SNAPSHOTS}/{snapshot_id}{KEEP}"
+
+
+def _note_on_other_cluster(cluster: str, newest_first: Sequence[str]) -> str:
+    return (
+        f"the snapshots of another cluster, {cluster}, stay: {len(newest_first)} up to {newest_first[0]};"
+        f" once you no longer need them, delete their files in {SNAPSHOTS}/ (see `millpond restore --list`)"
+    )
 
 
 def _spent_chains(topics: Iterable[TopicCopy]) -> Iterator[tuple[str, int]]:
@@ -195,6 +226,8 @@ class _BackupRun:
         """The snapshot's id. Its number is prepended once that is known."""
         self._writer = PieceWriter(store, new_name(self._id))
         self._saving = asyncio.Lock()
+        self._continued: Sequence[Snapshot] = ()
+        """The snapshots that this run continues, the newest first."""
 
     async def run(self, client: Client, progress: Progress, *, is_dry: bool) -> Saved:
         earlier = await self._read_earlier_snapshots()
@@ -234,6 +267,7 @@ class _BackupRun:
                 # This snapshot covers all topics of this run, so older ones are not needed. The newer ones
                 # had other topics.
                 break
+        self._continued = tuple(found)
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
         copies = merged(found)
@@ -257,6 +291,17 @@ class _BackupRun:
             f"{key.topic}-{key.partition} no longer has records that were backed up, so it is copied anew;"
             " only earlier snapshots may have them"
         )
+        topic_id = self._scope.topics[key.topic].id.hex()
+        ends = {
+            snapshot.id: topic.partitions[key.partition].end
+            for snapshot in self._continued
+            if (topic := snapshot.topics.get(key.topic)) is not None
+            and topic.id == topic_id
+            and key.partition < len(topic.partitions)
+        }
+        if ends:
+            async with self._saving:
+                await self._store.write(_keep_file(max(ends, key=ends.__getitem__)), b"")
 
     async def add_records(self, records: Records) -> Piece:
         return await self._writer.add(records.parts, records.start, records.end)

@@ -44,7 +44,9 @@ EVERY_SECONDS_MAX: Final = 366 * 24 * 3600
     "--topic", metavar="NAME", multiple=True, help="Only this topic, with its companions. Can be repeated."
 )
 @click.option(
-    "--keep", type=click.IntRange(min=1), help="Remove all but the last N snapshots.  [default: keep all]"
+    "--keep",
+    type=click.IntRange(min=1),
+    help="Remove all but the last N snapshots of this cluster.  [default: keep all]",
 )
 @click.option(
     "--every",

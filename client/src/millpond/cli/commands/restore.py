@@ -53,9 +53,9 @@ def command(
 ) -> int:
     """Restore a snapshot that `millpond backup` has made.
 
-    Records get the offsets that they had, so that groups and queues go on where they were. Topics that exist
-    are left alone: the command names them and does nothing. Nobody else can use the restored topics before
-    everything is there. After an interruption, the same command goes on.
+    Records get the offsets that they had, so that groups and queues go on where they were. A topic that
+    exists is replaced if it never had a message; otherwise the command names it and does nothing. Nobody else
+    can use the restored topics before everything is there. After an interruption, the same command goes on.
 
     Scheduled messages whose time has passed are sent at once. Users, tokens and rules come back by themselves
     only to a new cluster. The exit status is 3 if the snapshot is incomplete, or a part of it was refused.
@@ -140,11 +140,11 @@ def _print_restore_result(common: CommonOptions, where: str, restored: Restored,
 
 def _print_list(common: CommonOptions, snapshots: Sequence[Listed]) -> None:
     if not common.as_objects:
-        rows = [(*each, _snapshot_state(each)) for each in snapshots]
-        print_table(("SNAPSHOT", "TOPICS", "RECORDS", "STATE"), rows)
+        rows = [(*each, _snapshot_state(each), each.cluster) for each in snapshots]
+        print_table(("SNAPSHOT", "TOPICS", "RECORDS", "STATE", "CLUSTER"), rows)
         return
     for each in snapshots:
-        common.print_object({**each._asdict(), "missing": list(each.missing)})
+        common.print_object({**each._asdict(), "missing": list(each.missing), "cluster": each.cluster})
 
 
 def _snapshot_state(listed: Listed) -> str:

@@ -286,6 +286,11 @@ def _ticks_in(known: Deploys) -> list[object]:
     return [plan.ticks for plan in known.plans.values() if plan.is_on]
 
 
+def is_declaration_key(key: str) -> bool:
+    """Whether a key of an app's state has only what running workers declare again."""
+    return key in (DEPLOYS_KEY, LEVEL_10_KEY) or key.partition(":")[0] == _TASKS
+
+
 async def declare_alone(port: Port, tasks: Sequence[Declaration]) -> None:
     """Declare tasks and schedules where there is only one release, as in a test."""
     await port.put([Put(_TASKS, encode(tasks), None)])

@@ -29,6 +29,11 @@ def key_of_ticks(task: str) -> str:
     return f"periodic-{task}"
 
 
+def is_key_of_ticks(key: str) -> bool:
+    """Whether a scheduled message with this id is that of a periodic task."""
+    return key.startswith(key_of_ticks(""))
+
+
 def times_of(task: TaskInfo) -> Repeated | None:
     """Return when a task runs, if it is periodic."""
     if not (task.cron or task.every):
