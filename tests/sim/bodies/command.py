@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.sim.bodies.generate import body_of
 from tests.sim.bodies.judge import report_of
 from tests.sim.runner import conclude, run_seeds
-from tests.support.history import SOURCES, extract_source
+from tests.support.history import LEGACY, SOURCES, extract_source
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -25,7 +25,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def main(options: argparse.Namespace) -> int:
     is_release = options.commit is not None
-    kinds = {"is_calm": not options.wild, "has_new_calls": not is_release}
+    kinds = {"is_calm": not options.wild, "has_new_calls": options.commit != LEGACY}
     if options.seed is not None:
         pprint.pp(body_of(options.seed, **kinds), width=150)
     with tempfile.TemporaryDirectory() as directory:

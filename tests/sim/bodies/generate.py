@@ -222,7 +222,7 @@ class _Generator:
 
 
 def body_of(seed, *, is_calm=True, has_new_calls=True):
-    """`has_new_calls`: also use the calls that the last release lacks."""
+    """`has_new_calls`: also use the calls that the legacy SDK lacks."""
     random = Random(seed)
     generator = _Generator(random, is_calm=is_calm, has_new_calls=has_new_calls)
     is_async = not is_calm or random.random() < 0.8

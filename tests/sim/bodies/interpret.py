@@ -28,7 +28,7 @@ def seen_of(error):
 
 
 def is_cancellation(error):
-    """Whether an exception is or has a JobCancelled, which the last release lacks."""
+    """Whether an exception is or has a JobCancelled, which the legacy SDK lacks."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_cancellation, error.exceptions))
     return type(error).__name__ == "JobCancelled"

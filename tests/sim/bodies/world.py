@@ -1,18 +1,18 @@
 """Runs a body as a job in memory, with the real SDK, and crashes its passes.
 
-It uses only what the last release has too, so that it can show that release's faults.
+It uses only what the legacy SDK has too, so that it can show the faults of releases.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from unittest.mock import patch
 
 from millpond.errors import InvalidRequest
 from millpond.tasks import App, current
-from millpond.tasks._rules import attempts
 from millpond.tasks.app import apps
 from millpond.testing import tasks as in_memory
 from tests.sim.bodies.generate import forward_steps, nodes_in
@@ -25,7 +25,8 @@ CRASHES_MAX = 200
 SECONDS_MAX = 20_000
 """By then, a job has ended or is stuck."""
 
-AttemptOutcome = getattr(attempts, "AttemptOutcome", None) or attempts.Ending  # its name in the last release
+attempts = sys.modules[in_memory.Attempts.__module__]  # each release has it in another place
+AttemptOutcome = getattr(attempts, "AttemptOutcome", None) or attempts.Ending  # its legacy name
 
 _pass = ContextVar("the pass", default=None)
 
@@ -184,7 +185,7 @@ class World:
         """Let the writer in the background be late for half of the items, as a real one is."""
         if not self.outside.emitted.emits:
             return nullcontext()
-        from millpond.tasks._steps.emitting import Emitter  # noqa: PLC0415 - the last release lacks it
+        from millpond.tasks._steps.emitting import Emitter  # noqa: PLC0415 - the legacy SDK lacks it
 
         start_writer = Emitter._start_writer
         store = Emitter.store
