@@ -44,12 +44,13 @@ class LossGuard:
         if await self._has_older_metadata():
             await asyncio.sleep(BEHIND_SECONDS)  # a broker that only lags catches up, or loses contact
             if await self._has_older_metadata():
-                await self.found("its metadata are older than those of the last moment")
+                await self.found("its metadata are older than those that the mirror has seen")
 
     async def _has_older_metadata(self) -> bool:
         head = self._staging.head
-        metadata, _ = await newest(self._source, NOTHING, self._source.deadline(None))
-        is_older = metadata.cluster_id.hex() == head.source and metadata.version < head.source_version
+        metadata, is_behind = await newest(self._source, NOTHING, self._source.deadline(None))
+        is_same_cluster = metadata.cluster_id.hex() == head.source
+        is_older = is_same_cluster and (is_behind or metadata.version < head.source_version)
         if is_older and metadata.out_of_touch:
             raise BrokerNotReady(reason="the source's broker that answers has no contact with a controller")
         return is_older
