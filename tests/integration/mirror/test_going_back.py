@@ -38,6 +38,10 @@ class Source:
             await send(client, "orders", b"old")
         shutil.copytree(self._directory, self._copy)
 
+    def copy_while_running(self):
+        shutil.rmtree(self._copy)
+        shutil.copytree(self._directory, self._copy)
+
     def put_back(self):
         shutil.rmtree(self._directory)
         shutil.copytree(self._copy, self._directory)
@@ -55,7 +59,9 @@ async def standby(tmp_path):
 
 
 async def lose_two_orders(source, standby):
+    """The metadata stay as they are, so that only the log shows the loss."""
     async with source.running() as client:
+        source.copy_while_running()
         await send(client, "orders", b"lost", b"lost")
         await Pair(client, standby).mirror_once()
     source.put_back()
@@ -94,16 +100,37 @@ async def test_a_loss_that_a_topic_allows_is_followed_with_a_note(source, standb
     assert await values(standby, "orders") == [b"old", b"new", b"new"]
 
 
-async def test_a_mirror_stops_for_a_source_that_has_lost_only_whole_topics(source, standby, monkeypatch):
+@pytest.mark.parametrize("new_topics", [0, 5], ids=["behind", "caught up"])
+async def test_a_mirror_stops_for_a_source_that_has_lost_only_whole_topics(
+    source, standby, monkeypatch, new_topics
+):
     monkeypatch.setattr("millpond.mirror._losses.BEHIND_SECONDS", 0.01)
     await source.begin()
     async with source.running() as client:
-        await client.admin.create_topic("today", partitions=1)
+        await client.admin.create_topic("t0", partitions=1)
+        await send(client, "t0", b"only here")
         await Pair(client, standby).mirror_once()
     source.put_back()
     async with source.running() as client:
+        for number in range(new_topics):
+            await client.admin.create_topic(f"t{number}", partitions=1)
         with pytest.raises(InvalidRequest, match="gone back in time: its metadata"):
             await mirror.run(client, standby)
+    assert await values(standby, "t0") == [b"only here"]
+
+
+async def test_backups_go_on_after_their_cluster_has_lost_whole_leader_epochs(source, tmp_path):
+    await source.begin()
+    async with opened(str(tmp_path / "backups"), is_new=True) as store:
+        for _ in range(3):
+            async with source.running() as client:
+                await send(client, "orders", b"lost")
+                await back_up(client, store)
+        source.put_back()
+        async with source.running() as client:
+            saved = await back_up(client, store)
+    assert saved.records == 1
+    assert "orders-0 no longer has records" in saved.notes[0]
 
 
 async def test_a_backup_has_nothing_of_a_history_that_its_cluster_has_left(source, standby, tmp_path):

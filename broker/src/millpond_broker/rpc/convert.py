@@ -17,6 +17,7 @@ from millpond_broker.core.metadata.apply import (
     PartitionImage,
     TopicImage,
 )
+from millpond_broker.core.metadata.incarnations import start_number
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
 from millpond_broker.rpc.gate import prefix_of_caller
 
@@ -96,6 +97,7 @@ def _broker_message(broker: BrokerImage, *, is_voter: bool) -> metadata_pb2.Brok
         version=broker.version,
         voter=is_voter,
         leaving=broker.is_leaving,
+        start=start_number(broker.incarnation),
     )
 
 

@@ -41,7 +41,7 @@ from millpond._transport.admin.ends import Logs, is_wait_for_transaction
 from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
 from millpond._transport.backup.holding import CommitsSeen, Hold
-from millpond._transport.backup.records import CREDIT_BYTES, Diverged, RecordReader
+from millpond._transport.backup.records import CREDIT_BYTES, Diverged, RecordReader, find_last_record
 from millpond.backup._beginnings import BEGINNINGS, beginnings_of
 from millpond.backup._losses import find_losses, marks_of
 from millpond.backup._moment import MomentFinder
@@ -469,6 +469,9 @@ class Copier:
         retention_ms = chains.tombstone_ms(topic.config)
         is_short = _is_short(self._copies[key], end)
         is_compared = self._is_compared(key)
+        if self._has_later_epoch(key, term):  # the leader would take itself for outdated, and not answer
+            await self._note_loss(key)
+            self._begin_anew(key, self._logs[key].log_start)
         while True:
             copy = self._copies[key]
             if copy.end >= end and copy.term == term and (is_compared or not copy.pieces):
@@ -495,6 +498,7 @@ class Copier:
                 if reader.is_unproven:
                     self._unproven.add(key)
                 self._copies[key] = replace(self._copies[key], end=max(end, reader.offset), term=term)
+                await self._add_missing_stamp(key)
             except _TombstoneLost:
                 self._copies[key] = PartitionCopy(log_start=copy.log_start, end=copy.log_start, term=term)
                 cut.is_invalidated = True
@@ -507,6 +511,20 @@ class Copier:
                 # No part of the copy can stay: the epochs may agree further than the records do.
                 await self._note_loss(key)
                 self._begin_anew(key, self._logs[key].log_start)
+
+    def _has_later_epoch(self, key: TopicPartition, term: int) -> bool:
+        """Whether a copy has records of a leader epoch that its log has not come to."""
+        log = self._logs[key]
+        epoch = log.epoch_for(log.high_watermark)
+        last_epoch = self._copies[key].last_epoch
+        return epoch is not None and last_epoch is not None and last_epoch > max(term, epoch)
+
+    async def _add_missing_stamp(self, key: TopicPartition) -> None:
+        """Let later runs compare a copy that an earlier version has made, also while its log is idle."""
+        copy = self._copies[key]
+        if copy.pieces and copy.last_record is None:
+            last = await find_last_record(self._connection, key, copy.log_start, copy.end)
+            self._copies[key] = replace(copy, last_record=last)
 
     def _is_compared(self, key: TopicPartition) -> bool:
         """Whether an earlier run has compared a copy under this leader, so that the log has only grown."""

@@ -14,14 +14,13 @@ from typing import Final
 
 from crc32c import crc32c
 
-from millpond._core.backup.comparing import has_records, stamp_of
-from millpond._core.backup.snapshot import Piece, RecordStamp, Snapshot, TopicCopy
+from millpond._core.backup.snapshot import Piece, Snapshot, TopicCopy
 from millpond._core.mirror import copies
-from millpond._core.mirror.head import Mark, Moment
+from millpond._core.mirror.head import Mark, Moment, SourceMetadata
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup.calls import StoredTopic
 from millpond._transport.backup.holding import CommitsSeen, Hold
-from millpond._transport.backup.records import read_batch
+from millpond._transport.backup.records import find_last_record
 from millpond.backup._copying import Copied, Copier, Earlier, Progress, Records
 from millpond.backup._scope import Scope
 from millpond.backup._side_by_side import both, side_by_side
@@ -34,9 +33,6 @@ from millpond.mirror._topics import Wanted
 from millpond.wire.copied_batches import parts_of
 from millpond.wire.errors import InvalidConfig, MillpondError, OperationTimeout
 from millpond.wire.record import TopicPartition
-
-EMPTY_BATCHES_MAX: Final = 10
-"""How many batches without records, such as the markers of transactions, a search for a record passes."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -67,7 +63,7 @@ class Follower:
     ) -> None:
         """`rate`: the most bytes a second. `is_patient`: wait for open transactions as long as they last."""
         self.staging: Final = Staging(standby.connection)
-        self._guard = LossGuard(source.connection, self.staging, accepted_loss)
+        self.guard: Final = LossGuard(source.connection, self.staging, accepted_loss)
         self._is_patient = is_patient
         self._leaderships: dict[TopicPartition, int | None] = {}
         """Those of the last complete moment, if this object has copied it."""
@@ -100,7 +96,7 @@ class Follower:
             await begin_empty(connection, self.staging, source_id.hex())
         if self.staging.head.complete is not None:
             await self._apply()
-            await self._guard.check()
+            await self.guard.check()
 
     async def copy_moment(self) -> Copied | None:
         """Try to complete and apply one moment. Returns None if it has to be tried again; the summary's
@@ -117,10 +113,11 @@ class Follower:
             await staging.save()
             await staging.release()
             return None
+        metadata = await self.guard.check()
         requests = {name: topic.request for name, topic in copied.snapshot.topics.items()}
         async with self._making_room():  # a complete moment that does not fit would block a promotion
             await self._applier.topics.check_room(requests)
-        moment = await self._complete(copied)
+        moment = await self._complete(copied, metadata)
         await self._apply()
         await self._applier.topics.keep_only(moment.copy_ids)
         copies.forget_unused(staging.head)
@@ -197,25 +194,12 @@ class Follower:
             await side_by_side(self._applier.topics.bounds, keys)
             partitions = []
             for key in keys:
-                log_end = (await self._applier.topics.bounds(key)).log_end
+                bounds = await self._applier.topics.bounds(key)
+                last = await find_last_record(self._standby.connection, key, bounds.log_start, bounds.log_end)
                 mark = head.marks.get(copy_id, {}).get(str(key.partition))
-                partitions.append(copies.direct_copy(log_end, mark, await self._last_record(key)))
+                partitions.append(copies.direct_copy(bounds.log_end, mark, last))
             found[topic_id] = TopicCopy(id=topic_id, request={}, partitions=tuple(partitions))
         return found
-
-    async def _last_record(self, key: TopicPartition) -> RecordStamp | None:
-        """Return the last record of the standby's log, if it is in one of the last batches."""
-        connection = self._standby.connection
-        bounds = await self._applier.topics.bounds(key)
-        end = bounds.log_end
-        for _ in range(EMPTY_BATCHES_MAX):
-            if end <= bounds.log_start:
-                break
-            batch, _ = await read_batch(connection, connection.view.topics[key.topic], key.partition, end - 1)
-            if has_records(batch.header):
-                return stamp_of(batch)
-            end = batch.header.base_offset
-        return None
 
     def _begin_anew(self, name: str, ids: Mapping[str, str], why: str) -> None:
         copies.begin_anew(self.staging.head, name, ids)
@@ -225,7 +209,7 @@ class Follower:
         self.staging.head.add_note(now_ms(), text)
         _log.warning("mirror: %s", text)
 
-    async def _complete(self, copied: Copied) -> Moment:
+    async def _complete(self, copied: Copied, metadata: SourceMetadata) -> Moment:
         head = self.staging.head
         stable_ends = {
             name: [
@@ -249,7 +233,8 @@ class Follower:
         head.complete = moment
         head.unfinished = None
         head.loss = None
-        head.source_version = self._source.connection.view.version
+        head.source_version = metadata.version
+        head.source_starts = sorted(metadata.starts)
         self._leaderships = {key: log.leadership for key, log in copied.logs.items()}
         self.staging.summary = self.staging.summary._replace(problem="", copied_records=0, wanted_records=0)
         await self.staging.save()
@@ -308,7 +293,7 @@ class Follower:
 
     async def note_loss(self, key: TopicPartition) -> None:
         with self._calling_standby():
-            await self._guard.found(f"{key.topic}-{key.partition} no longer has records that were copied")
+            await self.guard.found(f"{key.topic}-{key.partition} no longer has records that were copied")
 
     async def add_records(self, records: Records) -> Piece:
         data = b"".join(records.parts)

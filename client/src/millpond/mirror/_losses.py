@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 from typing import Final, NoReturn
 
-from millpond._core.mirror.head import Loss
+from millpond._core.mirror.head import Loss, SourceMetadata, has_forked
 from millpond._transport.admin.metadata import BEHIND_SECONDS, newest
 from millpond._transport.channel import NOTHING
 from millpond._transport.connection import Connection
@@ -34,26 +34,28 @@ class LossGuard:
         loss = self._staging.head.loss
         return loss is not None and loss.id == self._accepted
 
-    async def check(self) -> None:
-        """Raise InvalidRequest for a loss that is stored, or that the version of the metadata shows."""
+    async def check(self) -> SourceMetadata:
+        """Raise InvalidRequest for a loss that is stored, or that the source's metadata show."""
         head = self._staging.head
-        if self.is_accepted:
-            return
-        if head.loss is not None:
+        if head.loss is not None and not self.is_accepted:
             await self._stop(head.loss)
-        if await self._has_older_metadata():
+        is_same_cluster = self._source.view.cluster_id.hex() == head.source
+        seen_version = max(head.source_version, self._source.view.version) if is_same_cluster else 0
+        metadata = await self._read_metadata(seen_version)
+        if metadata.version < seen_version and not self.is_accepted:
             await asyncio.sleep(BEHIND_SECONDS)  # a broker that only lags catches up, or loses contact
-            if await self._has_older_metadata():
-                await self.found("its metadata are older than those that the mirror has seen")
+            metadata = await self._read_metadata(seen_version)
+        is_older = metadata.cluster == head.source and metadata.version < seen_version
+        if is_older or has_forked(head, metadata):
+            await self.found("its metadata have lost changes that the mirror has seen")
+        return metadata
 
-    async def _has_older_metadata(self) -> bool:
-        head = self._staging.head
-        metadata, is_behind = await newest(self._source, NOTHING, self._source.deadline(None))
-        is_same_cluster = metadata.cluster_id.hex() == head.source
-        is_older = is_same_cluster and (is_behind or metadata.version < head.source_version)
-        if is_older and metadata.out_of_touch:
+    async def _read_metadata(self, seen_version: int) -> SourceMetadata:
+        found, _ = await newest(self._source, NOTHING, self._source.deadline(None))
+        if found.version < seen_version and found.out_of_touch:
             raise BrokerNotReady(reason="the source's broker that answers has no contact with a controller")
-        return is_older
+        starts = {broker.start: broker.epoch for broker in found.brokers if broker.start}
+        return SourceMetadata(found.cluster_id.hex(), found.version, starts)
 
     async def found(self, evidence: str) -> None:
         """Store a loss and raise InvalidRequest, unless it is accepted or there is no moment to protect."""

@@ -168,6 +168,7 @@ class _Mirror:
     async def _follow_rights(self, follower: Follower) -> NoReturn:
         while True:
             await asyncio.sleep(min(self._every_s, EVERY_SECONDS))
+            await follower.guard.check()  # earlier rights would undo revocations
             await follow_rights(self._source.connection, self._standby.connection, follower.staging)
 
     def _report(self, follower: Follower) -> None:

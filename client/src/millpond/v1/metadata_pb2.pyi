@@ -93,7 +93,7 @@ class MetadataUpdate(_message.Message):
     def __init__(self, changed: _Optional[_Union[ClusterMetadata, _Mapping]] = ..., removed_topic_ids: _Optional[_Iterable[bytes]] = ..., idle_ms: _Optional[int] = ...) -> None: ...
 
 class Broker(_message.Message):
-    __slots__ = ("id", "address", "rack", "state", "epoch", "version", "voter", "leaving")
+    __slots__ = ("id", "address", "rack", "state", "epoch", "version", "voter", "leaving", "start")
     ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     RACK_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +102,7 @@ class Broker(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
     id: int
     address: str
     rack: str
@@ -110,7 +111,8 @@ class Broker(_message.Message):
     version: str
     voter: bool
     leaving: bool
-    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[str] = ..., voter: bool = ..., leaving: bool = ...) -> None: ...
+    start: int
+    def __init__(self, id: _Optional[int] = ..., address: _Optional[str] = ..., rack: _Optional[str] = ..., state: _Optional[_Union[BrokerState, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[str] = ..., voter: bool = ..., leaving: bool = ..., start: _Optional[int] = ...) -> None: ...
 
 class Topic(_message.Message):
     __slots__ = ("name", "topic_id", "partitions", "replicas", "min_insync", "config")

@@ -58,6 +58,15 @@ class Loss(NamedTuple):
     evidence: str
 
 
+class SourceMetadata(NamedTuple):
+    """What shows whether a source's metadata continue earlier ones."""
+
+    cluster: str
+    version: int
+    starts: Mapping[int, int]
+    """For the start of each broker, the version at which it has registered."""
+
+
 @dataclass(kw_only=True)
 class Head:
     """The state of a standby. A *copy* is one history of one topic of the source (rule M3)."""
@@ -84,6 +93,8 @@ class Head:
     gaps: int = 0
     source_version: int = 0
     """The version of the source's metadata when the last moment was completed."""
+    source_starts: list[int] = field(default_factory=list)
+    """The starts of the source's brokers that were registered at that version."""
     loss: Loss | None = None
 
     def add_note(self, now_ms: int, text: str) -> bool:
@@ -92,6 +103,16 @@ class Head:
             return False
         self.notes = [*self.notes, (now_ms, text)][-NOTES_MAX:]
         return True
+
+
+def has_forked(head: Head, metadata: SourceMetadata) -> bool:
+    """Whether a broker has registered before the last moment's version, although that moment did not see it.
+    Its cluster was then started on earlier metadata, however far they have come since.
+    """
+    if metadata.cluster != head.source or metadata.version < head.source_version or not head.source_starts:
+        return False
+    earlier = {start for start, version in metadata.starts.items() if version <= head.source_version}
+    return not earlier.issubset(head.source_starts)
 
 
 def blob_name(data: bytes) -> str:

@@ -13,6 +13,7 @@ from millpond._core.backup.comparing import Comparison, compare, has_records, st
 from millpond._core.backup.snapshot import RecordStamp
 from millpond._core.cluster_view import TopicView
 from millpond._core.consumer.whole import lacks_records
+from millpond._transport.backup.calls import topic_of
 from millpond._transport.channel import WRITE_ERRORS
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.stream import FETCH
@@ -25,11 +26,14 @@ from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.copied_batches import batch_from_offset
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
 from millpond.wire.header import BatchHeader, parse_header
+from millpond.wire.record import TopicPartition
 
 CREDIT_BYTES: Final = 8 << 20
 """How many bytes the leader may send ahead."""
 SILENT_SECONDS: Final = 10.0
 """How long the leader may be silent while records exist."""
+EMPTY_BATCHES_MAX: Final = 10
+"""How many batches without records, such as the markers of transactions, a search for a record passes."""
 
 
 class StoredBatches(NamedTuple):
@@ -171,7 +175,7 @@ class RecordReader:
         if stamp is None or self._is_uncommitted:
             return
         try:
-            batch, compacted_to = await read_batch(
+            batch, compacted_to = await _read_batch(
                 self._connection, self._topic, self._partition, stamp.offset
             )
         except OffsetOutOfRange as error:
@@ -236,7 +240,25 @@ class RecordReader:
             await half_close(call)
 
 
-async def read_batch(
+async def find_last_record(
+    connection: Connection, key: TopicPartition, start: int, end: int
+) -> RecordStamp | None:
+    """Return the last record between two offsets, if it is in one of the last batches."""
+    topic = topic_of(connection, key.topic)
+    offset = end - 1
+    with suppress(OffsetOutOfRange):
+        for _ in range(EMPTY_BATCHES_MAX):
+            if offset < start:
+                break
+            batch, _ = await _read_batch(connection, topic, key.partition, offset)
+            if has_records(batch.header):
+                stamp = stamp_of(batch)
+                return stamp if stamp.offset < end else None  # compaction may have merged later ones
+            offset = min(offset, batch.header.base_offset) - 1
+    return None
+
+
+async def _read_batch(
     connection: Connection, topic: TopicView, partition: int, offset: int
 ) -> tuple[Batch, int]:
     """Return the committed batch at an offset, and how far the log is compacted. Raises as `RecordReader`."""
