@@ -17,6 +17,7 @@ from unittest.mock import patch
 from millpond.client import Client
 from millpond.mirror import _promoting
 from millpond.wire.errors import MillpondError
+from millpond.wire.jobs import is_queue_of_app
 from millpond.wire.ranges import OffsetSet, Range
 from millpond.wire.schedules import MadeId
 from millpond_broker.core.cluster import internal_topics
@@ -90,12 +91,26 @@ def _compare(source: World, successor: World) -> None:
         for key in _grants_changed_while_closed(source):
             wanted.pop(key, None)
             found.pop(key, None)
+        if read is _queues:
+            _add_lost_attempts(wanted, found)
         for key in sorted(wanted.keys() | found.keys(), key=repr):
             if wanted.get(key) != found.get(key):
                 told = f"of {kind}, {key} is {found.get(key)}, and was {wanted.get(key)}"
                 raise Anomaly("standby-forgets", told)
         if wanted:
             source.count(f"{kind} compared after a drain")
+
+
+def _add_lost_attempts(wanted: State, found: State) -> None:
+    """Allow a job exactly one more failure, as the death of its worker. `orders` judges which need it."""
+    for key, entries in found.items():
+        group, _, _, field = key
+        if field != "redeliveries" or not is_queue_of_app(group):
+            continue
+        for offset, entry in entries.items():
+            before = wanted.get(key, {}).get(offset, _plain(Redelivery(0), {}))
+            if entry == before | {"failures": before["failures"] + 1, "reason": "the worker was lost"}:
+                wanted.setdefault(key, {})[offset] = entry
 
 
 def _grants_changed_while_closed(world: World) -> set[Any]:

@@ -38,6 +38,7 @@ from millpond._core.backup.snapshot import (
     TopicCopy,
 )
 from millpond._transport.admin.ends import Logs, is_wait_for_transaction
+from millpond._transport.admin.offsets import leadership_of
 from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
 from millpond._transport.backup.holding import CommitsSeen, Hold
@@ -529,7 +530,7 @@ class Copier:
     def _is_compared(self, key: TopicPartition) -> bool:
         """Whether an earlier run has compared a copy under this leader, so that the log has only grown."""
         log = self._logs[key]
-        has_same_leader = bool(log.broker_start) and self._leaderships.get(key) == log.leadership
+        has_same_leader = bool(log.broker_start) and self._leaderships.get(key) == leadership_of(log)
         return has_same_leader and self._copies[key].end <= log.log_end
 
     async def _read(self, key: TopicPartition, reader: RecordReader, piece_bytes: int) -> None:

@@ -18,6 +18,7 @@ from millpond._core.backup.snapshot import Piece, Snapshot, TopicCopy
 from millpond._core.mirror import copies
 from millpond._core.mirror.head import Mark, Moment, SourceMetadata
 from millpond._transport.admin.metadata import catch_up
+from millpond._transport.admin.offsets import leadership_of
 from millpond._transport.backup.calls import StoredTopic
 from millpond._transport.backup.holding import CommitsSeen, Hold
 from millpond._transport.backup.records import find_last_record
@@ -235,7 +236,7 @@ class Follower:
         head.loss = None
         head.source_version = metadata.version
         head.source_starts = sorted(metadata.starts)
-        self._leaderships = {key: log.leadership for key, log in copied.logs.items()}
+        self._leaderships = {key: leadership_of(log) for key, log in copied.logs.items()}
         self.staging.summary = self.staging.summary._replace(problem="", copied_records=0, wanted_records=0)
         await self.staging.save()
         return moment

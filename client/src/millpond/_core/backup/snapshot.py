@@ -139,7 +139,7 @@ class QueueProgress(NamedTuple):
 
 
 class LogStamp(NamedTuple):
-    """A log's high watermark, and its `OffsetAnswer.leadership`. While both stay, the log has not changed."""
+    """A log's high watermark, and its leader's start and epoch. While both stay, the log has not changed."""
 
     end: int
     leadership: int

@@ -107,12 +107,6 @@ class OffsetAnswer(NamedTuple):
         return self.epochs.get(self.high_watermark) if offset <= self.high_watermark else None
 
     @property
-    def leadership(self) -> int | None:
-        """The leader's start and its epoch, as one number. While that stays, the log only grows."""
-        epoch = self.epoch_for(self.high_watermark)
-        return None if epoch is None else self.broker_start << 32 | epoch
-
-    @property
     def stable_end(self) -> int:
         """The end offset for a reader that sees only committed records."""
         return self.high_watermark if self.last_stable is None else self.last_stable
@@ -121,6 +115,12 @@ class OffsetAnswer(NamedTuple):
     def of_time(self) -> int:
         """The offset of the given time, or the high watermark if there is no record from that time on."""
         return self.high_watermark if self.offset is None else self.offset
+
+
+def leadership_of(log: OffsetAnswer) -> int | None:
+    """Return the start of a leader and its epoch, as one number. While that stays, the log only grows."""
+    epoch = log.epoch_for(log.high_watermark)
+    return None if epoch is None else log.broker_start << 32 | epoch
 
 
 def check_partition(topic: TopicView, partition: int) -> None:

@@ -14,7 +14,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import written_ends
 from millpond._transport.admin.groups import ask_coordinator, list_groups
-from millpond._transport.admin.offsets import OffsetQuestion
+from millpond._transport.admin.offsets import OffsetQuestion, leadership_of
 from millpond._transport.admin.schemas import ask as ask_registry
 from millpond._transport.backup.outage import Outage
 from millpond._transport.connection import Connection
@@ -239,8 +239,8 @@ async def read_stamps(connection: Connection, outage: Outage, name: str) -> dict
     stamps = {}
     with suppress(Forbidden), outage.tolerated(name):
         for key, log in (await written_ends(connection, questions, connection.deadline(None))).items():
-            if log.leadership is not None:
-                stamps[key.partition] = LogStamp(log.high_watermark, log.leadership)
+            if (leadership := leadership_of(log)) is not None:
+                stamps[key.partition] = LogStamp(log.high_watermark, leadership)
     return stamps
 
 
