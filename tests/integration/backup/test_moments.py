@@ -138,7 +138,7 @@ async def test_a_restore_that_was_interrupted_while_it_opened_topics_is_complete
                 await restore(served_client, store)
         await restore(served_client, store)
         assert [await values(served_client, topic) for topic in topics] == 3 * [[b"record"]]
-        with pytest.raises(InvalidRequest, match="exist already: a, b, c; delete them"):
+        with pytest.raises(InvalidRequest, match=r"exist already: a, b, c\. .*topic delete"):
             await restore(served_client, store)
 
 
@@ -159,6 +159,8 @@ async def test_a_restore_finds_a_topic_that_is_newer_than_its_view_before_it_mak
             await served_client.admin.delete_topic(topic)
         behind = served_client.connection.view
         await served_client.admin.create_topic("second", partitions=1)
+        async with served_client.producer() as producer:
+            await producer.send("second", b"record")
         served_client.connection.view = behind
         monkeypatch.setattr(served_client.connection, "until", noticed)
         restoring = asyncio.create_task(restore(served_client, store))
