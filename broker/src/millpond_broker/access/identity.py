@@ -30,6 +30,7 @@ from millpond.wire.credentials import (
     TOKEN_PREFIX,
     Verifier,
     hash_of,
+    spare_id_of,
     token_id_of,
     verifier_of,
 )
@@ -225,10 +226,13 @@ class Identity:
             self._refuse("the token is incomplete or malformed", address)
         self._check_feature_level()
         tokens = self._broker.metadata().access.tokens
+        token_hash = hash_of(text)
+        if (spare_id := spare_id_of(token_hash)) in tokens:
+            token_id = spare_id
         if token_id not in tokens:
             tokens = await self._wait_for_token(token_id)
         token = tokens.get(token_id)
-        if token is None or not hmac.compare_digest(token.token_hash, hash_of(text)):
+        if token is None or not hmac.compare_digest(token.token_hash, token_hash):
             self._refuse("the token is unknown or was revoked", address)
         if self._has_expired(token):
             self._refuse("the token has expired", address, token_id)

@@ -62,6 +62,11 @@ def hash_of(token: str) -> bytes:
     return hashlib.sha256(token.encode()).digest()
 
 
+def spare_id_of(token_hash: bytes) -> str:
+    """Return the id under which a standby stores a token of its source whose own id is taken (rule M3)."""
+    return f"copy-{token_hash[:TOKEN_ID_BYTES].hex()}"
+
+
 def is_token_id(text: str) -> bool:
     """Whether a token may have this id."""
     return _TOKEN_ID.fullmatch(text) is not None

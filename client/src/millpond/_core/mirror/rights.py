@@ -6,10 +6,12 @@ The standby gets the source's *grants*, and loses all others, except those of it
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Collection, Mapping
 from typing import Any, Final, NamedTuple
 
 from millpond._core.backup.rights import RIGHTS
+from millpond.wire.credentials import spare_id_of
 
 _CREDENTIALS: Final = ("users", "tokens")
 
@@ -83,6 +85,7 @@ def changes_for(
         nothing in the standby, since it would be an administrator there.
     """
     protected = protected_keys(standby, administrators) - set(copied)
+    source = _with_free_token_ids(source, standby, protected)
     source_tenants = _tenants(source)
     standby_tenants = _tenants(standby)
     namesakes = {*namesakes, *(name for name in administrators if name in source_tenants)}
@@ -119,6 +122,38 @@ def changes_for(
     removed.sort(key=lambda grant: -RIGHTS.index(grant.kind))
     added.sort(key=lambda grant: RIGHTS.index(grant.kind))
     return Changes(removed, added, notes)
+
+
+def _with_free_token_ids(
+    source: Mapping[str, Grant], standby: Mapping[str, Grant], protected: Collection[str]
+) -> dict[str, Grant]:
+    """Return the source's grants, with each token under the id that it has or gets in the standby.
+
+    Each cluster makes its own `admin-1`, so ids collide. No token is stored twice, since it would then
+    outlast its revocation.
+    """
+    own_ids = {
+        _hash_of(standby[key]): standby[key].name for key in protected if standby[key].kind == "tokens"
+    }
+
+    def placed(token: Grant) -> Grant:
+        token_hash = _hash_of(token)
+        spare_id = spare_id_of(token_hash)
+        if token_hash in own_ids:
+            token_id = own_ids[token_hash]
+        elif token.key in protected or token._replace(name=spare_id).key in standby:
+            token_id = spare_id
+        else:
+            return token
+        request = {**token.request, "request": {**token.request["request"], "id": token_id}}
+        return token._replace(name=token_id, request=request)
+
+    grants = (placed(grant) if grant.kind == "tokens" else grant for grant in source.values())
+    return {grant.key: grant for grant in grants}
+
+
+def _hash_of(token: Grant) -> bytes:
+    return b64decode(token.request["request"].get("token_hash", ""))
 
 
 def protected_keys(grants: Mapping[str, Grant], administrators: Collection[str]) -> set[str]:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
+
 from millpond._core.mirror.rights import changes_for, grants_in
+from millpond.wire.credentials import spare_id_of
 
 
 def rule(subject, operation="administer", kind="cluster"):
@@ -11,6 +14,10 @@ def rule(subject, operation="administer", kind="cluster"):
 
 def user(name, secret="a"):
     return {"name": name, "verifier": secret}
+
+
+def token(token_id, token_hash):
+    return {"request": {"id": token_id, "name": "root", "token_hash": b64encode(token_hash).decode()}}
 
 
 def members(party, *names):
@@ -45,6 +52,21 @@ def test_a_token_that_an_administrator_has_from_the_source_is_revoked_with_it():
     standby = OWN | {"tokens": [{"request": {"id": "7", "name": "root"}}]}
     assert changes({}, standby) == ([], [], [])
     assert changes({}, standby, copied=["tokens 7"]) == (["tokens 7"], [], [])
+
+
+def test_a_token_whose_id_is_taken_is_copied_under_another_and_revoked_with_the_sources():
+    own = token("admin-1", b"west")
+    source = {"tokens": [token("admin-1", b"east")]}
+    spare = f"tokens {spare_id_of(b'east')}"
+    assert changes(source, OWN | {"tokens": [own]}) == ([], [spare], [])
+    standby = OWN | {"tokens": [own, token(spare_id_of(b"east"), b"east")]}
+    assert changes(source, standby, copied=[spare]) == ([], [], [])
+    assert changes({}, standby, copied=[spare]) == ([spare], [], [])
+
+
+def test_a_token_that_comes_home_is_not_stored_twice():
+    source = {"tokens": [token(spare_id_of(b"east"), b"east")]}
+    assert changes(source, OWN | {"tokens": [token("admin-1", b"east")]}) == ([], [], [])
 
 
 def test_an_ordinary_namesake_gets_no_way_in():
