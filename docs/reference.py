@@ -258,6 +258,7 @@ PAGES: Final = (
             Part("mirror._running.run", "millpond.mirror"),
             Part("mirror._status.status", "millpond.mirror"),
             Part("mirror._promoting.promote", "millpond.mirror"),
+            Part("mirror._roles.retire", "millpond.mirror"),
             Part("mirror._roles.reset", "millpond.mirror"),
             Part("mirror._roles.reopen", "millpond.mirror"),
         ),

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 import millpond.sync
 from millpond.testing import LocalCluster
 from tests.support.cli import DEADLINE_SECONDS, Cli
+from tests.support.waiting import block_until
 
 
 @contextmanager
@@ -50,7 +53,7 @@ def test_a_standby_is_followed_drained_into_and_reset() -> None:
         assert f"runs again: {held[0].id} of {topic}" in said
         assert "writes were refused for" in said
         assert east.json("cluster", "status")[0]["role"] == "retired"
-        assert f"was drained into {west.bootstrap}" in east.text("cluster", "status")
+        assert f"its successor is {west.bootstrap}" in east.text("cluster", "status")
 
         assert "--force" in east.refusal("mirror", "reopen")
         east.text("mirror", "reopen", "--force")
@@ -58,6 +61,33 @@ def test_a_standby_is_followed_drained_into_and_reset() -> None:
         assert f"would lose 1 topic, such as {topic}" in east.refusal("mirror", "reset")
         assert east.json("mirror", "reset", "--yes") == [{"role": "standby", "deleted_topics": 1}]
         assert "no complete moment yet" in east.text("mirror", "status")
+
+
+def test_the_question_of_reset_names_who_uses_the_cluster() -> None:
+    with LocalCluster() as cluster, cluster.sync_client() as client:
+        east = Cli(cluster.bootstrap)
+        topic = east.topic()
+        east.run("produce", topic, stdin=b"one\n")
+        with client.worker(topic, group="g") as worker, client.consumer(topic, group="readers") as member:
+            block_until(lambda: worker.poll(timeout=0.5))
+            block_until(lambda: member.poll(timeout=0.5))
+            said = east.run("mirror", "reset", status=1).stderr.decode()
+        assert re.search(f"in use by the worker .+ of {topic} in g, at ", said)
+        assert re.search("in use by the member .+ of readers, at ", said)
+
+
+def test_each_command_warns_of_an_open_standby_of_a_secured_source(tmp_path: Path) -> None:
+    with LocalCluster(secure=True, config={"security.required": True}) as first, LocalCluster() as second:
+        west = Cli(second.bootstrap)
+        (tmp_path / "token").write_text(first.admin_token)
+        words = ("--from", first.bootstrap, "--from-ca", first.ca, "--from-token-file", f"{tmp_path}/token")
+        with mirroring(west, *words) as process:
+            assert b"security.required" in process.stderr.readline()
+            assert b" follows " in process.stdout.readline()
+        assert "security.required" in west.json("cluster", "status")[0]["warning"]
+        for command in ("mirror status", "cluster status", "mirror promote --dry-run", "mirror promote"):
+            done = west.run(*command.split())
+            assert b"warning: the source requires credentials" in done.stdout + done.stderr
 
 
 def test_a_mirror_waits_for_clusters_that_are_down_until_it_is_ended() -> None:

@@ -81,10 +81,11 @@ def test_every_view_says_that_a_cluster_is_a_standby_until_it_is_promoted(consol
                 console.check("overview-standby")
             finally:
                 mirror.terminate()
-        troubled = {"age": 600, "silent": 300, "gaps": 2, "problem": MARKUP}
+        troubled = {"age": 600, "silent": 300, "gaps": 2, "problem": MARKUP, "warning": "it is open"}
         answer = gateway.ok("GET", "/v1/role") | troubled
         page.route("**/v1/role", lambda route: route.fulfill(json=answer))
         expect(role.locator(".bad")).to_contain_text(re.compile("10 min ago.*silent for 5 min.*2 gaps.*<img"))
+        expect(role).to_contain_text("Warning: it is open.")
         page.unroute("**/v1/role")
         cli.run("mirror", "promote")
         expect(role).to_have_count(0)

@@ -191,7 +191,7 @@ async def test_a_mirror_destroys_no_cluster_that_has_data_of_its_own(pair, tmp_p
     with pytest.raises(InvalidRequest, match="only a primary"):
         await pair.reversed.mirror_once()
     await mirror.promote(pair.standby)
-    with pytest.raises(InvalidRequest, match="once replaced this source"):
+    with pytest.raises(InvalidRequest, match="the source was replaced"):
         await pair.mirror_once()
 
     for options in ({"every": 0}, {"rate": 0}):

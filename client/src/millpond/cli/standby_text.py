@@ -42,14 +42,21 @@ def status_lines(name: str, status: MirrorStatus) -> list[str]:
     lines.append(f"  it {_role_text(status)}")
     if status.wanted_records:
         lines.append(f"  copying: {status.copied_records:,} of {counted(status.wanted_records, 'record')}")
+    if status.warning:
+        lines.append(f"  warning: {status.warning}")
+    lines += _trouble_lines(status)
+    return [printable(line) for line in lines]
+
+
+def _trouble_lines(status: MirrorStatus) -> list[str]:
+    lines = []
     if status.role == "standby" and status.silent is not None and status.silent > SILENT_SECONDS:
         lines.append(f"  the mirror has been silent for {span_text(status.silent)}")
     if status.problem:
         lines.append(f"  problem: {status.problem}")
     if status.gaps:
         lines.append(f"  {counted(status.gaps, 'gap')}: the source deleted records before they were copied")
-    lines += [f"  {_time_text(note.at)}: {note.text}" for note in status.notes]
-    return [printable(line) for line in lines]
+    return lines + [f"  {_time_text(note.at)}: {note.text}" for note in status.notes]
 
 
 def _role_text(status: MirrorStatus) -> str:
@@ -61,23 +68,41 @@ def _role_text(status: MirrorStatus) -> str:
         "promoting": here("is being promoted; if that was interrupted: millpond mirror promote{b}"),
         "draining": f"is being drained into {other}, and begins no further job; {reopen}",
         "closed": f"is being drained into {other}, and takes no writes; {reopen}",
-        "retired": f"was drained into {other}, and takes no writes",
+        "retired": "is retired, and takes no writes" + (f"; its successor is {other}" if other else ""),
     }[status.role]
 
 
-def promoted_lines(name: str, source: str, promoted: Promoted) -> list[str]:
-    """Say what the promoted cluster `name` has of its `source`, and what the operator has to do next."""
+def _contents_text(promoted: Promoted) -> str:
     counts = (
         counted(promoted.topics, "topic"),
         counted(promoted.groups, "group"),
         counted(promoted.queues, "queue"),
         counted(promoted.scheduled, "scheduled message"),
     )
-    lines = [f"promoted {name}, with {', '.join(counts)}"]
+    return ", ".join(counts)
+
+
+def rehearsed_lines(name: str, source: str, promoted: Promoted, status: MirrorStatus) -> list[str]:
+    """Say what a promotion of the standby `name` would open, and what it would lose of its `source`."""
+    lines = [f"would promote {name}, with {_contents_text(promoted)}"]
+    moment = f"{_time_text(promoted.moment)} ({span_text(status.age or 0)} ago)"
+    if promoted.is_drained:
+        lines.append(f"  would first copy what {source} has acknowledged since {moment}, and retire it")
+    else:
+        lines.append(f"  would lose what {source} has acknowledged since {moment}")
+    lines += [f"  would keep, although the source has deleted it: {topic}" for topic in promoted.deleted]
+    lines += _trouble_lines(status)
+    lines.append("nothing was changed")
+    return [printable(line) for line in lines]
+
+
+def promoted_lines(name: str, source: str, promoted: Promoted) -> list[str]:
+    """Say what the promoted cluster `name` has of its `source`, and what the operator has to do next."""
+    lines = [f"promoted {name}, with {_contents_text(promoted)}"]
     if not promoted.is_drained:
         lines.append(
             f"  what {source} has acknowledged since {_time_text(promoted.moment)} may be lost,"
-            " and work that it has done since then runs again"
+            " and work that it has done since then may run again"
         )
     elif not promoted.missing:
         lines.append(f"  it has all that {source} has acknowledged")
@@ -88,15 +113,16 @@ def promoted_lines(name: str, source: str, promoted: Promoted) -> list[str]:
         what = f"{job.id} of {job.topic} in the group {job.group}"
         lines.append(f"  runs again{unless}: {what}, which {job.worker} still had")
     lines += [f"  kept, although the source had deleted it: {topic}" for topic in promoted.deleted]
+    lines.append(f"next, point the clients at {name}, and turn the old mirror off")
     mirror_back = f"millpond mirror run --from {name} -b {source}"
     if promoted.is_drained:
-        lines.append(f"next, point the clients at {name}")
         lines.append(f"  to make the old cluster its standby: {mirror_back}")
     else:
-        lines.append(
-            f"next, keep the clients away from {source}, which may still work, and point them at {name}"
-        )
-        lines.append("  back the old cluster up, since it may have records that exist nowhere else")
-        lines.append(f"  to make it the standby: millpond mirror reset -b {source}")
-        lines.append(f"  and then: {mirror_back}")
+        lines += [
+            f"  {source} takes writes if it still runs, or when it returns. Then:",
+            f"  1. close it: millpond mirror retire -b {source} --successor {name}",
+            f"  2. save what only it has: millpond backup DIRECTORY -b {source}",
+            f"  3. delete its topics: millpond mirror reset -b {source}",
+            f"  4. make it the standby: {mirror_back}",
+        ]
     return [printable(line) for line in lines]

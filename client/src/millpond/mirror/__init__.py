@@ -10,12 +10,24 @@ reads its records.
 - `_topics`, `_schemas` and `_rights` make those things as the source has them.
 - `_promoting` opens a standby, and `_draining` closes its source before. `_celery` asks Celery's workers
   what they run.
+- `_quotas` makes room for the deleted topics that a promotion keeps.
 """
 
 from millpond.mirror._draining import LeftJob
 from millpond.mirror._promoting import Promoted, promote
-from millpond.mirror._roles import reopen, reset
+from millpond.mirror._roles import reopen, reset, retire
 from millpond.mirror._running import run
 from millpond.mirror._status import MirrorNote, MirrorStatus, status
 
-__all__ = ["LeftJob", "MirrorNote", "MirrorStatus", "Promoted", "promote", "reopen", "reset", "run", "status"]
+__all__ = [
+    "LeftJob",
+    "MirrorNote",
+    "MirrorStatus",
+    "Promoted",
+    "promote",
+    "reopen",
+    "reset",
+    "retire",
+    "run",
+    "status",
+]

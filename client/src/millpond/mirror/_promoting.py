@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
@@ -20,6 +21,7 @@ from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring
 from millpond._transport.backup import standby as calls
 from millpond._transport.backup.calls import read_metadata
+from millpond._transport.backup.standby import ClusterRole
 from millpond._transport.connection import Connection
 from millpond.backup._beginnings import BEGINNINGS, restore_beginnings
 from millpond.backup._installing import replay_requests, schedule_again
@@ -27,17 +29,20 @@ from millpond.backup._side_by_side import side_by_side
 from millpond.client import Client
 from millpond.mirror._applying import Applier
 from millpond.mirror._draining import LeftJob, drain
+from millpond.mirror._quotas import make_room
 from millpond.mirror._roles import acting, fence_mirror, first_error
 from millpond.mirror._schemas import follow_schemas
 from millpond.mirror._staging import Staging, now_ms
-from millpond.mirror._status import time_of
+from millpond.mirror._status import status, time_of
 from millpond.wire.as_dict import AsDict
 from millpond.wire.durations import Duration
-from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError
+from millpond.wire.errors import CorruptBatch, InvalidConfig, InvalidRequest, MillpondError, OffsetOutOfRange
 from millpond.wire.record import TopicPartition
 from millpond.wire.timestamps import seconds
 
 DRAIN_SECONDS: Final = 60.0
+READS_MAX: Final = 3
+"""How often a dry run reads the head, whose parts a running mirror may trim meanwhile."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +51,7 @@ class Promoted(AsDict):
 
     After a drain, nothing came later: `left` has the jobs that were still running, and `closed_seconds` says
     for how long neither cluster took writes. `deleted` are topics that the source had deleted, and that were
-    kept.
+    kept. `warning` is that of the standby's status.
     """
 
     moment: datetime
@@ -61,10 +66,18 @@ class Promoted(AsDict):
     notes: tuple[str, ...] = ()
     missing: tuple[str, ...] = ()
     """What the standby has lost or refused. If not empty, it lacks a part of the moment."""
+    warning: str = ""
+    is_dry_run: bool = False
+    """Nothing was changed. `left` and `missing` are then empty, since only a promotion finds them."""
 
 
 async def promote(
-    standby: Client, *, drain_source: Client | None = None, drain_timeout: Duration = DRAIN_SECONDS
+    standby: Client,
+    *,
+    drain_source: Client | None = None,
+    drain_timeout: Duration = DRAIN_SECONDS,
+    max_age: Duration | None = None,
+    dry_run: bool = False,
 ) -> Promoted:
     """Open a standby at its last complete moment, and fence its mirror. After an error, call it again.
 
@@ -72,38 +85,71 @@ async def promote(
     lets the running ones end for up to `drain_timeout`, and then refuses writes for good. If the drain fails,
     it goes on working, and the mirror has to be started again.
 
-    Raises InvalidRequest if the cluster is no standby, or has no complete moment yet.
+    `dry_run` only says what would be opened. It changes neither cluster, and the mirror goes on.
+
+    Raises InvalidRequest if the cluster is no standby, has no complete moment yet, or has one that is older
+    than `max_age`. A promotion that has begun is finished whatever its age.
     """
     timeout_s = seconds(drain_timeout, "drain_timeout")
     if not 0 <= timeout_s < math.inf:
         raise InvalidConfig(
             key="drain_timeout", reason=f"must be a time of at least 0, not {drain_timeout!r}"
         )
+    max_age_s = math.inf if max_age is None else seconds(max_age, "max_age")
+    if not max_age_s > 0:
+        raise InvalidConfig(key="max_age", reason=f"must be a time greater than 0, not {max_age!r}")
     clients = [standby] if drain_source is None else [standby, drain_source]
     try:
         with acting(*clients):
-            return await _promote(standby, drain_source, timeout_s)
+            role, warning = await _checked(standby, drain_source, max_age_s)
+            if dry_run:
+                promoted = await _rehearse(standby, is_drained=drain_source is not None)
+            else:
+                promoted = await _promote(standby, role, drain_source, timeout_s)
+            return replace(promoted, warning=warning)
     except* MillpondError as errors:
         error = first_error(errors)
     raise error
 
 
-async def _promote(standby: Client, source: Client | None, timeout_s: float) -> Promoted:
+async def _checked(standby: Client, source: Client | None, max_age_s: float) -> tuple[ClusterRole, str]:
+    """Return the role and the warning of a standby that may be promoted. Raises InvalidRequest."""
     connection = standby.connection
     await catch_up(connection, connection.deadline(None))
     role = await calls.read_role(connection)
     if role.role not in ("standby", "promoting"):
         raise InvalidRequest(reason=f"this cluster is {role.role}, and no standby")
-    summary, _ = await calls.read_summary(connection)
-    if not summary.moment_ms:
+    found = await status(standby)
+    if found.age is None:
         raise _has_no_moment()
+    if role.role == "standby" and found.age > max_age_s:
+        raise InvalidRequest(
+            reason=f"the last complete moment is {found.age:.1f} s old, and the limit is {max_age_s:g} s"
+        )
+    if source is not None:
+        _check_drain(await calls.read_role(source.connection), role)
+    return role, found.warning
 
+
+def _check_drain(source: ClusterRole, standby: ClusterRole) -> None:
+    """Raise InvalidRequest unless this source can be drained into the standby, or has been."""
+    is_successor = source.other_id == standby.cluster_id
+    if standby.role == "promoting" and not (source.role == "retired" and is_successor):
+        raise InvalidRequest(reason="a promotion without a drain has begun, and can only be finished so")
+    if source.cluster_id != standby.other_id:
+        raise InvalidRequest(
+            reason=f"this is the standby of another cluster, which was at {standby.other_address}"
+        )
+    if source.role != "primary" and not is_successor:
+        raise InvalidRequest(reason=f"the source is {source.role}, and cannot be drained into this standby")
+
+
+async def _promote(standby: Client, role: ClusterRole, source: Client | None, timeout_s: float) -> Promoted:
+    connection = standby.connection
     drained = None
     if source is not None and role.role == "standby":
         drained = await drain(source, standby, role, timeout_s, connection.bootstrap)
         role = drained.role
-    elif source is not None and (await calls.read_role(source.connection)).role != "retired":
-        raise InvalidRequest(reason="a promotion without a drain has begun, and can only be finished so")
     role = await fence_mirror(connection, role, "promoting")
     promoted = await _install(standby, keeps_deleted=source is None)
     await calls.set_role(connection, role, role="primary")
@@ -112,6 +158,44 @@ async def _promote(standby: Client, source: Client | None, timeout_s: float) -> 
     closed_seconds = None if drained.closed_at is None else connection.loop.time() - drained.closed_at
     notes = (*drained.notes, *promoted.notes)
     return replace(promoted, is_drained=True, left=drained.left, closed_seconds=closed_seconds, notes=notes)
+
+
+async def _rehearse(standby: Client, *, is_drained: bool) -> Promoted:
+    """Describe the promotion of the last complete moment."""
+    for _ in range(READS_MAX - 1):
+        with suppress(CorruptBatch, OffsetOutOfRange):
+            return await _describe(standby, is_drained=is_drained)
+    return await _describe(standby, is_drained=is_drained)
+
+
+async def _describe(standby: Client, *, is_drained: bool) -> Promoted:
+    staging = Staging(standby.connection)
+    await staging.read()
+    moment = staging.head.complete
+    if moment is None:
+        raise _has_no_moment()
+    if is_drained:
+        moment = copies.without_deleted(moment, moment.deleted_ms)
+    snapshot = moment.snapshot
+    scheduled, _ = await _schedule(standby.connection, staging, moment, is_dry=True)
+    notes = await make_room(standby, staging, moment.deleted_ms, is_dry=True)
+    if not is_drained:
+        notes += [
+            f"a promotion deletes {name}, which the moment does not have"
+            for name in sorted(staging.head.placed.keys() - snapshot.topics.keys())
+            if name in standby.connection.view.topics
+        ]
+    return Promoted(
+        moment=time_of(moment.at_ms),
+        is_drained=is_drained,
+        topics=len(snapshot.topics),
+        groups=len(copies.positions_of(moment)),
+        queues=sum(queue["topic"] in snapshot.topics for queue in snapshot.requests.get("queues", ())),
+        scheduled=scheduled,
+        deleted=tuple(sorted(moment.deleted_ms)),
+        notes=tuple(notes),
+        is_dry_run=True,
+    )
 
 
 def _has_no_moment() -> InvalidRequest:
@@ -146,9 +230,8 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
     missing += await restore_beginnings(connection, snapshot)
     queues, notes = await _install_queues(connection, moment, missing)
     notes += await applier.complete_lineages(moment)
-    pages = [(piece.start, await staging.read_blob(piece.file)) for piece in snapshot.scheduled]
-    ids = {name: topic.id for name, topic in snapshot.topics.items() if name not in moment.deleted_ms}
-    scheduled, refusals = await schedule_again(connection, snapshot.id, ids, pages, keeps_missed_runs=True)
+    notes += await make_room(standby, staging, moment.deleted_ms, is_dry=False)
+    scheduled, refusals = await _schedule(connection, staging, moment, is_dry=False)
     return Promoted(
         moment=time_of(moment.at_ms),
         is_drained=False,
@@ -160,6 +243,16 @@ async def _install(standby: Client, *, keeps_deleted: bool) -> Promoted:
         notes=tuple(notes),
         missing=(*missing, *refusals),
     )
+
+
+async def _schedule(
+    connection: Connection, staging: Staging, moment: Moment, *, is_dry: bool
+) -> tuple[int, list[str]]:
+    """Schedule the moment's messages. Returns how many there are, and what was refused."""
+    snapshot = moment.snapshot
+    pages = [(piece.start, await staging.read_blob(piece.file)) for piece in snapshot.scheduled]
+    ids = {name: topic.id for name, topic in snapshot.topics.items() if name not in moment.deleted_ms}
+    return await schedule_again(connection, snapshot.id, ids, pages, is_dry=is_dry, keeps_missed_runs=True)
 
 
 async def _delete_other_groups(connection: Connection, moment: Moment, consumers: Container[str]) -> None:

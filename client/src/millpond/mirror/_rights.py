@@ -31,6 +31,7 @@ async def follow_rights(
     stored = await read_metadata(source, source.deadline(None))
     check_source(head, stored.cluster)
     wanted = grants_in(stored.requests, now_ms())
+    head.is_exposed = await is_exposed(source, target)
     if is_first:
         await _keep_caller(target, staging, wanted)
     notes: list[str] = []
@@ -56,6 +57,11 @@ async def follow_rights(
         notes += await _change(target, present, changes)
     for note in notes:
         head.add_note(now_ms(), note)
+
+
+async def is_exposed(source: Connection, target: Connection) -> bool:
+    """Whether the standby `target` gives everybody the data for which its source requires credentials."""
+    return await standby.own_name(source) is not None and await standby.own_name(target) is None
 
 
 async def _keep_caller(target: Connection, staging: Staging, wanted: Mapping[str, Grant]) -> None:

@@ -1,7 +1,8 @@
-"""Decides which cluster may become a standby, and has the two commands that only change a role (rule M1).
+"""Decides which cluster may become a standby, and has the commands that only change a role (rule M1).
 
 A mirror that is started again must never destroy anything. So it takes only an empty cluster, its own
-standby, or the cluster that was drained into its source. Any other needs `reset` first.
+standby, or the cluster that was drained into its source. Any other needs `reset` first. A refusal advises
+that only for a cluster that is not known to have the latest data.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ from millpond.wire.standby import Role
 _HOW_TO_RESET: Final = (
     "back it up; `millpond mirror reset` then deletes all that it has, and makes it a standby"
 )
-_OTHER_SOURCE: Final = "the source has become another cluster; the standby keeps the data of the old one"
+_HOW_TO_PROMOTE: Final = "if that one is lost, open the standby with `millpond mirror promote`"
+_OTHER_SOURCE: Final = (
+    f"the source has become another cluster; the standby keeps the data of the old one; {_HOW_TO_PROMOTE}"
+)
 
 
 def is_final(error: MillpondError) -> bool:
@@ -89,15 +93,39 @@ async def checked_pair(source: Connection, target: Connection) -> tuple[ClusterR
         raise InvalidRequest(reason="this standby is being promoted; `millpond mirror promote` finishes that")
     if role.role == "standby":
         why = f"is the standby of another cluster, which was at {role.other_address}"
+        summary, _ = await standby.read_summary(target)
+        advice = _HOW_TO_PROMOTE if summary.moment_ms else _HOW_TO_RESET
     elif role.role != "primary":
         why = f"is {role.role}"
+        advice = _HOW_TO_RESET
     elif knows_source:
-        why = "is a primary that once replaced this source, and may have data of its own"
-    elif stored.topics:
-        why = f"has topics, such as {min(stored.topics)}"
-    else:
+        raise _replaced_source(source, target, is_mutual=source_role.other_id == role.cluster_id)
+    elif not stored.topics:
         return source_role, role
-    raise InvalidRequest(reason=f"the cluster that is to be the standby {why}; {_HOW_TO_RESET}")
+    elif source_role.other_id == role.cluster_id:
+        why = "was replaced by this source, and may have data of its own"
+        advice = f"close it with `millpond mirror retire`, and {_HOW_TO_RESET}"
+    elif role.other_id:
+        why = f"was promoted, and has replaced the cluster that was at {role.other_address}"
+        advice = "it may have the only copy of the data, so leave this mirror off"
+    else:
+        why = f"has topics, such as {min(stored.topics)}"
+        advice = f"if nothing uses it any more, {_HOW_TO_RESET}"
+    raise InvalidRequest(reason=f"the cluster that is to be the standby {why}; {advice}")
+
+
+def _replaced_source(source: Connection, target: Connection, *, is_mutual: bool) -> InvalidRequest:
+    """Refuse a mirror to a primary that was promoted in place of this source."""
+    if is_mutual:  # roles have no times, so neither is known to be the later one
+        return InvalidRequest(
+            reason=f"each of {source.bootstrap} and {target.bootstrap} has once replaced the other, and both"
+            " take writes; close the one that was replaced last with `millpond mirror retire`"
+        )
+    return InvalidRequest(
+        reason=f"the source was replaced: {target.bootstrap} was promoted in its place. Leave this mirror"
+        f" off, and close the source: millpond mirror retire -b {source.bootstrap}"
+        f" --successor {target.bootstrap}"
+    )
 
 
 async def fence_mirror(connection: Connection, role: ClusterRole, wanted: Role) -> ClusterRole:
@@ -140,6 +168,25 @@ async def reset(client: Client) -> None:
         await begin_empty(connection, staging, "")
 
 
+async def retire(client: Client, *, successor: str = "") -> None:
+    """Close a cluster that its standby has replaced. It keeps its data, and can be read and backed up.
+
+    Its workers and members end, and writes get ClusterReadOnly, which names the address `successor`. It needs
+    `reset` to become a standby. Raises InvalidRequest for a standby.
+    """
+    connection = client.connection
+    role = await standby.read_role(connection)
+    if role.role in ("standby", "promoting"):
+        raise InvalidRequest(reason="this cluster is a standby, and takes no writes anyway")
+    if role.role != "retired":
+        # Only a drain names the successor's id, which lets a mirror overwrite this cluster.
+        role = role._replace(other_id=b"", other_address="")
+    with acting(client):
+        await standby.set_role(
+            connection, role, role="retired", other_address=successor or role.other_address
+        )
+
+
 async def reopen(client: Client, *, force: bool = False) -> None:
     """Let a cluster work again whose drain was interrupted.
 
@@ -151,7 +198,9 @@ async def reopen(client: Client, *, force: bool = False) -> None:
     if role.role in ("standby", "promoting"):
         raise InvalidRequest(reason="this cluster is a standby; `millpond mirror promote` opens it")
     if role.role == "retired" and not force:
-        reason = f"this cluster was drained into {role.other_address}, which may take writes by now"
+        reason = (
+            f"this cluster is retired, and {role.other_address or 'its successor'} may take writes by now"
+        )
         raise InvalidRequest(reason=f"{reason}; if you are sure that it does not, use --force")
     if role.role != "primary":
         with acting(client):

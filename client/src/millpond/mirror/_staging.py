@@ -120,6 +120,10 @@ class Staging:
         """Read the last head. From then on, no earlier holder of the role can stage anything."""
         await side_by_side(_Log.open, (self._records, self._states, self._heads))
         await self.read_clock()
+        await self.read()
+
+    async def read(self) -> None:
+        """Read the last head, and fence nobody. A mirror that runs may trim what the head names."""
         data = await self._heads.read(None)
         if data is None:
             return
@@ -260,6 +264,7 @@ class Staging:
     def _current_summary(self) -> Summary:
         head = self.head
         summary = self.summary._replace(written_ms=self.standby_ms(), notes=tuple(head.notes), gaps=head.gaps)
+        summary = summary._replace(is_exposed=head.is_exposed)
         if head.complete is None:
             return summary
         return summary._replace(moment_ms=head.complete.at_ms, topics=len(head.complete.snapshot.topics))

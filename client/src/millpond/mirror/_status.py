@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Final
 
 from millpond._transport.backup import standby
 from millpond._transport.backup.standby import ClusterRole, Summary
 from millpond.client import Client
 from millpond.wire.as_dict import AsDict
 from millpond.wire.standby import Role
+
+EXPOSED: Final = (
+    "the source requires credentials, but the standby does not: whoever reaches the standby can read all"
+    " data, and promote it; set security.required in its brokers"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,14 +29,15 @@ class MirrorNote(AsDict):
 @dataclass(frozen=True, kw_only=True)
 class MirrorStatus(AsDict):
     """A cluster's role. `other` is the address of a standby's source, or of the successor of a drained
-    cluster.
+    or retired cluster.
 
     A standby has all that its source had acknowledged before `moment`, which is `age` seconds ago. Both are
     None until the first copy is complete. The mirror was last heard of `silent` seconds ago, and `problem` is
     why it made no progress then. During a long copy, it has `copied_records` of `wanted_records`. `gaps`
     counts the times that the source has deleted records before they were copied. `held_share` is the share of
     the time for which the mirror holds the source's commits. `loss` is an id if the mirror has stopped
-    because its source has gone back in time.
+    because its source has gone back in time. `warning` is a text if the source requires credentials, and the
+    standby does not.
     """
 
     role: Role
@@ -46,6 +53,7 @@ class MirrorStatus(AsDict):
     held_share: float = 0.0
     notes: tuple[MirrorNote, ...] = ()
     loss: str = ""
+    warning: str = ""
 
 
 async def status(client: Client) -> MirrorStatus:
@@ -53,7 +61,10 @@ async def status(client: Client) -> MirrorStatus:
     role = await standby.read_role(client.connection)
     if role.role not in ("standby", "promoting"):
         return MirrorStatus(role=role.role, other=role.other_address)
-    return status_of(role, *await standby.read_summary(client.connection))
+    summary, now_ms = await standby.read_summary(client.connection)
+    if summary.is_exposed and await standby.own_name(client.connection) is not None:  # secured since
+        summary = summary._replace(is_exposed=False)
+    return status_of(role, summary, now_ms)
 
 
 def status_of(role: ClusterRole, summary: Summary, now_ms: int) -> MirrorStatus:
@@ -74,6 +85,7 @@ def status_of(role: ClusterRole, summary: Summary, now_ms: int) -> MirrorStatus:
         held_share=summary.held_share,
         notes=tuple(MirrorNote(at=time_of(at_ms), text=text) for at_ms, text in summary.notes),
         loss=summary.loss,
+        warning=EXPOSED if summary.is_exposed else "",
     )
 
 

@@ -307,7 +307,7 @@ class DescribeStandbyRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StandbySummary(_message.Message):
-    __slots__ = ("moment_ms", "written_ms", "problem", "notes", "gaps", "topics", "copied_records", "wanted_records", "held_share", "now_ms", "loss")
+    __slots__ = ("moment_ms", "written_ms", "problem", "notes", "gaps", "topics", "copied_records", "wanted_records", "held_share", "now_ms", "loss", "is_exposed")
     MOMENT_MS_FIELD_NUMBER: _ClassVar[int]
     WRITTEN_MS_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
@@ -319,6 +319,7 @@ class StandbySummary(_message.Message):
     HELD_SHARE_FIELD_NUMBER: _ClassVar[int]
     NOW_MS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
+    IS_EXPOSED_FIELD_NUMBER: _ClassVar[int]
     moment_ms: int
     written_ms: int
     problem: str
@@ -330,7 +331,8 @@ class StandbySummary(_message.Message):
     held_share: float
     now_ms: int
     loss: str
-    def __init__(self, moment_ms: _Optional[int] = ..., written_ms: _Optional[int] = ..., problem: _Optional[str] = ..., notes: _Optional[_Iterable[_Union[StandbyNote, _Mapping]]] = ..., gaps: _Optional[int] = ..., topics: _Optional[int] = ..., copied_records: _Optional[int] = ..., wanted_records: _Optional[int] = ..., held_share: _Optional[float] = ..., now_ms: _Optional[int] = ..., loss: _Optional[str] = ...) -> None: ...
+    is_exposed: bool
+    def __init__(self, moment_ms: _Optional[int] = ..., written_ms: _Optional[int] = ..., problem: _Optional[str] = ..., notes: _Optional[_Iterable[_Union[StandbyNote, _Mapping]]] = ..., gaps: _Optional[int] = ..., topics: _Optional[int] = ..., copied_records: _Optional[int] = ..., wanted_records: _Optional[int] = ..., held_share: _Optional[float] = ..., now_ms: _Optional[int] = ..., loss: _Optional[str] = ..., is_exposed: bool = ...) -> None: ...
 
 class StandbyNote(_message.Message):
     __slots__ = ("at_ms", "text")

@@ -61,7 +61,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
         path.removeprefix("millpond ") for path, command in EVERY.items() if not hasattr(command, "commands")
     }
     assert leaves == {
-        *(f"mirror {name}" for name in ("run", "status", "promote", "reset", "reopen")),
+        *(f"mirror {name}" for name in ("run", "status", "promote", "retire", "reset", "reopen")),
         *("broker", "cert", "init", "export", "apply", "work", "up"),
         "topic create",
         "topic list",

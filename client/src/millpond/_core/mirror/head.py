@@ -96,6 +96,10 @@ class Head:
     source_starts: list[int] = field(default_factory=list)
     """The starts of the source's brokers that were registered at that version."""
     loss: Loss | None = None
+    is_exposed: bool = False
+    """Whether the source requires credentials, and the standby does not."""
+    source_quotas: dict[str, dict[str, int]] | None = None
+    """The limits of each tenant before a promotion raised any. None until a promotion needs them."""
 
     def add_note(self, now_ms: int, text: str) -> bool:
         """Keep something for operators, unless it is kept already. Returns whether it is new."""

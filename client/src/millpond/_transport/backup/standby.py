@@ -44,6 +44,7 @@ class Summary(NamedTuple):
     wanted_records: int = 0
     held_share: float = 0.0
     loss: str = ""
+    is_exposed: bool = False
 
     def __bytes__(self) -> bytes:
         notes = [pb.StandbyNote(at_ms=at_ms, text=text) for at_ms, text in self.notes]

@@ -7,7 +7,7 @@ import logging
 import math
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -16,7 +16,7 @@ import click
 from millpond.cli import INCOMPLETE, REFUSED, STALE
 from millpond.cli.app import CommandGroup
 from millpond.cli.hints import here, is_default_cluster
-from millpond.cli.output import counted, say
+from millpond.cli.output import counted, printable, say
 from millpond.cli.progress import RecordBar
 from millpond.cli.session import (
     CLIENT_ID,
@@ -28,7 +28,7 @@ from millpond.cli.session import (
     with_client,
 )
 from millpond.cli.source_cluster import Source, about_source, source_options
-from millpond.cli.standby_text import promoted_lines, span_text, status_lines
+from millpond.cli.standby_text import promoted_lines, rehearsed_lines, span_text, status_lines
 from millpond.cli.values import Seconds
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import (
@@ -38,6 +38,8 @@ from millpond.wire.errors import (
     MillpondError,
     MirrorFenced,
     OperationTimeout,
+    UnknownGroup,
+    UnknownTopic,
     UnsupportedFormat,
 )
 
@@ -48,6 +50,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 DAY_SECONDS: Final = 86_400
+NAMED_MAX: Final = 10
+"""The most workers and members that the question of `reset` names."""
 PAUSE_SECONDS: Final = 2.0
 """The time between two tries to begin, while a cluster is down."""
 
@@ -276,9 +280,25 @@ def status(common: CommonOptions, *, max_age: float | None) -> int:
     metavar="DURATION",
     help="How long the source's running jobs may take to end.  [default: 60s]",
 )
+@click.option(
+    "--max-age",
+    type=Seconds(min=0, min_open=True),
+    callback=_not_nan,
+    metavar="DURATION",
+    help="Refuse if the last complete moment is older.",
+)
+@click.option("--dry-run", is_flag=True, help="Only say what would be opened and lost. The mirror goes on.")
 @source_options("Some brokers of the source.  [default: MILLPOND_FROM, or else those that the mirror had]")
 @common_with_long_timeout
-def promote(common: CommonOptions, *, drain: bool, drain_timeout: float | None, source: Source) -> int:
+def promote(
+    common: CommonOptions,
+    *,
+    drain: bool,
+    drain_timeout: float | None,
+    max_age: float | None,
+    dry_run: bool,
+    source: Source,
+) -> int:
     """Open a standby for writes at its last complete moment, and end its mirror. There is no way back.
 
     What the source has acknowledged since that moment is lost, and the source is not told.
@@ -289,45 +309,112 @@ def promote(common: CommonOptions, *, drain: bool, drain_timeout: float | None, 
     After an interruption, the same command goes on. The exit status is 3 if a part of the moment is missing.
 
     Examples:
-      millpond mirror promote -b west:7070
+      millpond mirror promote -b west:7070 --dry-run
+      millpond mirror promote -b west:7070 --max-age 5m
       millpond mirror promote -b west:7070 --drain --drain-timeout 5m
     """
     from millpond import mirror  # noqa: PLC0415 - help needs none of it
+    from millpond.mirror._promoting import DRAIN_SECONDS  # noqa: PLC0415 - as above
 
     of_drain = source.flags if drain_timeout is None else ("--drain-timeout",)
     if of_drain and not drain:
         raise click.UsageError(f"{of_drain[0]} needs --drain; without it, the source is not asked")
 
-    async def work(standby: Client) -> tuple[str, Promoted]:
+    async def work(standby: Client) -> tuple[MirrorStatus, str, Promoted]:
         before = await mirror.status(standby)
+        promoting = partial(mirror.promote, standby, max_age=max_age)
         if not drain:
-            return before.other, await mirror.promote(standby)
+            return before, before.other, await promoting(dry_run=dry_run)
         if before.moment is None:
             raise click.ClickException(status_lines(common.bootstrap, before)[0])
         address = source.address or before.other
-        options = {} if drain_timeout is None else {"drain_timeout": drain_timeout}
+        timeout_s = DRAIN_SECONDS if drain_timeout is None else drain_timeout
         async with _as_source(source.connect(address, common.timeout or TIMEOUT_SECONDS)) as primary:
             primary.connection.timeout = standby.connection.timeout
+            if dry_run:
+                return before, address, await promoting(drain_source=primary, dry_run=True)
             say(f"millpond: draining {address}")
             try:
-                return address, await mirror.promote(standby, drain_source=primary, **options)
+                return before, address, await promoting(drain_source=primary, drain_timeout=timeout_s)
             except (MillpondError, asyncio.CancelledError):
                 say(f"millpond: see whether the source works with: millpond mirror status -b {address}")
                 say("millpond: repeat this command, or else see to it that the mirror runs again")
                 raise
 
-    address, promoted = with_client(common, work, call_timeout_s=LONG_TIMEOUT_SECONDS)
+    before, address, promoted = with_client(common, work, call_timeout_s=LONG_TIMEOUT_SECONDS)
+    if promoted.warning:
+        say(f"millpond: warning: {promoted.warning}")
     for note in (*promoted.notes, *(f"incomplete: {text}" for text in promoted.missing)):
         say(f"millpond: {note}")
     if common.as_objects:
         common.print_object({"source": address, **promoted.as_dict()})
+    elif dry_run:
+        print(*rehearsed_lines(common.bootstrap, address, promoted, before), sep="\n")
     else:
         print(*promoted_lines(common.bootstrap, address, promoted), sep="\n")
     return INCOMPLETE if promoted.missing else 0
 
 
+@command.command("retire")
+@click.option(
+    "--successor", default="", metavar="HOST:PORT", help="The address that refused clients are told."
+)
+@common
+def retire(common: CommonOptions, *, successor: str) -> None:
+    """Close a cluster that its standby has replaced. It keeps its data, and can be read and backed up.
+
+    It refuses writes, and its workers and members end. It needs `mirror reset` to become a standby.
+    `mirror reopen --force` opens it again.
+
+    Examples:
+      millpond mirror retire -b east:7070 --successor west:7070
+    """
+    from millpond import mirror  # noqa: PLC0415 - help needs none of it
+
+    with_client(common, lambda client: mirror.retire(client, successor=successor))
+    if common.as_objects:
+        common.print_object({"role": "retired"})
+    else:
+        print(f"{common.bootstrap} is retired: it keeps its data, and takes no writes")
+        print(here("to make it a standby, back it up, and then: millpond mirror reset{b}"))
+
+
+async def _users_of(client: Client) -> list[str]:
+    """Describe the workers and the members of groups that are connected to a cluster."""
+    users = []
+    for queue in await client.admin.list_queues():
+        with suppress(UnknownTopic, UnknownGroup):
+            users += [
+                f"worker {worker.process or worker.id} of {queue.topic} in {queue.group}, at {worker.address}"
+                for worker in (await client.admin.describe_queue(queue.topic, queue.group)).members
+            ]
+    for group in [listed.group for listed in await client.admin.list_groups() if listed.members]:
+        with suppress(UnknownGroup):
+            users += [
+                f"member {member.client_id or member.id} of {group}, at {member.address}"
+                for member in (await client.admin.describe_group(group)).members
+            ]
+    return users
+
+
+async def _say_users(client: Client) -> None:
+    try:
+        users = await _users_of(client)
+    except MillpondError as error:
+        say(f"millpond: it is not known who uses this cluster: {error}")
+        return
+    for user in users[:NAMED_MAX]:
+        say(printable(f"millpond: in use by the {user}"))
+    if len(users) > NAMED_MAX:
+        say(f"millpond: and by {len(users) - NAMED_MAX:,} more")
+
+
 @command.command("reset")
-@click.option("--yes", is_flag=True, help="Do it. Without this, the command only says what it would delete.")
+@click.option(
+    "--yes",
+    is_flag=True,
+    help="Do it. Without this, the command only says what it would delete, and who uses the cluster.",
+)
 @common_with_long_timeout
 def reset(common: CommonOptions, *, yes: bool) -> None:
     """Delete all topics of a cluster, permanently, and make it a standby that a mirror can fill.
@@ -344,6 +431,8 @@ def reset(common: CommonOptions, *, yes: bool) -> None:
         names = sorted(topic.name for topic in await client.admin.list_topics())
         if not yes:
             role = (await mirror.status(client)).role
+            if role not in ("standby", "promoting"):
+                await _say_users(client)
             example = f", such as {names[0]}" if names else ""
             loss = f"would lose {counted(len(names), 'topic')}{example}"
             advice = here("if you are sure: millpond mirror reset{b} --yes")

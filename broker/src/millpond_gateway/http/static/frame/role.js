@@ -13,7 +13,7 @@ const HEADINGS = {
   promoting: () => "This cluster is a standby that is being promoted.",
   draining: (other) => `This cluster is being drained into ${other}, and begins no further job.`,
   closed: (other) => `This cluster is being drained into ${other}, and takes no writes.`,
-  retired: (other) => `This cluster was drained into ${other}, and takes no writes.`,
+  retired: (other) => `This cluster is retired, and takes no writes.${other && ` Its successor is ${other}.`}`,
 };
 
 function sentencesOf({ age, silent, problem, gaps, copied_records, wanted_records }) {
@@ -27,10 +27,10 @@ function sentencesOf({ age, silent, problem, gaps, copied_records, wanted_record
   ].filter(Boolean);
 }
 
-function toneOf({ role, age, problem, gaps }) {
+function toneOf({ role, age, problem, gaps, warning }) {
   if (role !== "standby") return "warn";
   if (age > AGE_SECONDS_MAX) return "bad";
-  return age === null || problem || gaps > 0 ? "warn" : "info";
+  return age === null || problem || warning || gaps > 0 ? "warn" : "info";
 }
 
 export function Role() {
@@ -41,6 +41,7 @@ export function Role() {
     <div class="role">
       <${Notice} tone=${toneOf(status)}>
         <b>${heading}</b> ${status.role === "standby" && sentencesOf(status).join(" ")}
+        ${status.warning && html`<div><b>Warning:</b> ${status.warning}.</div>`}
         ${status.notes.length > 0 && html`
           <details>
             <summary>${plural(status.notes.length, "note")} of the mirror</summary>
