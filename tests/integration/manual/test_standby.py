@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -42,6 +43,10 @@ class Drill:
     def follow(self, script: str) -> str:
         """Run commands, which have to succeed, and return their output."""
         return run(self.west, self.directory, ExitStack(), ("sh", self._here(script), None))
+
+    def refusal(self, command: str) -> str:
+        """Run a mirror, which has to end with the status 4, and return what it says."""
+        return self.follow(f"status=0\n{{ {command}}} 2>&1 || status=$?\ntest $status = 4")
 
     @contextmanager
     def mirroring(self, command: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -91,11 +96,58 @@ def drill(tmp_path: Path) -> Iterator[Drill]:
         yield Drill(east, west, tmp_path)
 
 
+def go_back(drill: Drill) -> str:
+    """Put the source back to a copy of its disk that lacks a mirrored record. Return what its mirror says."""
+    data = drill.east.data_dir / "broker-1/data"
+    drill.east.stop(0)
+    shutil.copytree(data, drill.directory / "last-night")
+    drill.east.restart(0)
+    send(drill.east, b"lost")
+    command = recipe("standby.md", "at most 50 MiB")
+    with drill.mirroring(command):
+        drill.east.kill(0)
+    shutil.rmtree(data)
+    shutil.move(drill.directory / "last-night", data)
+    drill.east.restart(0)
+    return drill.refusal(command)
+
+
+def orders(cluster: LocalCluster) -> list[str]:
+    return Cli(cluster.bootstrap).text("consume", "orders").split()
+
+
+def test_a_source_that_went_back_is_replaced_refused_retired_and_reset(drill: Drill) -> None:
+    assert "has gone back in time" in go_back(drill)
+    assert "has gone back in time" in drill.follow(recipe("standby.md", "--dry-run"))
+    assert f"mirror retire -b {drill.east.bootstrap}" in drill.follow(recipe("standby.md", "is not asked"))
+    assert orders(drill.west) == ["done", "waiting", "lost"]
+
+    said = drill.refusal(recipe("standby.md", "at most 50 MiB"))
+    assert "the source was replaced" in said
+    assert "reset" not in said
+    drill.follow(recipe("standby.md", "mirror retire"))
+    with pytest.raises(ClusterReadOnly, match=drill.west.bootstrap):
+        send(drill.east, b"refused")
+    assert "mirror reset" in drill.refusal(recipe("standby.md", "run --from west"))
+    assert "with 2 records" in drill.follow(recipe("standby.md", "mirror reset"))
+    with drill.mirroring(recipe("standby.md", "run --from west")):
+        assert orders(drill.east) == ["done", "waiting", "lost"]
+
+
+def test_a_standby_follows_its_source_back_once_the_loss_is_accepted(drill: Drill) -> None:
+    (loss,) = set(re.findall(r"--accept-loss (\w+)", go_back(drill)))
+    with drill.mirroring(recipe("standby.md", "--accept-loss").replace("ID", loss)):
+        block_until(lambda: not Cli(drill.west.bootstrap).json("mirror", "status")[0]["loss"])
+    drill.follow(recipe("standby.md", "is not asked"))
+    assert orders(drill.west) == ["done", "waiting"]
+
+
 def test_a_lost_source_is_replaced_and_returns_as_the_standby(drill: Drill) -> None:
     """The promoted cluster has the source's queue as it was at the moment (rule M4)."""
     began = time.time()
     with drill.mirroring(recipe("standby.md", "at most 50 MiB")) as mirror:
         assert "has everything up to" in drill.follow(recipe("standby.md", "--max-age 1m"))
+        assert "would lose what" in drill.follow(recipe("standby.md", "--dry-run"))
         with pytest.raises(ClusterReadOnly, match=drill.east.bootstrap):
             send(drill.west, b"refused")
         drill.east.kill(0)
@@ -111,7 +163,7 @@ def test_a_lost_source_is_replaced_and_returns_as_the_standby(drill: Drill) -> N
     assert "with 3 records" in drill.follow(recipe("standby.md", "mirror reset"))
     with drill.mirroring(recipe("standby.md", "run --from west")):
         drill.follow(recipe("standby.md", "-b east:7070 --drain"))
-    assert Cli(drill.east.bootstrap).text("consume", "orders").split() == ["done", "waiting", "later"]
+    assert orders(drill.east) == ["done", "waiting", "later"]
     assert work(drill.east, 1) == [b"later"]
 
 
