@@ -131,9 +131,8 @@ def status(common: CommonOptions) -> None:
         told = [{**problem.as_dict(), "do": here(problem.do)} for problem in problems]
         lists = {"problems": told, "refusals": [{**it.as_dict(), "do": here(it.do)} for it in refusals]}
         state = {"healthy": healthy, "current": found.current, "role": None if role is None else role.role}
-        if role is not None and role.warning:
-            state["warning"] = role.warning
-        common.print_object({**state, **age, **facts, **lists})
+        warning = {"warning": role.warning} if role is not None and role.warning else {}
+        common.print_object({**state, **warning, **age, **facts, **lists})
         return
     for name, value in {"healthy": "yes" if healthy else "no", **facts}.items():
         print(f"{name.replace('_', ' ') + ':':<20}{'-' if value is None else value}")
