@@ -167,7 +167,9 @@ class SimCall:
     async def _opened(self) -> End | None:
         if not self._opening.done():
             await asyncio.wait((self._opening,))
-        if not self._opening.cancelled():
+        if self._opening.cancelled():  # as when its process has crashed
+            self.cancel()
+        else:
             self._opening.result()  # a fault of this simulator's is told
         return self._end
 
