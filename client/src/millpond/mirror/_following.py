@@ -110,6 +110,8 @@ class Follower:
             staging.head.unfinished = Snapshot(id="", created_ms=0, cluster="", topics=copied.snapshot.topics)
             for name in sorted(self._diverged & self._ids.keys()):
                 self._begin_anew(name, self._ids, "the source no longer has what the standby has of it")
+            if not problem and self.guard.is_accepted:
+                problem = "the topics that have gone back are being copied anew"
             staging.summary = staging.summary._replace(problem=problem)
             await staging.save()
             await staging.release()

@@ -6,11 +6,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import standby
 from millpond._transport.backup.standby import ClusterRole, Summary
 from millpond.client import Client
 from millpond.wire.as_dict import AsDict
-from millpond.wire.standby import Role
+from millpond.wire.standby import STANDBY_TOPIC, Role
 
 EXPOSED: Final = (
     "the source requires credentials, but the standby does not: whoever reaches the standby can read all"
@@ -60,6 +61,10 @@ async def status(client: Client) -> MirrorStatus:
     """Describe a cluster's role. It needs the right to view the cluster, and no mirror has to run."""
     role = await standby.read_role(client.connection)
     if role.role not in ("standby", "promoting"):
+        return MirrorStatus(role=role.role, other=role.other_address)
+    if STANDBY_TOPIC not in client.connection.view.topics:
+        await catch_up(client.connection, client.connection.deadline(None))
+    if STANDBY_TOPIC not in client.connection.view.topics:  # its first mirror is only just beginning
         return MirrorStatus(role=role.role, other=role.other_address)
     summary, now_ms = await standby.read_summary(client.connection)
     if summary.is_exposed and await standby.own_name(client.connection) is not None:  # secured since

@@ -331,8 +331,11 @@ def promote(
         timeout_s = DRAIN_SECONDS if drain_timeout is None else drain_timeout
         async with _as_source(source.connect(address, common.timeout or TIMEOUT_SECONDS)) as primary:
             primary.connection.timeout = standby.connection.timeout
-            if dry_run:
-                return before, address, await promoting(drain_source=primary, dry_run=True)
+            is_too_old = before.role == "standby" and max_age is not None and (before.age or 0) > max_age
+            if dry_run or is_too_old:  # the dry run then refuses, before anything is said about a drain
+                rehearsed = await promoting(drain_source=primary, dry_run=True)
+                if dry_run:
+                    return before, address, rehearsed
             say(f"millpond: draining {address}")
             try:
                 return before, address, await promoting(drain_source=primary, drain_timeout=timeout_s)
