@@ -89,6 +89,31 @@ async def test_a_restored_cluster_takes_over_the_place(lost, new, store):
     assert {*await store.names("files")} < {*files}
 
 
+async def test_a_replaced_cluster_that_returns_does_not_hide_its_successor(lost, new, store, tmp_path):
+    await restore(new, store)
+    await write(new, "orders", b"new")
+    successor = (await back_up(new, store)).id
+    async with serving(tmp_path / "lost") as broker, millpond.connect(broker.address) as client:
+        await back_up(client, store)
+    with pytest.raises(InvalidRequest, match=f"--snapshot.*{successor}"):
+        await restore(new, store, dry_run=True)
+
+
+@pytest.mark.parametrize("withdraws", [False, True])
+async def test_rights_return_past_a_successor_that_has_withdrawn_none(new, store, tmp_path, withdraws):
+    async with serving(tmp_path / "lost") as broker, millpond.connect(broker.address) as client:
+        await write(client, "orders", b"a")
+        await client.admin.add_rule("shop", "read", "topic:orders")
+        await back_up(client, store)
+    async with serving(tmp_path / "empty") as broker, millpond.connect(broker.address) as client:
+        if withdraws:
+            await client.admin.add_rule("shop", "read", "topic:orders")
+            await client.admin.remove_rule("shop", "read", "topic:orders")
+        await back_up(client, store)
+    await restore(new, store)
+    assert len(await new.admin.list_rules()) == (0 if withdraws else 1)
+
+
 async def test_the_last_snapshot_with_lost_records_stays_until_it_is_let_go(tmp_path, store):
     async with serving(tmp_path / "data") as broker, millpond.connect(broker.address) as client:
         await write(client, "orders", b"a")

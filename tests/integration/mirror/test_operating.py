@@ -171,6 +171,8 @@ async def test_both_administrators_tokens_work_in_the_standby_and_are_revoked_ap
             assert len(await client.admin.list_tokens()) == 2
 
         await standby.admin.admin.revoke_token(token)
+        with pytest.raises(InvalidRequest, match="another one has the id 'admin-1'"):
+            await standby.admin.admin.revoke_token(token)
         assert [each.id for each in await standby.admin.admin.list_tokens()] == ["admin-1"]
         with pytest.raises(Unauthenticated):
             async with millpond.connect(standby.served.address, token=token) as client:

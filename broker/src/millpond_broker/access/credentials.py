@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from millpond.wire.credentials import ScramKeys, Verifier
+from millpond.wire.credentials import ScramKeys, Verifier, spare_id_of
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.commands import (
@@ -56,8 +56,13 @@ class Credentials:
         expires_ms = None if lifetime_ms is None else now_ms + lifetime_ms
         return await self._propose(SetToken(token_id, name, token_hash, now_ms, expires_ms))
 
-    async def revoke_token(self, token_id: str) -> int:
-        """Remove a token."""
+    async def revoke_token(self, token_id: str, token_hash: bytes = b"") -> int:
+        """Remove a token. With its hash, never another cluster's token of the same id, such as `admin-1`."""
+        tokens = self.access.tokens
+        if token_hash and spare_id_of(token_hash) in tokens:
+            token_id = spare_id_of(token_hash)
+        elif token_hash and token_id in tokens and tokens[token_id].token_hash != token_hash:
+            raise InvalidRequest(reason=f"there is no such token; another one has the id {token_id!r}")
         return await self._propose(RevokeToken(token_id))
 
     async def set_user(

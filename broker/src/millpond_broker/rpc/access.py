@@ -74,7 +74,8 @@ class AccessService:
         )
 
     async def _revoke_token(self, request: pb.RevokeTokenRequest) -> pb.AccessChanged:
-        return pb.AccessChanged(version=await self._broker.credentials().revoke_token(request.id))
+        version = await self._broker.credentials().revoke_token(request.id, request.token_hash)
+        return pb.AccessChanged(version=version)
 
     async def _set_user(self, request: pb.SetUserRequest) -> pb.AccessChanged:
         sent = request.verifier

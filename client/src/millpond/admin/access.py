@@ -17,7 +17,6 @@ from millpond.wire.credentials import (
     hash_of,
     make_token,
     other_keys_of,
-    spare_id_of,
     token_id_of,
     verifier_of,
 )
@@ -133,12 +132,8 @@ class AccessAdmin:
         closed the streams that were opened with it. Raises InvalidRequest if there is no such token.
         """
         token_id = token_id_of(token) or token
-        deadline = self._connection.deadline(timeout)
-        if token_id != token:  # a mirror may have stored it under another id
-            spare_id = spare_id_of(hash_of(token))
-            if any(each.id == spare_id for each in await calls.list_tokens(self._connection, deadline)):
-                token_id = spare_id
-        await calls.revoke_token(self._connection, token_id, deadline)
+        token_hash = b"" if token_id == token else hash_of(token)
+        await calls.revoke_token(self._connection, token_id, self._connection.deadline(timeout), token_hash)
 
     async def create_user(self, name: str, password: str, *, timeout: Duration | None = None) -> None:
         """Add a user who signs in with a password. Brokers get only what they need to verify it.

@@ -18,7 +18,7 @@ from crc32c import crc32c
 
 from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.renaming import renamed
-from millpond._core.backup.rights import RIGHTS, absent, without_moved
+from millpond._core.backup.rights import HAS_WITHDRAWALS, RIGHTS, absent, without_moved
 from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
 from millpond._core.backup.succession import candidates, left_behind
 from millpond._transport.admin import topics as admin
@@ -206,7 +206,7 @@ async def _last_snapshot_with_topics(
             for each in (chosen, *others)[:NAMED_MAX]
         )
         raise InvalidRequest(
-            reason=f"{store.where} has snapshots of unrelated clusters, so choose one with --snapshot."
+            reason=f"{store.where} has snapshots of several clusters, so choose one with --snapshot."
             f" The last of each: {choices}"
         )
     notes = []
@@ -578,15 +578,17 @@ class _RestoreRun:
             self._notes += await replay_requests(self._connection, rights, RIGHTS, _now_ms())
 
     async def _last_rights(self) -> Mapping[str, Any]:
-        """Return the rights of the newest snapshot, which lack whatever was withdrawn since the restored one.
+        """Return the rights of the cluster's last snapshot, which lack what it has withdrawn meanwhile.
 
-        Returns none if the newest snapshot is damaged, or is of another cluster. That cluster may have
-        replaced the original, and withdrawn some rights.
+        Returns none if a later snapshot is damaged, or is of another cluster that may have withdrawn some.
         """
-        if (name := (await snapshots(self._store))[-1]) == self._snapshot.id:
-            return self._snapshot.requests
-        try:
-            last = await read_snapshot(self._store, name)
-        except (CorruptBatch, UnsupportedFormat):
-            return {}
-        return last.requests if last.cluster == self._snapshot.cluster else {}
+        for name in reversed(await snapshots(self._store)):
+            try:
+                last = await read_snapshot(self._store, name)
+            except (CorruptBatch, UnsupportedFormat):
+                break
+            if last.cluster == self._snapshot.cluster:
+                return last.requests
+            if last.requests.get(HAS_WITHDRAWALS, True):
+                break
+        return {}

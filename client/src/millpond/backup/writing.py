@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from millpond._core.backup import chains
 from millpond._core.backup.planning import durable, lacking, merged
+from millpond._core.backup.rights import HAS_WITHDRAWALS
 from millpond._core.backup.snapshot import (
     Piece,
     Snapshot,
@@ -233,7 +234,9 @@ class _BackupRun:
         earlier = await self._read_earlier_snapshots()
         copier = Copier(client, self, self._scope, snapshot_id=self._id, earlier=earlier, progress=progress)
         copied = await copier.run(is_dry=is_dry)
-        snapshot = copied.snapshot
+        stored = await calls.read_metadata(client.connection, client.connection.deadline(None))
+        requests = {**copied.snapshot.requests, HAS_WITHDRAWALS: stored.has_withdrawals}
+        snapshot = replace(copied.snapshot, requests=requests)
         if not is_dry:
             await self._store.write(f"{SNAPSHOTS}/{self._id}", encode(snapshot))
             await self._store.remove(UNFINISHED)

@@ -21,6 +21,8 @@ COMMANDS: Final = re.compile(r".*(\.pidbox|_pidbox-[0-9a-f]{16})")
 """Matches the topic of an exchange for commands, also if its name had to be escaped."""
 ANSWER_SECONDS: Final = 3.0
 """How long the workers have for their answers. One with the pool `solo` answers only between two tasks."""
+FURTHER_ANSWERS_SECONDS: Final = 0.5
+"""The wait after as many answers as the queues have workers. A worker without a queue answers too."""
 
 
 async def unfinished_work(source: Client, namespace: str, workers: int) -> list[str]:
@@ -52,14 +54,14 @@ async def _ask(source: Client, namespace: str, workers: int) -> list[list[str]]:
         for topic in commands:
             await producer.send(topic, _question(ticket))
         with suppress(TimeoutError):
-            async with asyncio.timeout(ANSWER_SECONDS):
+            async with asyncio.timeout(ANSWER_SECONDS) as timeout:
                 async for record in consumer:
                     if record.key != ticket.encode():
                         continue
                     with suppress(ValueError, TypeError, LookupError, AttributeError):  # it is not JSON
                         answers.append(_tasks_in(record.value or b""))
                     if len(answers) == workers:
-                        break
+                        timeout.reschedule(source.connection.loop.time() + FURTHER_ANSWERS_SECONDS)
     return answers
 
 

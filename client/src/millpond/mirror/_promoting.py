@@ -122,12 +122,15 @@ async def _checked(standby: Client, source: Client | None, max_age_s: float) -> 
     found = await status(standby)
     if found.age is None:
         raise _has_no_moment()
-    if role.role == "standby" and found.age > max_age_s:
+    has_begun = role.role == "promoting"
+    if source is not None:
+        source_role = await calls.read_role(source.connection)
+        _check_drain(source_role, role)
+        has_begun |= source_role.role in ("closed", "retired")
+    if not has_begun and found.age > max_age_s:
         raise InvalidRequest(
             reason=f"the last complete moment is {found.age:.1f} s old, and the limit is {max_age_s:g} s"
         )
-    if source is not None:
-        _check_drain(await calls.read_role(source.connection), role)
     return role, found.warning
 
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/access.proto\x12\x0bmillpond.v1\"\x11\n\x0fIdentifyRequest\"\x96\x01\n\x10IdentifyResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\r\n\x05roles\x18\x03 \x03(\t\x12\x0e\n\x06tenant\x18\x04 \x01(\t\x12\x14\n\x07secured\x18\x05 \x01(\x08H\x00\x88\x01\x01\x12%\n\x06rights\x18\x06 \x03(\x0b\x32\x15.millpond.v1.OwnRightB\n\n\x08_secured\"/\n\x08OwnRight\x12\x11\n\toperation\x18\x01 \x01(\t\x12\x10\n\x08resource\x18\x02 \x01(\t\" \n\rAccessChanged\x12\x0f\n\x07version\x18\x01 \x01(\x03\"l\n\x12\x43reateTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\ntoken_hash\x18\x03 \x01(\x0c\x12\x18\n\x0blifetime_ms\x18\x04 \x01(\x04H\x00\x88\x01\x01\x42\x0e\n\x0c_lifetime_ms\"\x13\n\x11ListTokensRequest\"I\n\x12ListTokensResponse\x12\"\n\x06tokens\x18\x01 \x03(\x0b\x32\x12.millpond.v1.Token\x12\x0f\n\x07version\x18\x02 \x01(\x03\"]\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\ncreated_ms\x18\x03 \x01(\x03\x12\x17\n\nexpires_ms\x18\x04 \x01(\x03H\x00\x88\x01\x01\x42\r\n\x0b_expires_ms\" \n\x12RevokeTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\"\x88\x01\n\x0eSetUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x08verifier\x18\x02 \x01(\x0b\x32\x1a.millpond.v1.ScramVerifier\x12\x0e\n\x06\x65xists\x18\x03 \x01(\x08\x12*\n\nother_keys\x18\x04 \x03(\x0b\x32\x16.millpond.v1.ScramKeys\"3\n\tScramKeys\x12\x12\n\nstored_key\x18\x01 \x01(\x0c\x12\x12\n\nserver_key\x18\x02 \x01(\x0c\"Y\n\rScramVerifier\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x12\n\niterations\x18\x02 \x01(\r\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x12\n\nserver_key\x18\x04 \x01(\x0c\"\x12\n\x10ListUsersRequest\"3\n\x11ListUsersResponse\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07version\x18\x02 \x01(\x03\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"<\n\x12\x43heckLoginsRequest\x12\x15\n\rauthorization\x18\x01 \x01(\t\x12\x0f\n\x07tickets\x18\x02 \x03(\t\"\x84\x01\n\x13\x43heckLoginsResponse\x12\x1f\n\x03own\x18\x01 \x01(\x0b\x32\x12.millpond.v1.Login\x12\"\n\x06logins\x18\x02 \x03(\x0b\x32\x12.millpond.v1.Login\x12\x0f\n\x07version\x18\x03 \x01(\x03\x12\x17\n\x0f\x63hanged_version\x18\x04 \x01(\x03\"\xd7\x01\n\x05Login\x12\x0f\n\x07refusal\x18\x01 \x01(\t\x12\x11\n\tprincipal\x18\x02 \x01(\t\x12\x0e\n\x06ticket\x18\x03 \x01(\t\x12\x17\n\nexpires_ms\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x17\n\x0fis_unrestricted\x18\x05 \x01(\x08\x12\x12\n\nis_foreign\x18\x06 \x01(\x08\x12\x11\n\tpublishes\x18\x07 \x03(\t\x12\x12\n\nsubscribes\x18\x08 \x03(\t\x12\x0f\n\x07\x61llowed\x18\t \x03(\t\x12\r\n\x05views\x18\n \x03(\tB\r\n\x0b_expires_ms2\xeb\x04\n\rAccessService\x12G\n\x08Identify\x12\x1c.millpond.v1.IdentifyRequest\x1a\x1d.millpond.v1.IdentifyResponse\x12J\n\x0b\x43reateToken\x12\x1f.millpond.v1.CreateTokenRequest\x1a\x1a.millpond.v1.AccessChanged\x12M\n\nListTokens\x12\x1e.millpond.v1.ListTokensRequest\x1a\x1f.millpond.v1.ListTokensResponse\x12J\n\x0bRevokeToken\x12\x1f.millpond.v1.RevokeTokenRequest\x1a\x1a.millpond.v1.AccessChanged\x12\x42\n\x07SetUser\x12\x1b.millpond.v1.SetUserRequest\x1a\x1a.millpond.v1.AccessChanged\x12J\n\tListUsers\x12\x1d.millpond.v1.ListUsersRequest\x1a\x1e.millpond.v1.ListUsersResponse\x12H\n\nDeleteUser\x12\x1e.millpond.v1.DeleteUserRequest\x1a\x1a.millpond.v1.AccessChanged\x12P\n\x0b\x43heckLogins\x12\x1f.millpond.v1.CheckLoginsRequest\x1a .millpond.v1.CheckLoginsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18millpond/v1/access.proto\x12\x0bmillpond.v1\"\x11\n\x0fIdentifyRequest\"\x96\x01\n\x10IdentifyResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\r\n\x05roles\x18\x03 \x03(\t\x12\x0e\n\x06tenant\x18\x04 \x01(\t\x12\x14\n\x07secured\x18\x05 \x01(\x08H\x00\x88\x01\x01\x12%\n\x06rights\x18\x06 \x03(\x0b\x32\x15.millpond.v1.OwnRightB\n\n\x08_secured\"/\n\x08OwnRight\x12\x11\n\toperation\x18\x01 \x01(\t\x12\x10\n\x08resource\x18\x02 \x01(\t\" \n\rAccessChanged\x12\x0f\n\x07version\x18\x01 \x01(\x03\"l\n\x12\x43reateTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\ntoken_hash\x18\x03 \x01(\x0c\x12\x18\n\x0blifetime_ms\x18\x04 \x01(\x04H\x00\x88\x01\x01\x42\x0e\n\x0c_lifetime_ms\"\x13\n\x11ListTokensRequest\"I\n\x12ListTokensResponse\x12\"\n\x06tokens\x18\x01 \x03(\x0b\x32\x12.millpond.v1.Token\x12\x0f\n\x07version\x18\x02 \x01(\x03\"]\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\ncreated_ms\x18\x03 \x01(\x03\x12\x17\n\nexpires_ms\x18\x04 \x01(\x03H\x00\x88\x01\x01\x42\r\n\x0b_expires_ms\"4\n\x12RevokeTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ntoken_hash\x18\x02 \x01(\x0c\"\x88\x01\n\x0eSetUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\x08verifier\x18\x02 \x01(\x0b\x32\x1a.millpond.v1.ScramVerifier\x12\x0e\n\x06\x65xists\x18\x03 \x01(\x08\x12*\n\nother_keys\x18\x04 \x03(\x0b\x32\x16.millpond.v1.ScramKeys\"3\n\tScramKeys\x12\x12\n\nstored_key\x18\x01 \x01(\x0c\x12\x12\n\nserver_key\x18\x02 \x01(\x0c\"Y\n\rScramVerifier\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x12\n\niterations\x18\x02 \x01(\r\x12\x12\n\nstored_key\x18\x03 \x01(\x0c\x12\x12\n\nserver_key\x18\x04 \x01(\x0c\"\x12\n\x10ListUsersRequest\"3\n\x11ListUsersResponse\x12\r\n\x05names\x18\x01 \x03(\t\x12\x0f\n\x07version\x18\x02 \x01(\x03\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"<\n\x12\x43heckLoginsRequest\x12\x15\n\rauthorization\x18\x01 \x01(\t\x12\x0f\n\x07tickets\x18\x02 \x03(\t\"\x84\x01\n\x13\x43heckLoginsResponse\x12\x1f\n\x03own\x18\x01 \x01(\x0b\x32\x12.millpond.v1.Login\x12\"\n\x06logins\x18\x02 \x03(\x0b\x32\x12.millpond.v1.Login\x12\x0f\n\x07version\x18\x03 \x01(\x03\x12\x17\n\x0f\x63hanged_version\x18\x04 \x01(\x03\"\xd7\x01\n\x05Login\x12\x0f\n\x07refusal\x18\x01 \x01(\t\x12\x11\n\tprincipal\x18\x02 \x01(\t\x12\x0e\n\x06ticket\x18\x03 \x01(\t\x12\x17\n\nexpires_ms\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x17\n\x0fis_unrestricted\x18\x05 \x01(\x08\x12\x12\n\nis_foreign\x18\x06 \x01(\x08\x12\x11\n\tpublishes\x18\x07 \x03(\t\x12\x12\n\nsubscribes\x18\x08 \x03(\t\x12\x0f\n\x07\x61llowed\x18\t \x03(\t\x12\r\n\x05views\x18\n \x03(\tB\r\n\x0b_expires_ms2\xeb\x04\n\rAccessService\x12G\n\x08Identify\x12\x1c.millpond.v1.IdentifyRequest\x1a\x1d.millpond.v1.IdentifyResponse\x12J\n\x0b\x43reateToken\x12\x1f.millpond.v1.CreateTokenRequest\x1a\x1a.millpond.v1.AccessChanged\x12M\n\nListTokens\x12\x1e.millpond.v1.ListTokensRequest\x1a\x1f.millpond.v1.ListTokensResponse\x12J\n\x0bRevokeToken\x12\x1f.millpond.v1.RevokeTokenRequest\x1a\x1a.millpond.v1.AccessChanged\x12\x42\n\x07SetUser\x12\x1b.millpond.v1.SetUserRequest\x1a\x1a.millpond.v1.AccessChanged\x12J\n\tListUsers\x12\x1d.millpond.v1.ListUsersRequest\x1a\x1e.millpond.v1.ListUsersResponse\x12H\n\nDeleteUser\x12\x1e.millpond.v1.DeleteUserRequest\x1a\x1a.millpond.v1.AccessChanged\x12P\n\x0b\x43heckLogins\x12\x1f.millpond.v1.CheckLoginsRequest\x1a .millpond.v1.CheckLoginsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -48,25 +48,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TOKEN']._serialized_start=502
   _globals['_TOKEN']._serialized_end=595
   _globals['_REVOKETOKENREQUEST']._serialized_start=597
-  _globals['_REVOKETOKENREQUEST']._serialized_end=629
-  _globals['_SETUSERREQUEST']._serialized_start=632
-  _globals['_SETUSERREQUEST']._serialized_end=768
-  _globals['_SCRAMKEYS']._serialized_start=770
-  _globals['_SCRAMKEYS']._serialized_end=821
-  _globals['_SCRAMVERIFIER']._serialized_start=823
-  _globals['_SCRAMVERIFIER']._serialized_end=912
-  _globals['_LISTUSERSREQUEST']._serialized_start=914
-  _globals['_LISTUSERSREQUEST']._serialized_end=932
-  _globals['_LISTUSERSRESPONSE']._serialized_start=934
-  _globals['_LISTUSERSRESPONSE']._serialized_end=985
-  _globals['_DELETEUSERREQUEST']._serialized_start=987
-  _globals['_DELETEUSERREQUEST']._serialized_end=1020
-  _globals['_CHECKLOGINSREQUEST']._serialized_start=1022
-  _globals['_CHECKLOGINSREQUEST']._serialized_end=1082
-  _globals['_CHECKLOGINSRESPONSE']._serialized_start=1085
-  _globals['_CHECKLOGINSRESPONSE']._serialized_end=1217
-  _globals['_LOGIN']._serialized_start=1220
-  _globals['_LOGIN']._serialized_end=1435
-  _globals['_ACCESSSERVICE']._serialized_start=1438
-  _globals['_ACCESSSERVICE']._serialized_end=2057
+  _globals['_REVOKETOKENREQUEST']._serialized_end=649
+  _globals['_SETUSERREQUEST']._serialized_start=652
+  _globals['_SETUSERREQUEST']._serialized_end=788
+  _globals['_SCRAMKEYS']._serialized_start=790
+  _globals['_SCRAMKEYS']._serialized_end=841
+  _globals['_SCRAMVERIFIER']._serialized_start=843
+  _globals['_SCRAMVERIFIER']._serialized_end=932
+  _globals['_LISTUSERSREQUEST']._serialized_start=934
+  _globals['_LISTUSERSREQUEST']._serialized_end=952
+  _globals['_LISTUSERSRESPONSE']._serialized_start=954
+  _globals['_LISTUSERSRESPONSE']._serialized_end=1005
+  _globals['_DELETEUSERREQUEST']._serialized_start=1007
+  _globals['_DELETEUSERREQUEST']._serialized_end=1040
+  _globals['_CHECKLOGINSREQUEST']._serialized_start=1042
+  _globals['_CHECKLOGINSREQUEST']._serialized_end=1102
+  _globals['_CHECKLOGINSRESPONSE']._serialized_start=1105
+  _globals['_CHECKLOGINSRESPONSE']._serialized_end=1237
+  _globals['_LOGIN']._serialized_start=1240
+  _globals['_LOGIN']._serialized_end=1455
+  _globals['_ACCESSSERVICE']._serialized_start=1458
+  _globals['_ACCESSSERVICE']._serialized_end=2077
 # @@protoc_insertion_point(module_scope)

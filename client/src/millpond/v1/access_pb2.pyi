@@ -77,10 +77,12 @@ class Token(_message.Message):
     def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., created_ms: _Optional[int] = ..., expires_ms: _Optional[int] = ...) -> None: ...
 
 class RevokeTokenRequest(_message.Message):
-    __slots__ = ("id",)
+    __slots__ = ("id", "token_hash")
     ID_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_HASH_FIELD_NUMBER: _ClassVar[int]
     id: str
-    def __init__(self, id: _Optional[str] = ...) -> None: ...
+    token_hash: bytes
+    def __init__(self, id: _Optional[str] = ..., token_hash: _Optional[bytes] = ...) -> None: ...
 
 class SetUserRequest(_message.Message):
     __slots__ = ("name", "verifier", "exists", "other_keys")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+HAS_WITHDRAWALS: Final = "has_withdrawals"
+"""An entry among a snapshot's requests: whether its cluster may ever have removed a grant."""
 RIGHTS: Final = ("members", "rules", "quotas", "users", "tokens")
 """The kinds of requests in a snapshot that grant access, in the order of restoring. Users and tokens come
 last, so that they cannot be used before their tenants confine them.

@@ -21,10 +21,10 @@ def candidates(lasts: Sequence[Snapshot], names: Collection[str]) -> list[Snapsh
     found = []
     later_marks: set[int] = set()
     for snapshot in lasts:
-        marks = {mark for topic in _topics_of(snapshot, names) for mark in _marks_of(topic)}
-        if marks.isdisjoint(later_marks):
+        topics = _topics_of(snapshot, names)
+        if later_marks.isdisjoint(map(_own_mark, topics)):
             found.append(snapshot)
-        later_marks |= marks
+        later_marks.update(mark for topic in topics for mark in _marks_of(topic))
     return [snapshot for snapshot in found if _has_had_messages(snapshot, names)] or found
 
 
@@ -34,12 +34,16 @@ def left_behind(earlier: Snapshot, later: Snapshot) -> list[str]:
     return [
         name
         for name, topic in sorted(earlier.topics.items())
-        if marks.isdisjoint(_marks_of(topic)) and any(copy.end for copy in topic.partitions)
+        if _own_mark(topic) not in marks and any(copy.end for copy in topic.partitions)
     ]
 
 
 def _topics_of(snapshot: Snapshot, names: Collection[str]) -> list[TopicCopy]:
     return [topic for name, topic in snapshot.topics.items() if not names or name in names]
+
+
+def _own_mark(topic: TopicCopy) -> int:
+    return topic_mark_of(bytes.fromhex(topic.id))
 
 
 def _marks_of(topic: TopicCopy) -> list[int]:

@@ -165,6 +165,8 @@ def protected_keys(grants: Mapping[str, Grant], administrators: Collection[str])
     }
 
     def is_needed(grant: Grant) -> bool:
+        if grant.kind == "tokens" and grant.name == spare_id_of(_hash_of(grant)):
+            return False  # it is the source's, and goes when the source revokes it
         if grant.kind != "rules":
             return grant.subject in administrators
         is_theirs = grant.subject in administrators or grant.subject in roles or grant.subject == "*"

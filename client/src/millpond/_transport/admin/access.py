@@ -65,9 +65,10 @@ async def list_tokens(connection: Connection, deadline: Deadline) -> list[pb.Tok
     return list((await _call_read_only(connection, "ListTokens", pb.ListTokensRequest(), deadline)).tokens)
 
 
-async def revoke_token(connection: Connection, token_id: str, deadline: Deadline) -> None:
-    """Revoke a token by its id."""
-    await _apply_change(connection, "RevokeToken", pb.RevokeTokenRequest(id=token_id), deadline, ends=True)
+async def revoke_token(connection: Connection, token_id: str, deadline: Deadline, token_hash: bytes) -> None:
+    """Revoke a token by its id, and by its hash unless that is empty."""
+    request = pb.RevokeTokenRequest(id=token_id, token_hash=token_hash)
+    await _apply_change(connection, "RevokeToken", request, deadline, ends=True)
 
 
 async def set_user(

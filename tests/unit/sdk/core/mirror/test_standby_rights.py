@@ -62,6 +62,7 @@ def test_a_token_whose_id_is_taken_is_copied_under_another_and_revoked_with_the_
     standby = OWN | {"tokens": [own, token(spare_id_of(b"east"), b"east")]}
     assert changes(source, standby, copied=[spare]) == ([], [], [])
     assert changes({}, standby, copied=[spare]) == ([spare], [], [])
+    assert changes({}, standby) == ([spare], [], [])  # a promotion has dropped the head since
 
 
 def test_a_token_that_comes_home_is_not_stored_twice():
