@@ -69,7 +69,7 @@ async def test_a_successor_with_records_of_its_own_makes_the_operator_choose(los
     for topics in ([], ["orders"]):
         with pytest.raises(InvalidRequest, match=f"--snapshot.*{later}.*{lost}"):
             await restore(new, store, topics=topics)
-    with pytest.raises(InvalidRequest, match=r"exist already: orders\. Stop their producers"):
+    with pytest.raises(InvalidRequest, match=r"exist already: orders\..*--overwrite"):
         await restore(new, store, snapshot=lost)
     assert (await read(new, "orders"), await read(new, "payments")) == ([b"new"], [])
     assert (await restore(new, store, topics=["payments"])).id == lost
@@ -208,7 +208,35 @@ async def test_workers_that_run_already_get_the_jobs_that_were_not_done(tmp_path
                 ]
                 assert sorted(ran) == ["done", "new", "waiting"]
                 assert len(await client.admin.list_scheduled("tasks.shop.queue-default")) == 1
-                with pytest.raises(InvalidRequest, match="Stop the workers and callers of the app shop"):
+                with pytest.raises(InvalidRequest, match="restored copies, exist already: tasks"):
                     await restore(client, store)
+        finally:
+            await asyncio.to_thread(app.close)
+
+
+async def test_overwrite_replaces_what_running_workers_have_written_but_no_restored_topic(tmp_path, store):
+    app = App("shop", timeout=WAIT)
+
+    @app.task
+    async def echo(word: str) -> str:
+        return word
+
+    async with serving(tmp_path / "old") as broker, millpond.connect(broker.address) as client:
+        app.configure(bootstrap=broker.address)
+        waiting = await echo.aenqueue("waiting")
+        await write(client, "orders", b"a")
+        await back_up(client, store)
+        await asyncio.to_thread(app.close)
+    async with serving(tmp_path / "new") as broker, millpond.connect(broker.address) as client:
+        app.configure(bootstrap=broker.address)
+        try:
+            async with app.running():
+                await (await echo.aenqueue("early")).aresult(WAIT)
+                with pytest.raises(InvalidRequest, match="--overwrite"):
+                    await restore(client, store)
+                await restore(client, store, overwrite=True)
+                assert await app.job(waiting.id).aresult(WAIT) == "waiting"
+                with pytest.raises(InvalidRequest, match="restored copies, exist already: orders"):
+                    await restore(client, store, overwrite=True)
         finally:
             await asyncio.to_thread(app.close)

@@ -41,13 +41,18 @@ async def is_unused(client: Client, name: str) -> bool:
     return await _ends_if_unused(client, name) is not None
 
 
+async def close(client: Client, name: str) -> None:
+    """Close a topic to all clients, so that it can be replaced."""
+    await client.admin.alter_topic(name, config={"restoring": TO_BE_REPLACED})
+
+
 async def close_if_unused(client: Client, name: str) -> bool:
     """Close a topic to all clients, and return True, if nothing would be lost with it."""
     for _ in range(LOOKS_MAX):
         ends = await _ends_if_unused(client, name)
         if ends is None:
             return False
-        await client.admin.alter_topic(name, config={"restoring": TO_BE_REPLACED})
+        await close(client, name)
         # No log ends at -1, so this appends nothing, and only returns the log's bounds.
         closed_ends = {key: (await calls.append(client.connection, key, -1, b"")).log_end for key in ends}
         if closed_ends == ends and not await _has_scheduled_messages(client, name):

@@ -20,7 +20,7 @@ from millpond._core.backup.companions import owners_first, owners_of
 from millpond._core.backup.renaming import renamed
 from millpond._core.backup.rights import HAS_WITHDRAWALS, RIGHTS, absent, without_moved
 from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
-from millpond._core.backup.succession import candidates, left_behind
+from millpond._core.backup.succession import candidates, continues, left_behind
 from millpond._transport.admin import topics as admin
 from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import catch_up
@@ -35,7 +35,6 @@ from millpond.backup.schemas import restore_schemas, stranger
 from millpond.backup.store import Store
 from millpond.backup.writing import Progress, Silent, read_snapshot, snapshots
 from millpond.client import Client
-from millpond.tasks.backends.names import app_in, app_of_queue
 from millpond.wire.as_dict import AsDict
 from millpond.wire.copied_batches import Part, nothing_in, parts_of
 from millpond.wire.errors import (
@@ -56,8 +55,6 @@ NAMED_MAX: Final = 10
 """The most topics named in an error, or rights in a note."""
 CREATIONS_MAX: Final = 5
 """The most attempts to create a topic that running services create too."""
-OF_GATEWAYS: Final = ("mqtt.", "kafka.")
-"""The prefixes of the topics that gateways create when they start."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,6 +89,7 @@ async def restore(
     snapshot: str | None = None,
     topics: Sequence[str] = (),
     as_name: str | None = None,
+    overwrite: bool = False,
     dry_run: bool = False,
     progress: Progress | None = None,
 ) -> Restored:
@@ -105,7 +103,8 @@ async def restore(
     Users, tokens, rules and quotas come only with a whole snapshot, and only to another cluster, in which no
     access was ever withdrawn. They are those of the last snapshot. Otherwise `restore_rights` brings them.
 
-    A topic that exists is replaced if it never had a record, and no message is scheduled for it.
+    A topic that exists is replaced if it never had a record, and no message is scheduled for it. With
+    `overwrite`, so is one that has messages, and these are lost; but never the original, or a copy of it.
 
     The client needs the right to administer the cluster. Raises TopicExists or InvalidRequest for other
     topics that exist, GroupNotEmpty for a group with members, CorruptBatch for a damaged backup,
@@ -129,7 +128,9 @@ async def restore(
             check_topic_name(name)
         chosen = renamed(chosen, names)
         topics = [as_name]
-    run = _RestoreRun(client, store, chosen, progress or Silent(), is_beside=as_name is not None)
+    run = _RestoreRun(
+        client, store, chosen, progress or Silent(), is_beside=as_name is not None, overwrites=overwrite
+    )
     restored = await run.run(topics, is_dry=dry_run)
     return replace(restored, notes=(*notes, *restored.notes))
 
@@ -159,7 +160,7 @@ async def restore_rights(
 async def _require_snapshot_ids(store: Store, snapshot: str | None) -> list[str]:
     found = await snapshots(store)
     if not found or snapshot not in (None, *found):
-        wanted = "a snapshot" if snapshot is None else f"the snapshot {snapshot}"
+        wanted = "a snapshot" if snapshot is None else f"the snapshot {snapshot}; --list has the whole ids"
         raise NotADataDirectory(path=store.where, reason=f"it does not have {wanted}")
     return found
 
@@ -248,16 +249,10 @@ def _select_topics(snapshot: Snapshot, names: Sequence[str]) -> dict[str, TopicC
 
 def _refuse_used_topics(names: Sequence[str]) -> NoReturn:
     """Raise InvalidRequest, with advice for topics that are in the way and have had messages."""
-    apps = sorted({app for name in names if (app := app_in(name) or app_of_queue(name))})
-    writers = [f"the workers and callers of the app {app}" for app in apps]
-    if any(name.startswith(OF_GATEWAYS) for name in names):
-        writers.append("the gateways")
-    if not all(app_in(name) or app_of_queue(name) or name.startswith(OF_GATEWAYS) for name in names):
-        writers.append("their producers")
     raise InvalidRequest(
-        reason=f"topics that have had messages exist already: {_name_list(names)}. Stop"
-        f" {' and '.join(writers)}, save what you need of these messages, run `millpond topic delete` for"
-        " each topic, and restore again. Or choose other topics with --topic"
+        reason=f"topics that have had messages exist already: {_name_list(names)}. Running workers"
+        " and gateways write to theirs by themselves. Save what you need of these messages, and then"
+        " restore with --overwrite, which deletes them. Or choose other topics with --topic"
     )
 
 
@@ -270,10 +265,18 @@ class _RestoreRun:
     """One run of `restore`: creates the topics of a snapshot, fills them, and opens them to clients."""
 
     def __init__(
-        self, client: Client, store: Store, snapshot: Snapshot, progress: Progress, *, is_beside: bool
+        self,
+        client: Client,
+        store: Store,
+        snapshot: Snapshot,
+        progress: Progress,
+        *,
+        is_beside: bool,
+        overwrites: bool,
     ) -> None:
         """`is_beside`: a topic is restored under another name, while the original may still be in use."""
         self._is_beside = is_beside
+        self._overwrites = overwrites
         self._client = client
         self._connection = client.connection
         self._store = store
@@ -347,8 +350,9 @@ class _RestoreRun:
             )
             self._missing += [f"a schema was refused: {refusal}" for refusal in refusals]
         if self._replaced:
+            which = "topics" if self._overwrites else "topics without messages"
             self._notes.append(
-                f"topics without messages {'would be' if is_dry else 'were'} replaced, with their settings"
+                f"{which} {'would be' if is_dry else 'were'} replaced, with their settings"
                 f" and queues: {_name_list(sorted(self._replaced))}"
             )
         if is_filled:
@@ -420,11 +424,24 @@ class _RestoreRun:
         if half := [name for name in open_topics if self._marker_of(name) != "0"]:
             reason = f"{half[0]} has a part of another snapshot: restore that one, or delete the topic"
             raise InvalidRequest(reason=reason)
-        if used := [name for name in open_topics if not await replacing.is_unused(self._client, name)]:
+        used = [name for name in open_topics if not await replacing.is_unused(self._client, name)]
+        own = [name for name in used if name in self._topics and self._has_own(name)]
+        if own or (used and not self._overwrites):
             if len({*there} & self._topics.keys()) == 1 and used[0] in self._topics:
                 raise TopicExists(topic=used[0])
+            if own:
+                raise InvalidRequest(
+                    reason=f"the originals, or restored copies, exist already: {_name_list(own)}. So they"
+                    " need no restore. Only to go back to the snapshot, run `millpond topic delete`"
+                    " first; --topic with --as puts a copy beside one"
+                )
             _refuse_used_topics(used)
         self._replaced.update(there)
+
+    def _has_own(self, name: str) -> bool:
+        """Whether the cluster's topic of this name is the snapshot's, or continues it."""
+        present = topic_of(self._connection, name)
+        return continues(present.topic_id, present.config, self._topics[name])
 
     async def _check_groups(self, positions: dict[str, list[GroupPosition]]) -> None:
         """Raise if a group with members blocks the restore. In a restore under another name, such groups are
@@ -482,6 +499,8 @@ class _RestoreRun:
         """Close all topics that are in the way of these, or none. Raises if one has got a message."""
         there = self._topics_in_the_way(names)
         for name in there:
+            if self._overwrites:
+                await replacing.close(self._client, name)
             is_closed = replacing.is_closed(self._client, name)
             if not is_closed and not await replacing.close_if_unused(self._client, name):
                 await replacing.reopen(self._client, self._topics_in_the_way(self._topics))

@@ -119,7 +119,7 @@ def promoted_lines(name: str, source: str, promoted: Promoted) -> list[str]:
         lines.append(f"  to make the old cluster its standby: {mirror_back}")
     else:
         lines += [
-            f"  {source} takes writes if it still runs, or when it returns. Then:",
+            f"  {source} takes writes if it still runs, or when it returns. Then, with its credentials:",
             f"  1. close it: millpond mirror retire -b {source} --successor {name}",
             f"  2. save what only it has: millpond backup DIRECTORY -b {source}",
             f"  3. delete its topics: millpond mirror reset -b {source}",

@@ -75,4 +75,6 @@ class LossGuard:
         )
         self._staging.summary = self._staging.summary._replace(problem=reason, loss=loss.id)
         await self._staging.save()
+        if self._accepted is not None:
+            reason += f", not {self._accepted}"
         raise InvalidRequest(reason=reason)

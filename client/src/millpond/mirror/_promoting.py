@@ -126,6 +126,10 @@ async def _checked(standby: Client, source: Client | None, max_age_s: float) -> 
     if source is not None:
         source_role = await calls.read_role(source.connection)
         _check_drain(source_role, role)
+        if found.loss and not has_begun:
+            raise InvalidRequest(
+                reason=f"a drain would give up what only the standby has, since {found.problem}"
+            )
         has_begun |= source_role.role in ("closed", "retired")
     if not has_begun and found.age > max_age_s:
         raise InvalidRequest(

@@ -110,7 +110,7 @@ async def checked_pair(source: Connection, target: Connection) -> tuple[ClusterR
         advice = "it may have the only copy of the data, so leave this mirror off"
     else:
         why = f"has topics, such as {min(stored.topics)}"
-        advice = f"if nothing uses it any more, {_HOW_TO_RESET}"
+        advice = f"are the addresses swapped? Only if nothing uses {target.bootstrap}, {_HOW_TO_RESET}"
     raise InvalidRequest(reason=f"the cluster that is to be the standby {why}; {advice}")
 
 

@@ -6,7 +6,7 @@ that has merely started in the place of a lost cluster does not, whatever its se
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from millpond._core.backup.snapshot import Snapshot, TopicCopy
 from millpond.wire.origins import lineage_of, topic_mark_of
@@ -36,6 +36,12 @@ def left_behind(earlier: Snapshot, later: Snapshot) -> list[str]:
         for name, topic in sorted(earlier.topics.items())
         if _own_mark(topic) not in marks and any(copy.end for copy in topic.partitions)
     ]
+
+
+def continues(topic_id: bytes, config: Mapping[str, str], copy: TopicCopy) -> bool:
+    """Whether a topic is the one of which a snapshot has this copy, or was restored or promoted from that."""
+    origins = lineage_of(topic_id, config).origins
+    return _own_mark(copy) in (topic_mark_of(topic_id), *(origin.mark for origin in origins))
 
 
 def _topics_of(snapshot: Snapshot, names: Collection[str]) -> list[TopicCopy]:

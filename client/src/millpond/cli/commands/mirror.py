@@ -262,9 +262,12 @@ def status(common: CommonOptions, *, max_age: float | None) -> int:
         common.print_object(found.as_dict())
     else:
         print(*status_lines(common.bootstrap, found), sep="\n")
-    if max_age is None or (found.age is not None and found.age <= max_age):
+    is_recent = max_age is None or (found.age is not None and found.age <= max_age and not found.loss)
+    if is_recent:
         return 0
-    if found.age is None:
+    if found.loss:
+        say("millpond: the mirror has stopped, because its source has gone back in time")
+    elif found.age is None:
         say("millpond: this is no standby with a complete moment")
     else:
         say(f"millpond: the last complete moment is {span_text(found.age)} old, which is more than --max-age")
@@ -332,7 +335,9 @@ def promote(
         async with _as_source(source.connect(address, common.timeout or TIMEOUT_SECONDS)) as primary:
             primary.connection.timeout = standby.connection.timeout
             is_too_old = before.role == "standby" and max_age is not None and (before.age or 0) > max_age
-            if dry_run or is_too_old:  # the dry run then refuses, before anything is said about a drain
+            if (
+                dry_run or is_too_old or before.loss
+            ):  # the dry run then refuses, before anything is said about a drain
                 rehearsed = await promoting(drain_source=primary, dry_run=True)
                 if dry_run:
                     return before, address, rehearsed
@@ -380,6 +385,7 @@ def retire(common: CommonOptions, *, successor: str) -> None:
     else:
         print(f"{common.bootstrap} is retired: it keeps its data, and takes no writes")
         print(here("to make it a standby, back it up, and then: millpond mirror reset{b}"))
+        print(here("if this was the wrong cluster: millpond mirror reopen{b} --force"))
 
 
 async def _users_of(client: Client) -> list[str]:

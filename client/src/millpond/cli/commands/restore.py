@@ -31,6 +31,11 @@ if TYPE_CHECKING:
 )
 @click.option("--as", "as_name", metavar="NAME", help="Another name for the one topic of --topic.")
 @click.option(
+    "--overwrite",
+    is_flag=True,
+    help="Also replace topics that have messages, as those of services that have started in a new cluster.",
+)
+@click.option(
     "--rights",
     is_flag=True,
     help="Only restore users, tokens, rules and quotas, also those that were revoked or deleted since.",
@@ -47,6 +52,7 @@ def command(
     topic: tuple[str, ...],
     snapshot: str | None,
     as_name: str | None,
+    overwrite: bool,
     rights: bool,
     is_list: bool,
     dry_run: bool,
@@ -81,6 +87,7 @@ def command(
                     snapshot=snapshot,
                     topics=topic,
                     as_name=as_name,
+                    overwrite=overwrite,
                     dry_run=dry_run,
                     progress=progress,
                 )
@@ -89,6 +96,8 @@ def command(
         raise click.UsageError("--as needs exactly one --topic")
     if (rights and topic) or (is_list and (rights or as_name is not None)):
         raise click.UsageError("--rights, --list and --topic with --as do not go together")
+    if overwrite and (rights or is_list):
+        raise click.UsageError("--overwrite is for topics, and does not go with --rights or --list")
     if is_list:
         _print_list(common, asyncio.run(listed()))
         return 0
