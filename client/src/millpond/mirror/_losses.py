@@ -73,7 +73,7 @@ class LossGuard:
             " Either promote the standby, or give up what only it has:"
             f" start the mirror with --accept-loss {loss.id}"
         )
-        self._staging.summary = self._staging.summary._replace(problem=reason, loss=loss.id)
+        self._staging.summary = self._staging.summary._replace(problem=reason)
         await self._staging.save()
         if self._accepted is not None:
             reason += f", not {self._accepted}"

@@ -265,6 +265,7 @@ class Staging:
         head = self.head
         summary = self.summary._replace(written_ms=self.standby_ms(), notes=tuple(head.notes), gaps=head.gaps)
         summary = summary._replace(is_exposed=head.is_exposed)
+        summary = summary._replace(loss="" if head.loss is None else head.loss.id)
         if head.complete is None:
             return summary
         return summary._replace(moment_ms=head.complete.at_ms, topics=len(head.complete.snapshot.topics))

@@ -36,9 +36,9 @@ class MirrorStatus(AsDict):
     None until the first copy is complete. The mirror was last heard of `silent` seconds ago, and `problem` is
     why it made no progress then. During a long copy, it has `copied_records` of `wanted_records`. `gaps`
     counts the times that the source has deleted records before they were copied. `held_share` is the share of
-    the time for which the mirror holds the source's commits. `loss` is an id if the mirror has stopped
-    because its source has gone back in time. `warning` is a text if the source requires credentials, and the
-    standby does not.
+    the time for which the mirror holds the source's commits. `loss` is an id from when the source is found to
+    have gone back in time, until the standby has followed it. `warning` is a text if the source requires
+    credentials, and the standby does not.
     """
 
     role: Role

@@ -266,7 +266,7 @@ def status(common: CommonOptions, *, max_age: float | None) -> int:
     if is_recent:
         return 0
     if found.loss:
-        say("millpond: the mirror has stopped, because its source has gone back in time")
+        say("millpond: the source has gone back in time since the last complete moment")
     elif found.age is None:
         say("millpond: this is no standby with a complete moment")
     else:
