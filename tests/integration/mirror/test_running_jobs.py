@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 
 from millpond import mirror
 from millpond.backup import back_up, opened, restore
-from millpond.errors import JobFailed
+from millpond.errors import ClusterReadOnly, JobFailed
 from millpond.tasks import App
 from tests.support.waiting import until
 
@@ -28,6 +28,16 @@ async def shop(client, began, may_end):
         yield app, app.task(name="once", retries=0)(body), app.task(name="retried", retries=1)(body)
     finally:
         await asyncio.to_thread(app.close)
+
+
+@asynccontextmanager
+async def until_retired(worker):
+    """A worker ends with an error if it has noticed that its cluster was retired, however briefly."""
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(worker)
+        yield
+        with suppress(ClusterReadOnly):
+            await stack.aclose()
 
 
 async def fail_over(pair, _):
@@ -51,7 +61,10 @@ async def back_up_and_restore(pair, directory):
 @pytest.mark.parametrize("copy", [fail_over, drain, back_up_and_restore])
 async def test_a_begun_job_without_retries_fails_in_a_copy_and_the_others_run(pair, copy, tmp_path):
     began, may_end = [], asyncio.Event()
-    async with shop(pair.source, began, may_end) as (app, once, retried), app.running(concurrency=2):
+    async with (
+        shop(pair.source, began, may_end) as (app, once, retried),
+        until_retired(app.running(concurrency=2)),
+    ):
         jobs = [await once.aenqueue("begun"), await retried.aenqueue("retried")]
         await until(lambda: len(began) == 2)
         jobs.append(await once.aenqueue("waiting"))
