@@ -30,6 +30,7 @@ from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.owner_client import call_in
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._rules.releases import declare_alone
+from millpond.tasks._warnings import forget_warnings
 from millpond.tasks._working.bulk_in_memory import companions_of, run_together
 from millpond.tasks._working.failures import (
     call_async,
@@ -121,6 +122,7 @@ class TasksInMemory:
     def __enter__(self) -> Self:
         self._stack.callback(setattr, session, "in_tests", session.in_tests)
         session.in_tests = self._session_of
+        forget_warnings()
         return self
 
     def __exit__(

@@ -1,0 +1,48 @@
+"""Warns of code that runs, but may not do what its author means."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from types import FrameType
+from typing import Final
+
+REMEMBERED_MAX: Final = 1000
+"""How many warnings a process remembers, so that it gives each only once."""
+
+_given: Final[set[tuple[str, str, str, int]]] = set()
+
+
+class TaskWarning(UserWarning):
+    """A task does something that can give a wrong result. The text says what to write instead.
+
+    It comes once for each task and place. To make it an error, as in tests, use
+    `warnings.simplefilter("error", TaskWarning)`.
+    """
+
+
+def warn(task: str, subject: str, text: str) -> None:
+    """Give a TaskWarning at the nearest line of the program's own code. `subject` tells the warnings of one
+    line apart, and must not vary with a job's data. Raises TaskWarning, each time, if a filter says so.
+    """
+    frame = _programs_frame()
+    place = task, subject, frame.f_code.co_filename, frame.f_lineno
+    if place in _given:
+        return
+    module = str(frame.f_globals.get("__name__"))
+    warnings.warn_explicit(f"task {task}: {text}", TaskWarning, *place[2:], module)
+    if len(_given) >= REMEMBERED_MAX:
+        _given.clear()
+    _given.add(place)
+
+
+def forget_warnings() -> None:
+    """Give each warning once more, as for the next test."""
+    _given.clear()
+
+
+def _programs_frame() -> FrameType:
+    frame = sys._getframe()  # noqa: SLF001 - documented
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("millpond."):
+        frame = frame.f_back
+    return frame
