@@ -101,6 +101,8 @@ class OutputWriter:
         """Whether there are such items since the call before that one. No stored call may follow them yet."""
         self._passed: set[str | None] = set()
         """The `after` of the stretches that the body's own branch has gone through in earlier passes."""
+        self._passed_values = Counter[bytes]()
+        """The items of those stretches that this pass has not emitted yet."""
         self._repeats = Counter[tuple[str | None, bytes]]()
         """The other finished items outside steps that this pass has not emitted yet, with their `after`."""
 
@@ -129,6 +131,8 @@ class OutputWriter:
                 self._step_parts[note.step] = number
             elif note.after not in self._passed:
                 self._repeats.update((note.after, bytes(value)) for value in part.values)
+            else:
+                self._passed_values.update(map(bytes, part.values))
         self._withdraw(unfinished)
 
     def _parts_in(self, lines: Sequence[Line], history: JobHistory) -> dict[int, _Part]:
@@ -195,9 +199,13 @@ class OutputWriter:
         """Whether an earlier pass has emitted this item outside steps.
 
         The body's own branch runs in a fixed order, so its place tells. The order of other branches can
-        differ from pass to pass, so there the value has to tell.
+        differ from pass to pass, so there the value has to tell. So it has behind a step that a deploy has
+        added, which is a new place.
         """
-        if item.after in self._passed:
+        has_passed_value = item.after is not None and self._passed_values[item.value] > 0
+        if has_passed_value:
+            self._passed_values[item.value] -= 1
+        if has_passed_value or item.after in self._passed:
             return True
         key = item.after, item.value
         if self._repeats[key] == 0:

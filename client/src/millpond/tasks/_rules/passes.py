@@ -10,7 +10,7 @@ the job (rule J4).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -316,6 +316,16 @@ class Pass:
             reason = f"its step {name!r} was stored as {known.kind!r}, and is now {kind!r}"
             raise InvalidArguments(task=self._call.task, reason=reason)
         return known
+
+    @property
+    def called(self) -> Container[str]:
+        """The steps that the body has called in this pass."""
+        return self._begun
+
+    @property
+    def has_new_calls(self) -> bool:
+        """Whether the history has lacked one of those."""
+        return self._new_steps > 0
 
     def _runs_again(self, known: Entry) -> bool:
         """Whether a step's stored failure no longer counts. Children run again after a retry by hand (rule

@@ -21,6 +21,7 @@ The modules, from the outside in:
 - `turns`, `suspension`: for an event loop, the order of outcomes, and when waiting branches end the pass.
 - `expiries`: for an event loop, the timeouts that have expired around a step without cancelling it.
 - `stepper`: what all calls of a pass share, with `failures`, `order` and `activity`.
+- `paths`: whether a body has left the path that earlier passes have stored.
 - `emitting`: the job's output, which is stored in the background and before each outcome.
 - `undoing`, `refusals`: which calls of a gracefully cancelled job run, and how that job ends.
 - `children`, `digests`: which child belongs to which call.

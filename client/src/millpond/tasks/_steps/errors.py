@@ -318,6 +318,11 @@ def _subclasses(base: type[Exception] = Exception) -> Iterator[type[Exception]]:
             yield from _subclasses(subclass)
 
 
+def lacks_class(raised: Raised) -> bool:
+    """Whether a stored exception is revived as one of its base classes."""
+    return bool(raised.classes) and raised.classes[0][0] not in sys.modules
+
+
 def _class_of(raised: Raised) -> type[Exception]:
     """Return the class of a stored exception. If its module is not imported, the nearest base class stands
     for it, since the body cannot name the class either. Raises ClassMissing.

@@ -4,6 +4,9 @@ A failure is *held* at first. A later pass gets it too, but if the attempt ends 
 again. Before any new call, all failures that the body may have seen become final, since that call may undo
 something because of them. In doubt a failure is final, which can cost a retry but never a wrong result.
 
+A pool of threads begins its next call whatever has happened to the last. So a call outside the body's thread
+makes the failure of such a thread final only in its `except` block. The body's end decides about the others.
+
 `results` notes each failure that it raises, and `call` makes failures final. `stepper` and `body` ask what
 the exception that has ended the body means for the job.
 """
@@ -11,6 +14,7 @@ the exception that has ended the body means for the job.
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
@@ -25,6 +29,8 @@ from millpond.tasks._steps.errors import what_is_not_kept
 WARNINGS_MAX: Final = 1000
 """How many warnings a process remembers, so that it gives each only once."""
 
+_POOLS: Final = ("concurrent.futures.thread", "multiprocessing.pool")
+
 _log: Final = logging.getLogger("millpond")
 
 
@@ -34,6 +40,8 @@ class _Raised(NamedTuple):
     error: BaseException
     turn: int
     branch: object
+    is_in_pool: bool
+    """Whether it was raised in a thread other than the body's."""
 
 
 FindUnseen = Callable[[list[object]], Iterable[BaseException]]
@@ -43,7 +51,10 @@ FindUnseen = Callable[[list[object]], Iterable[BaseException]]
 class Failures:
     """The failures that one pass has given to its body. It can be used in any thread."""
 
-    def __init__(self, rules: Pass, task: str) -> None:
+    def __init__(self, rules: Pass, task: str, body_thread: int) -> None:
+        self._body_thread = body_thread
+        self._spared: set[str] = set()
+        """The held failures after which another thread has begun a call."""
         self._rules = rules
         self._task = task
         self._lock = threading.Lock()
@@ -69,9 +80,32 @@ class Failures:
             free_variables(error)
         with self._lock:
             if entry.state == "held":
-                self._held[entry.name] = _Raised(error, entry.turn, branch)
+                self._held[entry.name] = _Raised(error, entry.turn, branch, self._is_in_pool(branch))
             else:
                 self._final.append(error)
+
+    def _is_in_pool(self, branch: object) -> bool:
+        return branch is None and threading.get_ident() != self._body_thread
+
+    def spare_in_pools(self) -> list[BaseException]:
+        """For a new call in a thread, under the lock of `bind`: return the failures that it leaves held."""
+        if not self._is_in_pool(None):
+            return []
+        handled = sys.exception()
+        seen = set() if handled is None else _with_causes([handled])
+        names = [name for name, it in self._held.items() if it.is_in_pool and id(it.error) not in seen]
+        self._spared.update(names)
+        return [self._held[name].error for name in names]
+
+    def bind_caught_in_threads(self, error: BaseException | None) -> None:
+        """At the body's end, by `error`: make those spared failures final that the program has caught."""
+        if not self._spared:
+            return
+        leaving = set() if error is None else _with_causes([error])
+        held = ((name, it.error) for name, it in list(self._held.items()) if name in self._spared)
+        self.bind(
+            [name for name, it in held if id(it) not in leaving and not _lies_in_pool(it)], lambda _: ()
+        )
 
     def note_cancellation(self, entry: Entry) -> None:
         """Note that the body has cancelled a call."""
@@ -137,6 +171,12 @@ class Failures:
         """Note that another attempt would get this exception too, although a retry by hand may not."""
         with self._lock:
             self._final.append(error)
+
+
+def _lies_in_pool(error: BaseException) -> bool:
+    """Whether a pool was the last to catch an exception. A traceback begins where that has happened."""
+    trace = error.__traceback__
+    return trace is not None and trace.tb_frame.f_globals.get("__name__") in _POOLS
 
 
 def _leaves(errors: Iterable[BaseException]) -> Iterator[BaseException]:

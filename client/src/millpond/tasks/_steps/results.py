@@ -18,7 +18,7 @@ from millpond._jobs.history import Entry
 from millpond.tasks._raised import InvalidMessage, JobCancelled, SignalTimeout
 from millpond.tasks._steps.call import Outcome, StepCall
 from millpond.tasks._steps.children import Children, FindTask, failure_of, has_failed_child
-from millpond.tasks._steps.errors import revived, stored_error
+from millpond.tasks._steps.errors import lacks_class, revived, stored_error
 from millpond.tasks._steps.placeholders import placeholder
 from millpond.tasks._steps.stepper import Stop
 from millpond.tasks._steps.values import ClassMissing, converter_of, decode_shape, restored_value
@@ -33,7 +33,10 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
     if raised is None:
         return
     stepper = call.stepper
-    error = error or _decoded(call, lambda: revived(raised, call.name, stepper.refuse))
+    if error is None:
+        error = _decoded(call, lambda: revived(raised, call.name, stepper.refuse))
+        if entry.turn and lacks_class(raised):
+            stepper.stand_ins.append(entry)
     if isinstance(error, JobCancelled):
         branch = call.branch
         stepper.undoing.note_refused(entry, error, branch.task, branch.others(), branch.parents)

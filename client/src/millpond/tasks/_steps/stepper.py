@@ -24,11 +24,13 @@ from millpond.tasks._raised import JobCancelled, Snooze, Suspended, leaves_of
 from millpond.tasks._rules.attempts import NextRun
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.passes import Admission, Overtaken, Pass
+from millpond.tasks._steps import paths
 from millpond.tasks._steps.activity import Activity
 from millpond.tasks._steps.emitting import Emitter
 from millpond.tasks._steps.failures import Failures
 from millpond.tasks._steps.order import Order
 from millpond.tasks._steps.undoing import Undoing
+from millpond.tasks._warnings import TaskWarning, warn
 from millpond.tasks.session import AppSession, Work
 from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, MillpondError
 
@@ -128,7 +130,7 @@ class Stepper:
         self.session = session
         self.environment = environment
         self.activity = Activity()
-        self.failures = Failures(self.rules, self.call.task)
+        self.failures = Failures(self.rules, self.call.task, environment.body_thread)
         self.undoing = Undoing(environment.body_task, environment.body_thread, environment.outer_error)
         self.emitter = Emitter(self)
         self.loops: dict[object, OnLoop] = {}
@@ -149,6 +151,8 @@ class Stepper:
         """
         self.unrepeated: dict[int, Entry] = {}
         """The stored expiries of timeouts that this pass has not repeated, by their numbers."""
+        self.stand_ins: list[Entry] = []
+        """The stored failures that the body has got as a base class, since their own class is not there."""
         self._delivery = delivery
         self._lock = threading.Lock()
         self.settling = threading.RLock()
@@ -210,11 +214,14 @@ class Stepper:
         self.check()
         try:
             with self._lock:
-                return self.rules.begin(name, kind, after)
+                known = self.rules.begin(name, kind, after)
         except InvalidArguments as error:
             self.end(Stop("unfit", error))
         except InvalidRequest as error:
             self.end(Stop("fail", error))
+        if known is None and (stop := self._stop_for_other_class()) is not None:
+            self.end(stop)
+        return known
 
     @property
     def must_give_way(self) -> bool:
@@ -313,6 +320,37 @@ class Stepper:
         )
         return Stop("unfit", InvalidArguments(task=self.call.task, reason=reason))
 
+    def _stop_for_other_class(self) -> Stop | None:
+        """Return a stop if the body has left the stored path after an exception of another class."""
+        while self.stand_ins:
+            failure = self.stand_ins.pop()
+            left = paths.left_call(self.rules.history, self.rules.called, failure)
+            if left is not None and failure.error is not None:
+                module, name = failure.error.classes[0]
+                reason = (
+                    f"its step {failure.name!r} has raised {module}.{name}, and that module is not imported. "
+                    f"With a base class in its place, the body no longer goes on to {left!r}. "
+                    "Keep the class importable under its old name, and import it, until such jobs have ended"
+                )
+                return Stop("unfit", InvalidArguments(task=self.call.task, reason=reason))
+        return None
+
+    def _warn_of_skipped_step(self, *, has_returned: bool) -> None:
+        rules = self.rules
+        name = paths.skipped_step(
+            rules.history, rules.called, has_new_calls=rules.has_new_calls, has_returned=has_returned
+        )
+        if name is None:
+            return
+        text = (
+            f"job {self.call.id} has begun a new step, and has never asked for its stored step {name!r}. If "
+            "that was renamed, it has run again. Keep a step's name until the jobs that have it have ended"
+        )
+        try:
+            warn(self.call.task, "a skipped step", text)
+        except TaskWarning as error:
+            self.stop = Stop("fail", error)
+
     # --- the end of the body ----------------------------------------------------------------------------
 
     def leave(self, error: BaseException | None) -> None:
@@ -320,6 +358,15 @@ class Stepper:
         overrule that.
         """
         self.is_over = True
+        self.failures.bind_caught_in_threads(error)
+        self._decide_end(error)
+        if self.stop is None:
+            self.stop = self._stop_for_other_class()
+        has_returned = self.stop is None and error is None
+        if has_returned or (self.stop is not None and self.stop.pause is not None):
+            self._warn_of_skipped_step(has_returned=has_returned)
+
+    def _decide_end(self, error: BaseException | None) -> None:
         is_paused = self.stop is not None and self.stop.is_orderly and self.stop.next_run is None
         has_step_failed = False
         if error is not None and not self.is_undone_by(error):

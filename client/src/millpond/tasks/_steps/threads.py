@@ -97,7 +97,7 @@ class ThreadBranch:
         pass  # nobody can tell when a thread has got an exception
 
     def unseen_errors(self, _branches: list[object]) -> Iterable[BaseException]:
-        return ()
+        return self._stepper.failures.spare_in_pools()
 
     @asynccontextmanager
     async def turn(self, turn: int, *, overlaps: bool) -> AsyncIterator[int]:

@@ -1,0 +1,191 @@
+"""Jobs that wait while their code changes, and failures in pools of threads (rules J11 and J15)."""
+
+from __future__ import annotations
+
+import re
+import sys
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from types import ModuleType
+
+import pytest
+
+from millpond.tasks import App, JobFailed, TaskWarning, current
+from tests.support.output import shown
+
+
+@pytest.fixture
+def app(millpond_tasks):
+    return App("shop")
+
+
+def after_a_deploy(millpond_tasks, task, deploy):
+    """Return a job that has waited for its signal `go` while `deploy` was called."""
+    job = task.enqueue()
+    millpond_tasks.drain()
+    assert job.info().waits_for == "signal"
+    deploy()
+    job.signal("go", "now")
+    return job
+
+
+def module_with_error(monkeypatch, name):
+    module = ModuleType(name)
+    module.Declined = type("Declined", (Exception,), {"__module__": name})
+    monkeypatch.setitem(sys.modules, name, module)
+    return module
+
+
+@pytest.mark.parametrize("otherwise", ["steps", "returns", "raises", "same path"])
+def test_a_job_stops_if_the_base_of_a_moved_exception_leads_elsewhere(
+    app, millpond_tasks, monkeypatch, otherwise
+):
+    modules, ran = [module_with_error(monkeypatch, "old_errors")], []
+
+    def charge():
+        raise modules[-1].Declined
+
+    @app.task
+    def order() -> str:
+        try:
+            current().step("charge", charge)
+        except Exception as error:  # the body looks at the class itself
+            if isinstance(error, modules[-1].Declined) or otherwise == "same path":
+                current().step("invoice", ran.append, "invoice")
+            elif otherwise == "raises":
+                raise
+            else:
+                return current().step("drop", ran.append, "drop") if otherwise == "steps" else "dropped"
+        return current().wait("go", str)
+
+    def deploy():
+        del sys.modules["old_errors"]
+        modules.append(module_with_error(monkeypatch, "new_errors"))
+
+    job = after_a_deploy(millpond_tasks, order, deploy)
+    if otherwise == "same path":
+        assert job.result() == "now"
+    else:
+        millpond_tasks.drain()
+        assert job.info().waits_for == "release"
+        assert re.search(r"old_errors\.Declined.*no longer goes on to 'invoice'", str(job.info().as_dict()))
+    assert ran == ["invoice"]
+
+
+@pytest.fixture
+def steps_of(app, millpond_tasks):
+    """Returns a job whose steps and sleeps have the names `before`, and after a deploy `after`."""
+
+    def run(before, after):
+        names = [*before]
+
+        @app.task
+        def order() -> None:
+            for name in names:
+                if name == "go":
+                    current().wait("go", str)
+                elif name == "nap":
+                    current().sleep("nap", 60)
+                else:
+                    current().step(name, int)
+
+        return after_a_deploy(millpond_tasks, order, lambda: names.__setitem__(slice(None), after))
+
+    return run
+
+
+@pytest.mark.parametrize("after", [["pay", "go"], ["pay", "nap"], ["go", "ship", "nap"]])
+def test_a_new_step_in_place_of_a_stored_one_is_a_warning(steps_of, after):
+    job = steps_of(["charge", "go"], after)
+    with pytest.warns(TaskWarning, match="never asked for its stored step 'charge'") as caught:
+        job.result()
+    assert len(caught) == 1
+
+
+@pytest.mark.parametrize("after", [["audit", "charge", "go"], ["nap", "charge", "go"], ["go"]])
+def test_adding_or_only_removing_a_step_is_no_warning(steps_of, after):
+    with warnings.catch_warnings(action="error"):
+        assert steps_of(["charge", "go"], after).result() is None
+
+
+def test_a_filter_makes_the_warning_fail_the_job(steps_of):
+    with warnings.catch_warnings(action="error"), pytest.raises(JobFailed, match="TaskWarning"):
+        steps_of(["charge", "go"], ["pay", "go"]).result()
+
+
+def test_an_added_step_doubles_no_item_and_hides_no_new_one(app, millpond_tasks):
+    releases = []
+
+    @app.task
+    def agent() -> None:
+        job = current()
+        job.step("plan", int)
+        job.emit("planned")
+        if releases:
+            job.step("audit", int)
+            job.emit("audited")
+        job.emit("approve?")
+        job.wait("go", str)
+        job.emit("approve?")
+        job.sleep("nap", 60)
+
+    job = after_a_deploy(millpond_tasks, agent, lambda: releases.append(2))
+    job.result()
+    assert shown([*job.output()]) == ["planned", "approve?", "audited", "approve?"]
+
+
+def failing_once(tries, *pages):
+    def fetch(page: int) -> int:
+        tries.append(page)
+        if page in pages and tries.count(page) == 1:
+            raise ConnectionError("once")
+        return page
+
+    return fetch
+
+
+@pytest.mark.parametrize("reads_inside", [False, True])
+def test_passing_errors_that_nobody_catches_in_a_pool_are_retried(app, reads_inside):
+    tries = []
+
+    @app.task(retries=1)
+    def crawl() -> int:
+        job, fetch = current(), failing_once(tries, 1, 3)
+        with ThreadPoolExecutor(1) as pool:
+            pages = [pool.submit(job.step, f"page {page}", fetch, page) for page in range(6)]
+            if reads_inside:
+                return sum(page.result() for page in pages)
+        return sum(page.result() for page in pages)
+
+    assert crawl.enqueue().result() == 15
+    assert sorted(tries) == [0, 1, 1, 2, 3, 3, 4, 5]
+
+
+@pytest.mark.parametrize("catcher", ["thread", "thread that raises again", "body"])
+def test_a_failure_in_a_pool_that_the_program_has_caught_is_final(app, catcher):
+    tries = []
+
+    @app.task(retries=1)
+    def crawl() -> None:
+        job, fetch = current(), failing_once(tries, 1, 2)
+
+        def first():
+            try:
+                return job.step("first", fetch, 1)
+            except ConnectionError:
+                if catcher == "thread that raises again":
+                    job.step("undo", int)
+                if catcher != "thread":
+                    raise
+
+        with ThreadPoolExecutor(1) as pool:
+            if catcher == "thread that raises again":
+                pool.submit(first).result()
+            with pytest.raises(ConnectionError) if catcher == "body" else nullcontext():
+                pool.submit(first).result()
+            pool.submit(job.step, "second", fetch, 2).result()
+
+    with pytest.raises(JobFailed) if catcher == "thread that raises again" else nullcontext():
+        crawl.enqueue().result()
+    assert tries.count(1) == 1
