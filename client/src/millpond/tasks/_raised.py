@@ -23,7 +23,7 @@ TRACEBACK_CHARACTERS_MAX: Final = 10_000
 class RunningStep:
     """One try of a step's function."""
 
-    __slots__ = ("_limit_at", "has_seen_cancelled", "is_late", "job", "name")
+    __slots__ = ("_limit_at", "has_seen_cancelled", "is_late", "is_refused", "job", "name")
 
     def __init__(self, job: object, name: str) -> None:
         self.job = job
@@ -32,6 +32,8 @@ class RunningStep:
         """Whether a plain function has ended after its timeout."""
         self.has_seen_cancelled = False
         """Whether the function has seen `cancelled`, and so may have returned before its work was done."""
+        self.is_refused = False
+        """Whether it has seen `cancelled` for a graceful cancellation. Its call then raises JobCancelled."""
         self._limit_at = math.inf
         """When a plain function's timeout is over, by the monotonic clock. Infinite unless one is running."""
 
@@ -71,8 +73,8 @@ class InvalidMessage(ValueError):
 
 
 class JobCancelled(Exception):
-    """Raised by a wait or a step of a job with `graceful_cancel` that somebody has cancelled. The steps in
-    its `except` block run as usual, and the job then ends as cancelled.
+    """Raised by a wait or a step of a job with `graceful_cancel` that somebody has cancelled. The calls in
+    a block of `current().undoing()` run as usual, and the job then ends as cancelled.
     """
 
 

@@ -185,8 +185,8 @@ class App:
         time_limit: how long an attempt may take; by default an hour.
         retries: the waits before further attempts, or their number. By default they span half a day.
         fail_on: the exceptions that fail the job without retries.
-        graceful_cancel: a job that is cancelled after its start goes on, so that it can undo its steps. Its
-            wait or its next step raises JobCancelled.
+        graceful_cancel: with "explicit", a job that is cancelled after its start goes on, so that it can undo
+            its steps. Each call outside `current().undoing()` then raises JobCancelled.
         keep: how long a job is known after its end; by default a day.
         unknown_fields: "ignore" drops the fields of arguments that their models do not have. With "refuse",
             the default, a worker leaves such a job for another release.

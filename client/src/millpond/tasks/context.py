@@ -33,9 +33,9 @@ from millpond.tasks._steps import results, waits
 from millpond.tasks._steps.api import NO_OPTIONS, StepCalls, is_call_of
 from millpond.tasks._steps.call import Branch, Outcome, StepCall
 from millpond.tasks._steps.emitting import is_on_event_loop
-from millpond.tasks._steps.refusals import CONTINUE_AS
 from millpond.tasks._steps.stepper import BodyEnvironment, Stepper, Stop
 from millpond.tasks._steps.threads import ThreadBranch, blocking
+from millpond.tasks._steps.undoing import CONTINUE_AS
 from millpond.tasks._steps.values import converter_of
 from millpond.tasks._steps.waits import Until
 from millpond.tasks.job import Batch, Job
@@ -163,10 +163,13 @@ class Current(StepCalls):
     @property
     def cancelled(self) -> bool:
         """Whether to stop: the job was cancelled, it is past its time limit, or its worker has ended. In a
-        step's function, also whether that is past its `timeout`.
+        step's function, also whether that is past its `timeout`. With `graceful_cancel="explicit"`, a
+        cancellation shows only in the function of a step that does not undo others.
         """
         step = running_step.get()
-        return self._must_stop() or (step is not None and step.job is self and step.check_timeout())
+        if step is None or step.job is not self:
+            return self._must_stop()
+        return self._must_stop() or step.check_timeout() or self._stepper().undoing.tells_to_stop(step)
 
     def _must_stop(self) -> bool:
         """Whether the worker has told the body to stop, or somebody has cancelled the job."""
@@ -221,6 +224,7 @@ class Current(StepCalls):
             body_task=self._body_task,
             threads=self._threads,
             is_graceful=task is not None and task.settings.is_graceful,
+            is_explicit=task is not None and task.settings.is_explicit,
             outer_error=self._outer_error,
         )
         admission = self._admission or Admission(Delivery(new_id(), self._call, self.attempt))

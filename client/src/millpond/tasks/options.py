@@ -66,7 +66,7 @@ class _CommonOptions(TypedDict, total=False):
 class TaskOptions(_CommonOptions, ScheduleOptions, total=False):
     """The options of `@app.task`; `App.task` describes them."""
 
-    graceful_cancel: bool
+    graceful_cancel: bool | Literal["explicit"]
 
 
 class BulkOptions(_CommonOptions, total=False):
@@ -103,6 +103,8 @@ class Settings(NamedTuple):
     """Whether unknown fields in arguments are refused."""
     is_graceful: bool = False
     """Whether a cancelled job gets a pass in which it can undo its steps."""
+    is_explicit: bool = False
+    """Whether only the calls in a block of `undoing()` run in that pass."""
 
     def waits_of(self, call: TaskCall) -> tuple[float, ...]:
         """Return the seconds before each retry of a job. A parent may have chosen them for its child."""
@@ -119,9 +121,9 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
     if run_in not in (None, "process"):
         raise InvalidConfig(key="run_in", reason=f"{run_in!r} is not 'process' or None")
     waits = checked_waits(options.get("retries", RETRIES))
-    is_graceful = options.get("graceful_cancel", False)
-    if not isinstance(is_graceful, bool):
-        raise InvalidConfig(key="graceful_cancel", reason=f"{is_graceful!r} is not True or False")
+    graceful = options.get("graceful_cancel", False)
+    if graceful != "explicit" and not isinstance(graceful, bool):
+        raise InvalidConfig(key="graceful_cancel", reason=f"{graceful!r} is not 'explicit', True or False")
     fail_on = options.get("fail_on", ())
     kinds = tuple(fail_on) if isinstance(fail_on, tuple | list) else (fail_on,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
@@ -137,7 +139,8 @@ def settings_of(function: Callable[..., Any], default_name: str, options: TaskOp
         fail_on=kinds,
         limit=_with_rate(signature, _limit_of(signature, options.get("limit")), options.get("rate")),
         is_strict=unknown_fields == "refuse",
-        is_graceful=is_graceful,
+        is_graceful=bool(graceful),
+        is_explicit=graceful == "explicit",
     )
 
 

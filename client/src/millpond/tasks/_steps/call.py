@@ -18,8 +18,8 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -30,11 +30,10 @@ from millpond._core.typed_json import Json
 from millpond._jobs.call import VALUE_BYTES_MAX, encode
 from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._runner.variables import free_variables
-from millpond.tasks._raised import JobCancelled, RunningStep, Snooze, has_cancellation
+from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.stepper import Stepper, Stop
-from millpond.tasks._steps.undoing import Parent
 from millpond.tasks._steps.values import StoredValue, Unstorable, lost_value, stored_value
 from millpond.wire.errors import RecordTooLarge
 
@@ -82,17 +81,6 @@ class Branch(Protocol):
     @property
     def task(self) -> object:
         """The asyncio task, or None."""
-
-    def others(self) -> Iterable[object]:
-        """Return the job's other asyncio tasks."""
-
-    def siblings(self) -> Iterable[object]:
-        """Return the asyncio tasks for which the tasks above this one wait, or have waited. Task A is *above*
-        task B if it waits for B, directly or through others.
-        """
-
-    def parents(self, task: Any = None) -> Sequence[Parent]:
-        """Return the tasks above the given task, or above this one, the nearest first."""
 
     def offset_ms(self) -> int:
         """Return how long ago the pass made its first call on this event loop; 0 in a thread."""
@@ -204,7 +192,8 @@ class StepCall:
         """
         stepper = self.stepper
         branch = self.branch
-        with stepper.activity.calling(), self._noting_branch(), branch.watching_timeouts(self.name):
+        noting_branch = stepper.undoing.calling(branch.task, self._handled)
+        with stepper.activity.calling(), noting_branch, branch.watching_timeouts(self.name):
             # Read before any `await`: only of these failures can the body have known when it made the call.
             caught = stepper.failures.held_names()
             if not self._rules.is_loaded:
@@ -221,12 +210,6 @@ class StepCall:
             finally:
                 stepper.order.skip(self._turn)  # however the call ends, later outcomes must not wait for it
                 self._rules.waits.pop(self.name, None)
-
-    def _noting_branch(self) -> AbstractContextManager[None]:
-        """Surround the call for `undoing`, which only matters in a job that may be cancelled gracefully."""
-        if not self.stepper.may_undo:
-            return nullcontext()
-        return self.stepper.undoing.calling(self.branch.task, self.branch.parents(), self._handled)
 
     # --- outcomes of earlier passes ---------------------------------------------------------------------
 
@@ -366,15 +349,11 @@ class StepCall:
     @property
     def undoes_steps(self) -> bool:
         """Whether the call is known to be part of undoing steps (rule J13)."""
-        return self.stepper.undoing.undoes or has_cancellation(self._handled)
+        return self.stepper.undoing.undoes(self._handled)
 
     @property
     def _must_raise_job_cancelled(self) -> bool:
-        if not self.stepper.is_job_cancelled or self.undoes_steps:
-            return False
-        # A function in the `except` block of a failure may undo a step, as a refund does, so it runs.
-        may_be_refund = self._kind == "step" and self.stepper.undoing.follows_failure(self._handled)
-        return not may_be_refund
+        return self.stepper.is_job_cancelled and not self.stepper.undoing.lets_run(self._kind, self._handled)
 
     async def _raise_job_cancelled(self) -> Outcome:
         """Return an outcome with JobCancelled. The first one of a pass waits until all children have stopped:
@@ -476,11 +455,14 @@ class StepCall:
 
             self._started_ms = self.stepper.now_ms()
             step = RunningStep(self._job, self.name)
+            self.stepper.undoing.watch()
             with self.stepper.emitter.running(step):
                 result, error = await self.branch.run(function, step)
             is_no_failure = not isinstance(error, Exception) or isinstance(error, Snooze)
             if error is not None and is_no_failure:  # such as Suspended or SystemExit, which are not stored
                 raise error
+            if step.is_refused:
+                return await self._raise_job_cancelled()
             late_result: dict[str, Any] = {}  # the fields of an entry that keep a result beside its timeout
             if error is None:
                 stored = self._stored(result, function)

@@ -29,7 +29,6 @@ from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.suspension import BRANCH_SECONDS, Suspension, until_idle
 from millpond.tasks._steps.threads import run_plain
 from millpond.tasks._steps.turns import Turns, let_others_run, loop_time
-from millpond.tasks._steps.undoing import Parent
 
 T = TypeVar("T")
 
@@ -66,7 +65,7 @@ async def let_branches_undo(stepper: Stepper) -> BaseException | None:
     """When one branch has ended the body with JobCancelled, wait until the others have undone their steps.
 
     Returns the exception of a branch that has failed while doing so. The wait ends early if no branch calls a
-    step for some time. The job then fails, unless the remaining branches are idle at a lock or a queue.
+    step for some time.
     """
     activity = stepper.activity
     changes = -1
@@ -74,16 +73,17 @@ async def let_branches_undo(stepper: Stepper) -> BaseException | None:
     awaited = set(undoing.open_branches)
     await let_others_run()  # a branch may not have begun yet
     while not stepper.has_ended:
-        tasks = {*undoing.open_branches, *(task for task in undoing.siblings if not task.done())}
+        tasks = {*undoing.open_branches, *undoing.other_branches()}
         if not tasks:
             break
         if not activity.open and activity.changes == changes:  # no call since the last round
-            undoing.has_left_busy_branch = not all(map(branches.is_at_lock, undoing.open_branches))
+            undoing.leave_branches()
             break
         changes = activity.changes
         awaited.update(undoing.open_branches)
         await asyncio.wait(tasks, timeout=stepper.bounded_keep_open_s(BRANCH_SECONDS))
         await let_others_run()
+    awaited |= undoing.undoers
     errors = (task.exception() for task in awaited if task.done() and not task.cancelled())
     failures = (error for error in errors if isinstance(error, Exception) and not stepper.is_undone_by(error))
     return next(failures, None)
@@ -120,19 +120,6 @@ class TaskBranch:
         self._on_loop = stepper.loops[loop]
         self._cancellation: asyncio.CancelledError | None = None
         """The first cancellation that has come during work that must not be cut off."""
-
-    def others(self) -> Iterable[object]:
-        return (branches.tasks_of(self._on_loop.job) | self._on_loop.callers) - {self.task}
-
-    def siblings(self) -> Iterable[object]:
-        awaited = (future for parent in self.parents() for future in branches.awaited_by(parent.task))
-        candidates = (*awaited, *self._on_loop.expiries.sleeps.branches)
-        body_task = self._stepper.environment.body_task
-        return [task for task in candidates if isinstance(task, asyncio.Task) and task is not body_task]
-
-    def parents(self, task: Any = None) -> Sequence[Parent]:
-        waiters = branches.waiters_of(task or self.task, self._stepper.environment.body_task)
-        return [Parent(waiter.task, is_waiting=waiter.group is None) for waiter in waiters]
 
     def offset_ms(self) -> int:
         return round(1000 * (loop_time() - self._on_loop.began_at))

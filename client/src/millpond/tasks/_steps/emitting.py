@@ -51,7 +51,8 @@ def is_on_event_loop() -> bool:
     return asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - documented
 
 
-def _running_task() -> object:
+def running_task() -> object:
+    """Return the calling asyncio task, or None."""
     return sys.modules["asyncio"].current_task() if is_on_event_loop() else None
 
 
@@ -87,7 +88,7 @@ class Emitter:
         environment = self._stepper.environment
         if threading.get_ident() != environment.body_thread:
             return None
-        if _running_task() is not environment.body_task:
+        if running_task() is not environment.body_task:
             return None
         return self._after
 

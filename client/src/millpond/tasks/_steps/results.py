@@ -37,19 +37,15 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
         error = _decoded(call, lambda: revived(raised, call.name, stepper.refuse))
         if entry.turn and lacks_class(raised):
             stepper.stand_ins.append(entry)
-    if isinstance(error, JobCancelled):
-        branch = call.branch
-        stepper.undoing.note_refused(entry, error, branch.task, branch.others(), branch.parents)
-        stepper.undoing.siblings.update(branch.siblings())
-    elif entry.kind == "jobs":  # the timeout of children stays over, however often the job is attempted
+    if entry.kind == "jobs" and not isinstance(error, JobCancelled):
+        # The timeout of children stays over, however often the job is attempted.
         stepper.failures.fails_at_once(error)
     _raise(call, entry, error)
 
 
 def _raise(call: StepCall, entry: Entry, error: BaseException) -> NoReturn:
     """Note that the body gets this exception, and raise it."""
-    if call.stepper.may_undo and not isinstance(error, JobCancelled):
-        call.stepper.undoing.note_failure(call.branch.others(), call.branch.parents)
+    call.stepper.undoing.note_raised(entry, error, call.branch.task)
     call.stepper.failures.note(entry, error, call.branch.task)
     raise error
 

@@ -29,7 +29,7 @@ from millpond.tasks._steps.activity import Activity
 from millpond.tasks._steps.emitting import Emitter
 from millpond.tasks._steps.failures import Failures
 from millpond.tasks._steps.order import Order
-from millpond.tasks._steps.undoing import Undoing
+from millpond.tasks._steps.undoing import Undoing, Unwinding
 from millpond.tasks._warnings import TaskWarning, warn
 from millpond.tasks.session import AppSession, Work
 from millpond.wire.errors import InvalidArguments, InvalidRecord, InvalidRequest, MillpondError
@@ -55,8 +55,6 @@ THREAD_NEXT_PASS_MS: Final = 1000
 """If a thread has come to its step after the pass had ended, another pass follows after this time, or after
 as long as the job has waited if that is longer.
 """
-
-_log: Final = logging.getLogger("millpond")
 
 
 def _is_no_suspension(record: logging.LogRecord) -> bool:
@@ -106,6 +104,8 @@ class BodyEnvironment(NamedTuple):
     """Where `astep` runs plain functions. None: in the default executor of its event loop."""
     is_graceful: bool
     """Whether the task has `graceful_cancel`."""
+    is_explicit: bool
+    """Whether that option is "explicit"."""
     outer_error: BaseException | None
     """The exception in whose `except` block the program runs its worker, if any. The body has not
     caught it.
@@ -131,7 +131,7 @@ class Stepper:
         self.environment = environment
         self.activity = Activity()
         self.failures = Failures(self.rules, self.call.task, environment.body_thread)
-        self.undoing = Undoing(environment.body_task, environment.body_thread, environment.outer_error)
+        self.undoing = _undoing_of(self)
         self.emitter = Emitter(self)
         self.loops: dict[object, OnLoop] = {}
         """The helpers of each event loop on which the body has called a step."""
@@ -171,11 +171,6 @@ class Stepper:
         with self._lock:
             self._order = self._order or Order(self.rules.history)
             return self._order
-
-    @property
-    def may_undo(self) -> bool:
-        """Whether a call can raise JobCancelled, also if a deploy has removed `graceful_cancel`."""
-        return self.environment.is_graceful or self.is_job_cancelled
 
     @property
     def is_job_cancelled(self) -> bool:
@@ -383,7 +378,7 @@ class Stepper:
                 self.stop = self.stop_after_undoing(error)
         elif self.divergence is not None:
             self.stop = Stop("error", InvalidRequest(reason=self.divergence))
-        elif self.is_undone_by(None) and not self._has_missed_cancellation:
+        elif self.is_undone_by(None) and not self.undoing.has_missed_cancellation:
             self.stop = self.stop_after_undoing(None)
         else:
             self.stop = self._stop_for_other_path()
@@ -396,36 +391,13 @@ class Stepper:
             return False
         return error is None or _is_cancellation_of_job(error)
 
-    @property
-    def _has_missed_cancellation(self) -> bool:
-        """Whether only a branch in the background has got JobCancelled, and nothing was undone."""
-        return not (self.undoing.has_undone or self.undoing.refusals.may_body_know)
-
     def stop_after_undoing(self, error: BaseException | None) -> Stop:
         """Return how a cancelled job ends whose body has returned, or has raised `error`. It fails if some of
         its steps may not have been undone.
         """
-        doubt = self.undoing.refusals.why_in_doubt()
+        doubt = self.undoing.why_in_doubt(error)
         if doubt is not None:
             return Stop("fail", InvalidRequest(reason=doubt))
-        name = self.undoing.cut_off_step
-        if name is not None:
-            reason = (
-                f"the branch of step {name!r} was cancelled while it undid its steps. A TaskGroup does that "
-                "when another branch raises JobCancelled: use `gather`, or undo the steps after the group"
-            )
-            return Stop("fail", InvalidRequest(reason=reason))
-        if self.undoing.has_left_busy_branch:
-            reason = (
-                "a branch that has called steps was still busy outside steps long after the body had ended, "
-                "so it may not have undone them. Put its slow work into a step, or cancel or await it"
-            )
-            return Stop("fail", InvalidRequest(reason=reason))
-        if isinstance(error, BaseExceptionGroup) and not self.undoing.has_undone:
-            template = (
-                "job %s has undone no step. Its JobCancelled is in an ExceptionGroup, which takes `except*`"
-            )
-            _log.warning(template, self.call.id)
         return Stop("cancelled", is_orderly=True)
 
     def end_pass(self, error: BaseException | None) -> bool:
@@ -518,6 +490,15 @@ class Stepper:
         return retrying
 
 
+def _undoing_of(stepper: Stepper) -> Undoing:
+    """A task without `graceful_cancel` infers too, since a deploy may have removed that during a refund."""
+    if stepper.environment.is_explicit:
+        return Undoing(stepper)
+    from millpond.tasks._steps.inferred.undoing import InferredUndoing  # noqa: PLC0415 - it loads asyncio
+
+    return InferredUndoing(stepper)
+
+
 def _not_after(pause: Pause, wake_ms: int) -> Pause:
     """Return the pause, changed so that the next pass begins by `wake_ms` at the latest."""
     return replace(pause, wake_ms=min(pause.wake_ms or wake_ms, wake_ms))
@@ -529,8 +510,8 @@ def _has_suspension(error: BaseException | None) -> bool:
 
 
 def _is_cancellation_of_job(error: BaseException) -> bool:
-    """Whether an exception is JobCancelled, or a group of nothing else."""
-    return all(isinstance(leaf, JobCancelled) for leaf in leaves_of(error))
+    """Whether an exception is JobCancelled or stands for it, or a group of nothing else."""
+    return all(isinstance(leaf, JobCancelled | Unwinding) for leaf in leaves_of(error))
 
 
 def _stop_for(error: Exception) -> Stop:

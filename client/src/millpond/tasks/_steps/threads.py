@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any, Final, TypeVar
 
@@ -21,7 +21,6 @@ from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._steps.call import Function, Ran
 from millpond.tasks._steps.emitting import is_on_event_loop
 from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.undoing import Parent
 
 T = TypeVar("T")
 
@@ -68,15 +67,6 @@ class ThreadBranch:
         self._stepper = stepper
         if threading.get_ident() != stepper.environment.body_thread:
             stepper.has_threads = True
-
-    def others(self) -> Iterable[object]:
-        return ()
-
-    def siblings(self) -> Iterable[object]:
-        return ()
-
-    def parents(self, _task: object = None) -> Sequence[Parent]:
-        return ()
 
     def offset_ms(self) -> int:
         return 0

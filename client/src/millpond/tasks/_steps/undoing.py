@@ -1,265 +1,188 @@
-"""Decides which calls of a job that is cancelled gracefully raise JobCancelled (rule J13).
+"""Decides which calls of a job that is cancelled gracefully run, and how that job ends (rule J13).
 
-Every call raises it, unless the call *undoes* steps. A call does that if it is made
-
-- in a block of `current().undoing()`,
-- in an `except` block for JobCancelled, also in an asyncio task that was started there,
-- in a branch whose own call has raised JobCancelled before, and in the branches that it starts afterwards.
-
-The function of a step also runs in the `except` block of any failure, since it may be a *refund*: a step that
-undoes another, which the body has begun before the cancellation came.
-
-A branch that is not known to undo steps never goes forward. If one of its refused calls may have been a
-refund all the same, `Refusals` says so, and the job fails instead of ending as cancelled.
-
-`call` surrounds each call with `Undoing.calling`, and `results` notes each exception that a call raises.
+A call *undoes* steps if its context is in a block of `current().undoing()`. Every other call is *refused*: it
+raises JobCancelled. `inferred` has a subclass with the wider rules of `graceful_cancel=True`.
 """
 
 from __future__ import annotations
 
-import gc
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
-from millpond._jobs.history import Entry
-from millpond.tasks._raised import has_cancellation, is_failure, running_job
-from millpond.tasks._steps.refusals import Refusals
+from millpond._jobs.history import Entry, Kind
+from millpond.tasks._raised import JobCancelled, RunningStep, Suspended, has_cancellation, running_job
+from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.passes import FRESH_MS, Overtaken
+from millpond.tasks._steps.emitting import running_task
+from millpond.tasks._warnings import warn
+from millpond.wire.errors import MillpondError
 
-_undoing_pass: Final[ContextVar[object]] = ContextVar("millpond_undoing", default=None)
-"""Has the mark of a pass in a context that undoes the steps of that pass. New tasks and copied contexts
-inherit it.
-"""
+if TYPE_CHECKING:
+    from millpond.tasks._steps.stepper import Stepper
+
+CONTINUE_AS: Final = "millpond: continue_as"
+"""The name of the step under which the JobCancelled of a refused `continue_as` is stored."""
+REFUSALS_MAX: Final = 1000
+"""How often one branch gets JobCancelled. That is often, since a refund may follow a loop over many items."""
+
 _block_pass: Final[ContextVar[object]] = ContextVar("millpond_undoing_block", default=None)
-"""Has the mark of a pass within a block of `undoing()`."""
-_fallback_pass: Final[ContextVar[object]] = ContextVar("millpond_fallback", default=None)
-"""Has the mark of a pass in an asyncio task that was started in the `except` block of a failure."""
-_calling_pass: Final[ContextVar[object]] = ContextVar("millpond_calling", default=None)
-"""Has the mark of a pass in a thread that has made a call in that pass."""
+"""Has the mark of a pass within a block of `undoing()`. New tasks and copied contexts inherit it."""
 
 
-class Parent(NamedTuple):
-    """An asyncio task above a branch. It waits for its child if `is_waiting`. Otherwise it has only started
-    the child in a TaskGroup, and does other work.
-    """
-
-    task: Any
-    is_waiting: bool
-
-
-ParentsOf = Callable[[Any], Sequence[Parent]]
-"""Returns the tasks above an asyncio task, the nearest first."""
+class Unwinding(Suspended):
+    """Takes the place of JobCancelled in a branch that keeps swallowing that."""
 
 
 class Undoing:
-    """Knows which branches of one pass undo steps. A `task` of None stands for the calling thread."""
+    """The cancellation of a job, in one pass. A `task` is an asyncio task, or None for the calling thread."""
 
-    def __init__(self, body_task: Any, body_thread: int, outer_error: BaseException | None) -> None:
-        """`outer_error` is as in `BodyEnvironment`."""
-        self._outer_error = outer_error
-        self._body_task = body_task
-        self._body_thread = body_thread
+    def __init__(self, stepper: Stepper) -> None:
+        self._stepper = stepper
+        self._body_task = stepper.environment.body_task
+        self._body_thread = stepper.environment.body_thread
         self._mark = object()
-        """Stands for this pass in the context variables above."""
-        self.refusals = Refusals(body_task, body_thread, outer_error)
-        self._refused_turn: int | None = None
-        """The turn of the first JobCancelled."""
+        """Stands for this pass in context variables."""
+        self.has_refused = False
+        """Whether any call has raised JobCancelled."""
+        self._refusals = Counter[object]()
+        """How often each asyncio task, and the body's thread, has got JobCancelled."""
         self._callers = WeakSet[Any]()
-        """The asyncio tasks beside the body's own that have made a call, or have waited for one that has."""
-        self._forward = WeakSet[Any]()
-        """The asyncio tasks that are known not to have been started in an `except` block."""
-        self._starters: list[Any] = [] if body_task is None else [body_task]
-        """The asyncio tasks that were running when a call last raised an exception. One of them has started
-        any task that has appeared since.
-        """
-        self._open_blocks = 0
-        """How many blocks of `undoing()` are open, in all branches."""
-        self._informed = WeakSet[Any]()
-        """The asyncio tasks whose contexts have the mark for good."""
-        self._refused: dict[Any, str] = {}
-        """The asyncio tasks beside the body's own that have got JobCancelled, and in which step."""
-        self._undoers: dict[Any, str] = {}
-        """Those of these tasks that have made another call since."""
-        self.siblings = WeakSet[Any]()
-        """The asyncio tasks beside a branch that has got JobCancelled. They may be about to call steps."""
-        self.has_undone = False
-        """Whether a call that undoes steps has begun after the first JobCancelled."""
-        self.has_left_busy_branch = False
-        """Whether the pass has stopped waiting for a branch that was busy outside steps."""
+        """The asyncio tasks beside the body's own that have made a call."""
+        self.undoers: set[Any] = set()
+        """The asyncio tasks beside the body's own that have begun a block after the first refusal."""
+        self._blocks_of_body_thread = 0
+        """How many blocks are open in the body's thread."""
+        self._doubt: str | None = None
+        self._is_watching = False
+
+    # --- which calls run --------------------------------------------------------------------------------
+
+    @contextmanager
+    def block(self) -> Iterator[None]:
+        """Let the calls within this block undo steps."""
+        task = running_task()
+        if self.has_refused and task not in (None, self._body_task):
+            self.undoers.add(task)
+        is_in_body_thread = threading.get_ident() == self._body_thread
+        self._blocks_of_body_thread += is_in_body_thread
+        token = _block_pass.set(self._mark)
+        try:
+            yield
+        except BaseException as error:  # only a cancellation is noted, and all are re-raised
+            is_cut_off = task is not None and isinstance(error, sys.modules["asyncio"].CancelledError)
+            if is_cut_off and self.has_refused:
+                self._doubt = (
+                    "a branch was cancelled in a block of `undoing()`. A TaskGroup does that when another "
+                    "branch raises JobCancelled: use `gather`, or undo the steps after the group"
+                )
+            raise
+        finally:
+            self._blocks_of_body_thread -= is_in_body_thread
+            _block_pass.reset(token)
+
+    def undoes(self, _handled: BaseException | None, /) -> bool:
+        """Whether a call undoes steps. The argument is the exception in whose `except` block it is made."""
+        return _block_pass.get() is self._mark
+
+    def lets_run(self, _kind: Kind, handled: BaseException | None, /) -> bool:
+        """Whether a call runs although the job is cancelled."""
+        return self.undoes(handled)
+
+    def calling(self, task: Any, _handled: BaseException | None, /) -> AbstractContextManager[None]:
+        """Surround a call."""
+        if task not in (None, self._body_task):
+            self._callers.add(task)
+        return nullcontext()
+
+    def note_raised(self, entry: Entry, error: BaseException, task: Any) -> None:
+        """Note that a call raises an exception. Raises Unwinding if that is one JobCancelled too many."""
+        if not isinstance(error, JobCancelled):
+            return
+        self.has_refused = True
+        task_name = self._stepper.call.task
+        is_thread_beside_block = running_job.get() is None and self._blocks_of_body_thread > 0
+        if is_thread_beside_block or has_cancellation(sys.exception()):
+            advice = "If it undoes another step, call it in `with job.undoing():`, in the same thread"
+            warn(task_name, "refused", f"the step {entry.name!r} does not run in a cancelled job. {advice}")
+        if task is None and threading.get_ident() != self._body_thread:
+            return  # the items of a pool share their threads
+        self._refusals[task] += 1
+        if self._refusals[task] > REFUSALS_MAX:
+            text = f"a loop has swallowed JobCancelled {REFUSALS_MAX} times, and is ended at {entry.name!r}"
+            warn(task_name, "swallowed", f"{text}. Only `finally` blocks run. Raise JobCancelled again")
+            raise Unwinding
+
+    # --- functions that are running ---------------------------------------------------------------------
+
+    def watch(self) -> None:
+        """Before a function runs: see to it that the pass hears of a cancellation meanwhile."""
+        session = self._stepper.session
+        if session.has_real_time and not self._is_watching:
+            self._is_watching = True
+            session.start(self._keep_asking, self._note_watch_ended)
+
+    def _note_watch_ended(self) -> None:
+        self._is_watching = False
+
+    async def _keep_asking(self, jobs: Jobs) -> None:
+        import asyncio  # noqa: PLC0415 - a program that only enqueues does not load it
+
+        stepper = self._stepper
+        with suppress(Overtaken, MillpondError):  # the pass gets the same error at its next command
+            while not stepper.is_job_cancelled:
+                await asyncio.sleep(FRESH_MS / 1000)
+                if stepper.activity.active:
+                    await stepper.with_retries(stepper.rules.fence)(jobs)
+                elif stepper.has_ended:
+                    return
+
+    def tells_to_stop(self, step: RunningStep, /) -> bool:
+        """Return whether a running function is to stop for the cancellation, and remember if so."""
+        stepper = self._stepper
+        if self.undoes(None):
+            return False
+        if not stepper.session.has_real_time:  # in tests, nothing runs in the background
+            stepper.ask(stepper.rules.refresh)
+        step.is_refused = stepper.is_job_cancelled
+        return step.is_refused
+
+    # --- the end of the body ----------------------------------------------------------------------------
 
     @property
-    def has_refused(self) -> bool:
-        """Whether any call has raised JobCancelled."""
-        return self._refused_turn is not None
+    def has_missed_cancellation(self) -> bool:
+        """Whether a body that returns is done, although a call was refused."""
+        return False
 
     @property
     def open_branches(self) -> list[Any]:
         """The asyncio tasks that have called steps, and may still have some to undo."""
-        return [task for task in self._callers if not task.done()]
+        return [task for task in {*self._callers, *self.undoers} if not task.done()]
 
-    @property
-    def cut_off_step(self) -> str | None:
-        """A step whose branch has got JobCancelled, and was cancelled while it undid its steps."""
-        return next((name for task, name in self._undoers.items() if task.cancelled()), None)
+    def other_branches(self) -> set[Any]:
+        """Return the asyncio tasks that may be about to undo steps. Call this in the body's own task."""
+        from millpond.tasks._steps.branches import tasks_of  # noqa: PLC0415 - it loads asyncio
 
-    @contextmanager
-    def block(self) -> Iterator[None]:
-        """Let the calls within this block count as undoing steps."""
-        token = _block_pass.set(self._mark)
-        self._open_blocks += 1
-        try:
-            yield
-        finally:
-            self._open_blocks -= 1
-            _block_pass.reset(token)
+        return tasks_of(running_job.get()) - {self._body_task}
 
-    @contextmanager
-    def calling(
-        self, task: object, parents: Sequence[Parent], handled: BaseException | None
-    ) -> Iterator[None]:
-        """Surround a call, and find out whether its branch undoes steps. `handled`: the exception in whose
-        `except` block the call is made.
+    def leave_branches(self) -> None:
+        """Note that the pass waits no longer for the branches that are busy outside steps."""
+        if self._has_busy_branch():
+            self._doubt = (
+                "a branch that has called steps was still busy outside steps long after the body had ended, "
+                "so it may not have undone them. Put its slow work into a step, or cancel or await it"
+            )
+
+    def _has_busy_branch(self) -> bool:
+        return bool(self.open_branches)
+
+    def why_in_doubt(self, _error: BaseException | None, /) -> str | None:
+        """Return why the job must not end as cancelled, if there is a reason. The argument is the exception
+        that has ended the body.
         """
-        caught = self._caught_by_starter(task, parents)
-        if any(map(is_failure, caught)):
-            _fallback_pass.set(self._mark)
-        if task is not None:
-            branches = [task, *(parent.task for parent in parents)]
-            self._callers.update(branch for branch in branches if branch is not self._body_task)
-            if not (caught or self.has_refused):
-                self._forward.update(branches)
-        if self.has_refused:
-            self._note_late_call(task, [error for error in (handled, *caught) if has_cancellation(error)])
-        may_be_refund = task is None and self._is_new_thread_beside_undoing()
-        with self.refusals.calling(task, may_be_refund=may_be_refund):
-            yield
-
-    def _note_late_call(self, task: object, caught: list[BaseException]) -> None:
-        """Note a call after the first JobCancelled. `caught`: the cancellations in whose `except` blocks it
-        is made.
-        """
-        if task in self._refused:
-            self._undoers[task] = self._refused[task]
-        if caught:
-            self._mark_branch(task)
-            self.refusals.note_caught(caught)
-        self.has_undone |= self.undoes
-
-    def _is_new_thread_beside_undoing(self) -> bool:
-        """Whether this is a thread's first call, and the body may be undoing steps meanwhile.
-
-        Nobody can tell where a thread was started. So this does not let the call run. It only decides whether
-        refusing the call leaves a doubt.
-        """
-        is_new = _calling_pass.get() is not self._mark
-        if running_job.get() is not None:
-            _calling_pass.set(self._mark)
-        if self._body_task is not None:
-            is_body_handling = bool(_errors_handled_by(self._body_task))
-        else:
-            # A JobCancelled does not count here. The body may only be leaving the `with` block of a pool
-            # because of it, and waiting there for the pool's items.
-            handled = _error_handled_in(self._body_thread)
-            is_body_handling = is_failure(handled) and handled is not self._outer_error
-        return is_new and (self._open_blocks > 0 or is_body_handling)
-
-    def _mark_branch(self, task: object) -> None:
-        """Note that the calling branch undoes steps from now on."""
-        # A thread of a pool keeps its own context for its next item, which has not got JobCancelled. So only
-        # a copy of the job's context is marked.
-        has_context_of_job = task is not None or running_job.get() is not None
-        if has_context_of_job:
-            _undoing_pass.set(self._mark)
-        if task is not None:
-            self._informed.add(task)
-
-    @property
-    def undoes(self) -> bool:
-        """Whether the current context undoes steps."""
-        return self._mark in (_undoing_pass.get(), _block_pass.get())
-
-    def follows_failure(self, handled: BaseException | None) -> bool:
-        """Whether the current call, or its task, began in the `except` block of a failure."""
-        return is_failure(handled) or _fallback_pass.get() is self._mark
-
-    def note_failure(self, others: Iterable[object], parents_of: ParentsOf) -> None:
-        """Note that a call raises an exception. `others` are the job's other asyncio tasks. They exist
-        already, so they were not started in the `except` block of this exception.
-        """
-        known = {*others, *self._callers, self._body_task} - {None}
-        new = [task for task in known if task not in self._forward]
-        self._forward.update([task for task in new if not self._caught_by_starter(task, parents_of(task))])
-        self._starters = [
-            task for task in (self._body_task, *self._callers) if task is not None and not task.done()
-        ]
-
-    def note_refused(
-        self,
-        entry: Entry,
-        error: BaseException,
-        task: object,
-        others: Iterable[object],
-        parents_of: ParentsOf,
-    ) -> None:
-        """Note that a call raises JobCancelled. `others`: the job's other asyncio tasks."""
-        is_late = self._refused_turn is not None and entry.after >= self._refused_turn
-        is_new = task not in self._forward
-        parents = [parent.task for parent in parents_of(task)]
-        self.refusals.note(entry, error, task, parents, is_late=is_late, is_new=is_new)
-
-        self.note_failure(others, parents_of)
-        self._refused_turn = min(entry.turn, self._refused_turn or entry.turn)
-        self._mark_branch(task)
-        if task is not None and task is not self._body_task:
-            self._refused[task] = entry.name
-
-    def _caught_by_starter(self, task: object, parents: Sequence[Parent]) -> list[BaseException]:
-        """Return the exceptions in whose `except` blocks an asyncio task was started, if that is certain."""
-        is_started_by_branch = task is not None and task is not self._body_task
-        if not is_started_by_branch or task in self._forward:
-            return []
-        for parent in takewhile(lambda above: above.is_waiting, parents):
-            caught = _errors_handled_by(parent.task)
-            if caught or parent.task in self._forward:
-                return caught
-
-        # No older task waits for this one, so each branch that may have started it has to be in such a block.
-        starters = [
-            starter
-            for starter in self._starters
-            if starter not in self._informed and not _has_failed(starter)
-        ]
-        caught_by_each = [_errors_handled_by(starter) for starter in starters]
-        if not all(caught_by_each):
-            return []
-        return [error for caught in caught_by_each for error in caught]
-
-
-def _errors_handled_by(task: Any) -> list[BaseException]:
-    """Return the exceptions in whose `except` blocks an asyncio task waits."""
-    errors: list[BaseException] = []
-    coroutine = task.get_coro()
-    while getattr(coroutine, "cr_await", None) is not None:
-        # CPython lists the exception that a coroutine handles last, after all that its frame refers to.
-        last = gc.get_referents(coroutine)[-1]
-        if isinstance(last, Exception):
-            errors.append(last)
-        coroutine = coroutine.cr_await
-    return errors
-
-
-def _error_handled_in(thread: int) -> BaseException | None:
-    """Return the exception in whose `except` block a thread is, if any."""
-    handled: Any = sys._current_exceptions().get(thread)  # noqa: SLF001 - documented
-    # Python 3.11 gives a tuple, as `sys.exc_info` does.
-    error: BaseException | None = handled[1] if isinstance(handled, tuple) else handled
-    return error
-
-
-def _has_failed(task: Any) -> bool:
-    """Whether a task was cancelled or has raised. `Task.exception` would mark its exception as retrieved."""
-    return bool(task.cancelled()) or getattr(task, "_exception", None) is not None
+        return self._doubt

@@ -1,7 +1,7 @@
 """Finds the calls that have raised JobCancelled although they may have been refunds (rule J13).
 
-A *refund* is a step that undoes another, and a *refusal* is a call that has raised JobCancelled. `undoing`,
-the caller, decides which calls run. This module only decides how the job ends: a refund that was refused must
+A *refund* is a step that undoes another, and a *refusal* is a call that has raised JobCancelled. `undoing`
+decides which calls run. This module only decides how the job ends: a refund that was refused must
 not go unnoticed, so such a job fails and names the step. There are three signs of a refused refund:
 
 - The JobCancelled of a new branch has come out in an `except` block, where that branch has probably begun.
@@ -18,13 +18,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from millpond._jobs.history import Entry
 from millpond.tasks._raised import SignalTimeout, has_cancellation, is_failure, leaves_of
-
-CONTINUE_AS: Final = "millpond: continue_as"
-"""The name of the step under which the JobCancelled of a refused `continue_as` is stored."""
+from millpond.tasks._steps.undoing import CONTINUE_AS
 
 
 class _Refusal(NamedTuple):
