@@ -19,6 +19,8 @@ rebuild an index of a million keys in a second.
 NEIGHBOURS: Final = 1000
 """How many members of a batch in a row have their statuses in one partition."""
 
+GRACEFUL: Final = "graceful:"
+"""The prefix of the key in which a partition has the names of the tasks with `graceful_cancel`."""
 UNIQUE: Final = "unique:"
 """The prefix of unique keys in the state topic."""
 

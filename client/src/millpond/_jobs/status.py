@@ -253,6 +253,11 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.owned is not None and bool(self.owned.undoing)
 
     @property
+    def needs_graceful_worker(self) -> bool:
+        """Whether the job is to undo its steps, and its latest pass has run without `graceful_cancel`."""
+        return self.owned is not None and self.is_undoing and not self.owned.is_graceful
+
+    @property
     def is_tentative(self) -> bool:
         """Whether the record of a new job may still go: its unique key is taken, or its queue refuses it."""
         if self.owned is None or self.phase != "held":

@@ -369,7 +369,8 @@ class AsyncTask(Task[P, R]):
 def declaration_of(task: Task[Any, Any], *, has_outbox: bool = False) -> Declaration:
     """Return what a worker publishes about a task, for callers that lack its code."""
     schemas = (Raw(task.signature.schema()),)
-    return Declaration(**structs.asdict(task.info), schemas=schemas, has_outbox=has_outbox)
+    info = structs.asdict(task.info)
+    return Declaration(**info, schemas=schemas, has_outbox=has_outbox, is_graceful=task.settings.is_graceful)
 
 
 def default_name(function: Callable[..., Any]) -> str:

@@ -212,6 +212,12 @@ class ListJobs(_Command, frozen=True):
 # --- of workers -----------------------------------------------------------------------------------------
 
 
+class Declare(_Command, frozen=True):
+    """Name all tasks that have `graceful_cancel` (rule J13). `job` is any id that is of the partition."""
+
+    graceful_tasks: tuple[str, ...]
+
+
 class Begin(_Command, frozen=True):
     """Ask whether a delivery is to run."""
 
@@ -390,7 +396,7 @@ class MemberEnded(_Command, frozen=True):
 
 Reading: TypeAlias = ReadSteps | Peek | ReadMembers | Recall | CountJobs | ListJobs
 OfCaller: TypeAlias = Enqueue | Hold | Signal | Message | Cancel | Withdrawn | Retry | Report | Keep
-OfWorker: TypeAlias = Begin | Store | Emit | Suspend | Continue | Finish
+OfWorker: TypeAlias = Declare | Begin | Store | Emit | Suspend | Continue | Finish
 OfClient: TypeAlias = Reading | OfCaller | OfWorker | Import | Wake
 Command: TypeAlias = OfClient | Overwrite | Take | Free | Offer | OpenClaim | Watch | MemberEnded
 

@@ -6,17 +6,21 @@ Whatever ends a job calls `end`. `machine` calls the handlers here, and the othe
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Final
 
+from msgspec import json
 from msgspec.structs import replace
 
 from millpond._jobs.backend_types import Found
 from millpond._jobs.call import encode
+from millpond._jobs.ids import GRACEFUL
 from millpond._jobs.owner import output
 from millpond._jobs.owner.change import Change
 from millpond._jobs.owner.commands import (
     Answer,
     Cancel,
+    Declare,
     Done,
     Later,
     Report,
@@ -150,7 +154,7 @@ def cancel(change: Change, command: Cancel) -> Answer:
             change.require("send", status.call)
         if _needs_import_first(change, status, command):
             return Unconverted()
-        if _undoes_steps(status) and not command.force:
+        if not command.force and _undoes_steps(change, status):
             return described(_undoing(change, status))
         status = _cancelling(change, status, withdraws=command.withdraws)
 
@@ -176,9 +180,33 @@ def _is_taking_message_back(status: Status) -> bool:
     return not status.is_cancel_told
 
 
-def _undoes_steps(status: Status) -> bool:
+def _graceful_key(change: Change) -> str:
+    keys = (f"{GRACEFUL}{number}" for number in count())
+    return next(filter(change.partition.is_local, keys))
+
+
+def declare(change: Change, command: Declare) -> None:
+    """Store which tasks have `graceful_cancel`."""
+    key = _graceful_key(change)
+    value = encode(command.graceful_tasks)
+    if change.value(key) != value:
+        change.write(key, value)
+
+
+def _undoes_steps(change: Change, status: Status) -> bool:
     """Whether this unfinished job ends as cancelled only through a further pass (rule J13)."""
-    return owned_of(status).is_graceful and not status.is_cancel_requested
+    if status.is_cancel_requested:
+        return False
+    return owned_of(status).is_graceful or status.is_undoing or _has_become_graceful(change, status)
+
+
+def _has_become_graceful(change: Change, status: Status) -> bool:
+    """Whether a job has begun its steps, and a deploy has given its task `graceful_cancel` since."""
+    has_had_pass = status.holder is not None or status.call.is_resumed or status.attempts > 0
+    if not (status.has_steps and has_had_pass):
+        return False
+    declared = change.value(_graceful_key(change)) or b"[]"
+    return status.call.task in json.decode(declared, type=list[str])
 
 
 def _undoing(change: Change, status: Status) -> Status:

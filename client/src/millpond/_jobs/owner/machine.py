@@ -472,6 +472,7 @@ _HANDLERS: Final[dict[type, Callable[[Change, Any], Answer | None]]] = {
     c.Message: running.message,
     c.Peek: running.peek,
     c.Finish: running.finish,
+    c.Declare: finalizing.declare,
     c.Cancel: finalizing.cancel,
     c.Withdrawn: finalizing.withdrawn,
     c.Report: _report,

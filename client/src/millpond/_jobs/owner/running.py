@@ -172,8 +172,10 @@ def begin(change: Change, command: Begin) -> Answer:
     if not is_repeat and (final := _ended_before_start(change, status, command)):
         return described(end(change, final))
 
-    if not status.is_plain or command.is_graceful:
-        status = with_owned(status, is_graceful=command.is_graceful)
+    # A job that undoes its steps goes on with that, even if a deploy has removed `graceful_cancel`.
+    is_graceful = command.is_graceful or (status.is_undoing and owned_of(status).is_graceful)
+    if not status.is_plain or is_graceful:
+        status = with_owned(status, is_graceful=is_graceful)
     stores_start = status.owned is not None or command.stores_start
     if stores_start and not is_repeat:
         stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))
@@ -184,6 +186,8 @@ def _ended_before_start(change: Change, status: Status, command: Begin) -> Statu
     """Return the final status of a job that was cancelled or has expired while its message waited."""
     if status.is_cancel_requested:
         return cancelled(status, change.now_ms, may_have_run=command.may_have_run)
+    if status.needs_graceful_worker and not command.is_graceful:  # this body does not expect JobCancelled
+        return cancelled(status, change.now_ms, may_have_run=True)
     if has_expired(status.call, change.now_ms) and not command.delivery.is_redriven:
         return status.ended("expired", change.now_ms)
     return None
@@ -260,6 +264,8 @@ def store(change: Change, command: Store) -> Answer:
             save(change, status)
     if command.cancels and (children := steps.children(command.cancels)):
         status = save(change, with_uncancelled(status, children))
+    if status.needs_graceful_worker:  # its entries count, and another pass undoes them
+        return Overtaken()
     return steps.page(status, command.seen)
 
 

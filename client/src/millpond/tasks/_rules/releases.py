@@ -14,13 +14,16 @@ from msgspec import Struct, json, structs
 
 from millpond._jobs.backend_types import Put, Stored
 from millpond._jobs.call import TaskInfo, encode
+from millpond._jobs.ids import GRACEFUL
+from millpond._jobs.owner.commands import Declare
 from millpond.tasks._legacy.workers import DEPLOYS_KEY, GONE_MS, LEVEL_10_KEY, STORES_STARTS
 from millpond.tasks._rules.deploys import BEAT_MS, Deploys, first_name
 from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.owner_client import ask_all
 from millpond.tasks._rules.port import ROUNDS_MAX, Port, too_many_conflicts, update
 from millpond.tasks._rules.schemas import Declaration, too_large_schemas, with_earlier_schemas
 from millpond.tasks._rules.ticks import MISSED_MS, key_of_ticks, make_up, repeat
-from millpond.wire.errors import Forbidden, UnknownTask
+from millpond.wire.errors import Forbidden, MillpondError, UnknownTask
 
 DECLARE_INTERVAL_MS: Final = 5000
 """How often a worker calls `declare`."""
@@ -56,7 +59,8 @@ _decode_tasks: Final = json.Decoder(list[Declaration]).decode
 class Declarer:
     """Declares the tasks of one worker. `code` is a digest of its program.
 
-    `warn` is told of each schedule that is removed, and of schemas that the list of tasks has no room for.
+    `warn` is told of each schedule that is removed, of schemas that the list of tasks has no room for, and
+    of owners that have not taken a declaration.
     """
 
     def __init__(
@@ -80,6 +84,8 @@ class Declarer:
         self._has_declared = False
         self._has_listed_earlier = False
         """Whether workers of feature level 10 were running when this one last listed the tasks."""
+        self._tells_owners = False
+        """Whether this worker has seen a task with `graceful_cancel` in any release."""
         self._unchecked: set[str] = set()
         """The tasks whose lack of a schema this worker has warned of."""
 
@@ -247,12 +253,29 @@ class Declarer:
             keeps_all = _decode_earlier(by_earlier.value or b"{}").has_workers(port.now_ms())
             known = _decode_deploys(deploys.value or b"{}")
             lists = await port.get([f"{_TASKS}:{name}" for name in known.living])
-            value = self._encode_list(_united_tasks(known, listed, lists, keeps_all=keeps_all))
+            tasks = _united_tasks(known, listed, lists, keeps_all=keeps_all)
+            value = self._encode_list(tasks)
+            self._tells_owners |= any(task.is_graceful for task in (*tasks, *_tasks_in(listed)))
             if value != listed.value or not self._has_declared:
                 (listed,) = await port.put([Put(_TASKS, value, listed.version)])
             if value == listed.value:
+                await self._tell_owners(tasks)
                 return
         raise too_many_conflicts()
+
+    async def _tell_owners(self, tasks: Sequence[Declaration]) -> None:
+        """Name the tasks with `graceful_cancel` to the owners of jobs (rule J13)."""
+        if not self._tells_owners:
+            return
+        names = tuple(name for task in tasks if task.is_graceful for name in (task.name, *task.aliases))
+        try:
+            await ask_all(self._port, [Declare(owner, names) for owner in await self._port.owners()])
+        except MillpondError as error:  # as from an earlier broker; this release declares again anyway
+            self._warn(f"graceful_cancel may not cover the jobs that have begun without it yet: {error}")
+
+
+def _tasks_in(stored: Stored) -> list[Declaration]:
+    return _decode_tasks(stored.value or b"[]")
 
 
 def _united_tasks(
@@ -267,12 +290,12 @@ def _united_tasks(
     living = [known.releases[name] for name in known.living]
     tasks = {
         task.name: task
-        for task in _decode_tasks(listed.value or b"[]")
+        for task in _tasks_in(listed)
         if keeps_all or not any(release.serves(task.queue) for release in living)
     }
     newest: dict[str, Declaration] = {}
     for stored in lists:
-        for task in _decode_tasks(stored.value or b"[]"):
+        for task in _tasks_in(stored):
             newest[task.name] = with_earlier_schemas(task, newest.get(task.name))
     tasks |= newest
     former_names = {alias for task in tasks.values() for alias in task.aliases}
@@ -288,7 +311,7 @@ def _ticks_in(known: Deploys) -> list[object]:
 
 def is_declaration_key(key: str) -> bool:
     """Whether a key of an app's state has only what running workers declare again."""
-    return key in (DEPLOYS_KEY, LEVEL_10_KEY) or key.partition(":")[0] == _TASKS
+    return key in (DEPLOYS_KEY, LEVEL_10_KEY, _TASKS) or key.startswith((f"{_TASKS}:", GRACEFUL))
 
 
 async def declare_alone(port: Port, tasks: Sequence[Declaration]) -> None:
@@ -308,7 +331,7 @@ async def declared_tasks(port: Port) -> list[TaskInfo]:
 async def declarations(port: Port) -> list[Declaration]:
     """Return the same tasks as `declared_tasks`, with all that workers have declared about them."""
     (stored,) = await port.get([_TASKS])
-    return _decode_tasks(stored.value or b"[]")
+    return _tasks_in(stored)
 
 
 async def declared_task(port: Port, name: str) -> Declaration:

@@ -62,6 +62,8 @@ class Declaration(TaskInfo, frozen=True, kw_only=True):
     schemas: tuple[Raw, ...] = ()
     has_outbox: bool = False
     """Whether the task's app has an outbox, so that an autoscaler has to keep a worker."""
+    is_graceful: bool = False
+    """Whether the task has `graceful_cancel`."""
 
 
 class _Mismatch(NamedTuple):
