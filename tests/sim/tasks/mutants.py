@@ -135,7 +135,10 @@ WORKFLOW_MUTANTS = {
         workflows.KEPT, running.continue_as, "steps.begin_new_run(command.signals)", "steps.begin_new_run(())"
     ),
     "a graceful cancellation ends a job at once": Mutant(
-        workflows.UNDONE, finalizing._undoes_steps, "return owned_of(status).is_graceful", "return False"
+        workflows.UNDONE, finalizing._undoes_steps, "if status.is_cancel_requested:", "if True:"
+    ),
+    "a deploy leaves out the jobs that wait": Mutant(
+        workflows.UNDONE, finalizing._has_become_graceful, "status.has_steps and has_had_pass", "False"
     ),
     "a retry starts no child again": Mutant(
         workflows.ENDS, starting.watch, "is_new_round and has_no_result", "False"

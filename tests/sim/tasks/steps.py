@@ -42,14 +42,15 @@ RELEASES = (
 
 
 @cache
-def the_app():
+def the_app(*, is_graceful=True):
     app = App("orders")
     apps.discard(app)
 
     def body(key: int = 0) -> None: ...
 
     unique = {"unique": "{key}"}
-    tasks = {"plain": {}, "unique": unique, "child": {}, "graceful": unique | {"graceful_cancel": True}}
+    graceful = unique | {"graceful_cancel": is_graceful}
+    tasks = {"plain": {}, "unique": unique, "child": {}, "graceful": graceful}
     for name, options in tasks.items():
         app.task(name=name, retries=[1] * 50, **options)(body)
     app.task(name="once", retries=0)(body)
@@ -63,6 +64,7 @@ class Stopped(Exception):
 class Run:
     def __init__(self, world):
         self.world, self.random, world.watch = world, world.random, self.watch
+        self.app = the_app()
         self.workers, self.jobs, self.statuses = [], [], {}
         self.stored, self.lost, self.verdicts, self.passing = set(), set(), {}, {}
         self.histories = {}
@@ -167,7 +169,7 @@ class Run:
                 await attempts.handle_other(call, lease, call.due_ms or 0)
                 return
             ended = await worker.rules.handling.attempt(
-                the_app(), attempts, call, lease, run=run, report=None, now_ms=worker.now_ms
+                self.app, attempts, call, lease, run=run, report=None, now_ms=worker.now_ms
             )
         except worker.errors:
             lease.release(1.0)

@@ -1,7 +1,8 @@
 """Jobs that read a channel through several runs, while people cancel them and retry their children.
 
 The faults are those of `steps`. Each run charges, takes up to two messages, calls two children that may fail,
-and continues as a new run with the messages so far (rules J6 and J12 to J14).
+and continues as a new run with the messages so far (rules J6 and J12 to J14). In some runs, the task gets
+`graceful_cancel` only by a deploy.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from msgspec.structs import replace
 
 from millpond._jobs.call import encode
 from millpond._jobs.history import Entry, Raised
+from millpond._jobs.owner.commands import Declare
 from millpond.errors import InvalidRequest, OperationTimeout
 from millpond.tasks._rules.attempts import AttemptOutcome, NextRun
-from millpond.tasks._rules.owner_client import read_history
+from millpond.tasks._rules.owner_client import ask_all, read_history
 from tests.sim.runner import Report
 from tests.sim.tasks import steps
 from tests.sim.tasks.judge import Broken, require
@@ -43,6 +45,9 @@ class Run(steps.Run):
         self.legacy_until_ms, self.has_legacy = 0, False
         self.retries_end_ms = Counter()
         self.cancelled, self.done_children = set(), set()
+        self.is_declared = self.random.random() < 0.6
+        self.app = steps.the_app(is_graceful=self.is_declared)
+        self.has_deploy, self.uncovered = not self.is_declared, set()
 
     def _read_chunks(self, job):
         if (status := self.statuses.get(job)) is not None and status.call.task == "child":
@@ -100,7 +105,8 @@ class Run(steps.Run):
             return AttemptOutcome("cancelled")
         self.world.counts["new runs"] += 1
         successor = replace(self.call(port, "graceful"), arguments=Raw(encode({"heard": heard})))
-        next_run = NextRun(successor, rules.unused_signals, rules.seen_signals, is_graceful=True)
+        is_graceful = self.app.find_task("graceful").settings.is_graceful
+        next_run = NextRun(successor, rules.unused_signals, rules.seen_signals, is_graceful)
         return AttemptOutcome("snooze", next_run=next_run)
 
     # --- people -----------------------------------------------------------------------------------------
@@ -137,7 +143,29 @@ class Run(steps.Run):
             await Sleep(self.random.randrange(self.random.choice([10, 8000])))
             await self.insist(send, number)
 
+    async def deploy(self):
+        """Replace all workers by ones with `graceful_cancel`, and cancel a job that may be waiting."""
+
+        async def declare(jobs):
+            await ask_all(jobs.port, [Declare(job, ("graceful",)) for job in self.jobs])
+
+        while len(self.jobs) < 2:
+            await Sleep(100)
+        await Sleep(self.random.randrange(10_000))
+        for worker in self.workers:
+            if not worker.is_dead:
+                worker.die()
+        self.app = steps.the_app()
+        await self.insist(declare)
+        self.is_declared = True
+        await self.insist(self.cancel, self.jobs[0])
+
     async def cancel(self, jobs, job):
+        if self.has_deploy:
+            is_declared = self.is_declared
+            history = await read_history(jobs.port, self.statuses[job].call)
+            if not (is_declared and "charge" in history.steps):
+                self.uncovered.add(job)
         self.cancelled.add(job)
         self.world.counts[f"cancels that left a job {await jobs.cancel(job)}"] += 1
 
@@ -176,7 +204,7 @@ class Run(steps.Run):
             may_lack_result = job in self.cancelled or self._has_lost_its_key(job)
             require(status.phase == "done" or (may_lack_result and status.is_final), ENDS, job, status)
             has_charged = "charge" in history.steps or history.generation > 0
-            if status.phase == "cancelled" and has_charged:
+            if status.phase == "cancelled" and has_charged and job not in self.uncovered:
                 require("refund" in history.steps, UNDONE, job)
         old_ms = self.world.clock.now_ms - 60_000
         children = [it for it in self.statuses.values() if it.call.task == "child"]
@@ -186,6 +214,8 @@ class Run(steps.Run):
         world = self.world
         for work in (self.hand_out(), self.keep_retrying(), self.order(0), self.order(1)):
             world.start(work)
+        if self.has_deploy:
+            world.start(self.deploy())
         world.run(FAULTS_MS)
         world.fault_rate = 0
         world.run(300_000)
