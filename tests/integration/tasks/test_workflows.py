@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from millpond.tasks import JobFailed, current
+from millpond.tasks import JobCancelled, JobFailed, current
 from tests.integration.tasks import bodies
 from tests.integration.tasks.conftest import working
 from tests.support.waiting import WAIT_SECONDS, block_until
@@ -39,6 +39,36 @@ def test_a_trip_has_retries_children_messages_a_new_run_and_a_refund(world, kind
         job.result(WAIT_SECONDS)
     first_run = ["book", "book", "late", "1,JobFailed", "done", "north"]
     assert notes(tmp_path) == [*first_run, "book", "late", "1,JobFailed", "done", "refund"]
+
+
+@pytest.mark.parametrize("is_coroutine", [False, True])
+def test_a_running_step_hears_of_an_explicit_cancellation_and_its_refund_does_not(real, is_coroutine):
+    seen = []
+
+    def export() -> None:
+        seen.append(current().cancelled)
+        block_until(lambda: current().cancelled)
+
+    def delete() -> None:
+        seen.append(current().cancelled)
+
+    def plain() -> None:
+        try:
+            current().step("export", export)
+        except JobCancelled:
+            with current().undoing():
+                current().step("delete", delete)
+
+    async def coroutine() -> None:
+        await asyncio.gather(asyncio.to_thread(plain), current().await_signal("never"))
+
+    task = real.app.task(graceful_cancel="explicit")(coroutine if is_coroutine else plain)
+    real.start()
+    job = task.enqueue()
+    real.until(lambda: seen)
+    job.cancel()
+    real.until_state(job, "cancelled")
+    assert seen == [False, False]
 
 
 @pytest.mark.parametrize("is_coroutine", [False, True])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
@@ -122,6 +123,24 @@ def test_a_thread_of_a_pool_needs_its_own_block(cancel, events):
 
     with pytest.warns(TaskWarning, match="'outside' does not run"):
         assert (cancel(order), events) == ("cancelled", ["inside"])
+
+
+def test_a_job_fails_whose_body_leaves_a_thread_in_the_block(cancel):
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def refund(job) -> None:
+        with job.undoing():
+            has_begun.set()
+            may_end.wait(10)
+
+    def order() -> None:
+        with suppress(JobCancelled):
+            current().wait("approved")
+        threading.Thread(target=refund, args=[current()]).start()
+        has_begun.wait(10)
+
+    assert cancel(order) == "failed"
+    may_end.set()
 
 
 def test_branches_and_copied_contexts_inherit_the_block(cancel, events):

@@ -44,7 +44,7 @@ class Undoing:
 
     def __init__(self, stepper: Stepper) -> None:
         self._stepper = stepper
-        self._body_task = stepper.environment.body_task
+        self._body_task: Any = stepper.environment.body_task
         self._body_thread = stepper.environment.body_thread
         self._mark = object()
         """Stands for this pass in context variables."""
@@ -56,8 +56,8 @@ class Undoing:
         """The asyncio tasks beside the body's own that have made a call."""
         self.undoers: set[Any] = set()
         """The asyncio tasks beside the body's own that have begun a block after the first refusal."""
-        self._blocks_of_body_thread = 0
-        """How many blocks are open in the body's thread."""
+        self._blocks: list[int] = []
+        """The thread of each block that is open."""
         self._doubt: str | None = None
         self._is_watching = False
 
@@ -69,8 +69,8 @@ class Undoing:
         task = running_task()
         if self.has_refused and task not in (None, self._body_task):
             self.undoers.add(task)
-        is_in_body_thread = threading.get_ident() == self._body_thread
-        self._blocks_of_body_thread += is_in_body_thread
+        thread = threading.get_ident()
+        self._blocks.append(thread)
         token = _block_pass.set(self._mark)
         try:
             yield
@@ -83,7 +83,7 @@ class Undoing:
                 )
             raise
         finally:
-            self._blocks_of_body_thread -= is_in_body_thread
+            self._blocks.remove(thread)
             _block_pass.reset(token)
 
     def undoes(self, _handled: BaseException | None, /) -> bool:
@@ -106,7 +106,7 @@ class Undoing:
             return
         self.has_refused = True
         task_name = self._stepper.call.task
-        is_thread_beside_block = running_job.get() is None and self._blocks_of_body_thread > 0
+        is_thread_beside_block = running_job.get() is None and self._body_thread in self._blocks
         if is_thread_beside_block or has_cancellation(sys.exception()):
             advice = "If it undoes another step, call it in `with job.undoing():`, in the same thread"
             warn(task_name, "refused", f"the step {entry.name!r} does not run in a cancelled job. {advice}")
@@ -185,4 +185,7 @@ class Undoing:
         """Return why the job must not end as cancelled, if there is a reason. The argument is the exception
         that has ended the body.
         """
+        is_branch_undoing = bool(self._blocks) and not self.undoes(None)  # `continue_as` may be in a block
+        if is_branch_undoing:
+            return "the body has ended while a branch was in a block of `undoing()`. Wait for that branch"
         return self._doubt
