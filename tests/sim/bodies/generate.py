@@ -89,6 +89,7 @@ class Body(NamedTuple):
     is_calm: bool
     cancelled_at: float | None = None
     emits: bool = False
+    is_explicit: bool = False
 
 
 class _Generator:
@@ -235,7 +236,8 @@ def body_of(seed, *, is_calm=True, has_new_calls=True):
             last,
         )
     cancelled_at = generator.seconds(8.0) if generator.is_cancelled else None
-    return Body(nodes, is_async, is_calm, cancelled_at, emits=has_new_calls and random.random() < 0.5)
+    emits = has_new_calls and random.random() < 0.5
+    return Body(nodes, is_async, is_calm, cancelled_at, emits, is_explicit=random.random() < 0.5)
 
 
 def without_pauses(nodes):

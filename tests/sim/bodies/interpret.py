@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from contextvars import copy_context
 
 from millpond.tasks import JobFailed
@@ -191,7 +192,8 @@ class Interpreter:
             self.see(view, node.name, "cancelled")
             undoing, cancellation = self.run(node.parts[1], view), error
             if node.how != "after the block":
-                await (asyncio.create_task(undoing) if node.how else undoing)
+                with self.job.undoing() if self.outside.is_explicit else nullcontext():
+                    await (asyncio.create_task(undoing) if node.how else undoing)
                 raise
         else:
             return

@@ -24,6 +24,7 @@ UNDONE = "a job that ends as cancelled has undone the steps of all its branches"
 DOUBTS = {
     "has raised JobCancelled into an `except` block": "a branch that nobody awaited may have been a refund",
     "was cancelled while it undid its steps": "they cancelled their own undoing",
+    "was cancelled in a block of `undoing()`": "they cancelled their own undoing",
     "was cancelled in the `except` block of a failure": "the `except` block of a failure was cut off",
 }
 """The manual says that a cancelled job fails for these reasons."""

@@ -86,6 +86,7 @@ class Outside:
         """Whether the calling pass has not crashed."""
         self.answers = []
         self.child = None
+        self.is_explicit = False
         self.forward_steps = set()
         self.open_sagas = set()
         """The blocks that the latest pass has begun, and has neither left nor undone."""

@@ -64,6 +64,7 @@ class World:
         apps.discard(self.app)
         self._task = self._declare()
         outside.forward_steps = forward_steps(body)
+        outside.is_explicit = body.is_explicit
         outside.is_alive = lambda: (it := _pass.get()) is None or not it.is_dead
 
     def _declare(self):
@@ -90,7 +91,7 @@ class World:
         self.outside.child = child.later
         options = {"name": "body", "retries": [0] * 3, "time_limit": None}
         if self.body.cancelled_at is not None:
-            options["graceful_cancel"] = True
+            options["graceful_cancel"] = "explicit" if self.body.is_explicit else True
         return self.app.task(**options)(coroutine if self.body.is_async else plain)
 
     # --- crashes ----------------------------------------------------------------------------------------
