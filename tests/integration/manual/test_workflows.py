@@ -102,7 +102,9 @@ def test_the_tests_of_the_guide_pass(millpond_tasks, program, test):
 
 @pytest.fixture
 def recipes(millpond_tasks):
-    names = {"__name__": "patterns", "reports": {}, "requests_for_scans": []}
+    requests = []
+    names = {"__name__": "patterns", "reports": {}, "requests_for_scans": requests}
+    names["request_scan"] = lambda *request: requests.append(request)
     source = "\n".join(code for _, code, _ in RECIPES)
     exec(compile(source, "workflow-patterns.md", "exec", dont_inherit=True), names)
     return SimpleNamespace(**names, names=names)

@@ -71,18 +71,23 @@ class Json(Generic[T]):
 
     def encode(self, value: T, ctx: object = None, /) -> bytes:
         """Return the JSON of a value. Raises InvalidRecord, which names the field, if it does not fit."""
+        return self._round_trip(value, ctx)[0]
+
+    def _round_trip(self, value: T, ctx: object = None) -> tuple[bytes, T, bool]:
+        """Return the JSON of a value, what is read from it, and whether that equals the value."""
         try:
             data = self._dump(value)
             # The value is read back, because an instance may hold anything, and the sender should get the
             # error, not a reader.
             read = self._load(data)
-            if read != value:
+            is_equal = bool(read == value)
+            if not is_equal:
                 _check_nothing_lost(value, read, "$")
             if b"[" in data and getattr(ctx, "field", None) == "key":
                 _check_no_set(value, "$")
         except (TypeError, ValueError, ArithmeticError, RecursionError) as error:
             raise InvalidRecord(reason=f"the value does not fit {self._name}: {error}") from None
-        return data
+        return data, read, is_equal
 
     def decode(self, data: bytes, _ctx: object = None, /) -> T:
         """Return the value of some JSON. Raises ValueError, which names the field, if it does not fit."""

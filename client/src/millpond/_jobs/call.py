@@ -165,6 +165,8 @@ class TaskCall(Struct, frozen=True, omit_defaults=True):
     """Whether `due_ms` is a date that the caller has named, and not the end of a delay."""
     waited_ms: int | None = None
     """For a pass after a clock was ahead: the least time that the waits begun by that clock have lasted."""
+    shape: Raw = NULL
+    """What the JSON of `arguments` does not say, such as which fields of a model were set."""
     is_follow_up: bool = False
     """Whether a running job has enqueued this one, so that its message may use a disk's reserve. Brokers look
     for this field at the end of a message, so it has to stay the last field.

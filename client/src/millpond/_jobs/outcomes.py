@@ -47,6 +47,8 @@ class ReportedOutcome(Struct, frozen=True, omit_defaults=True):
     """The entries of the history that the pass has not stored yet."""
     is_repeat: bool = False
     """Whether a handler may have begun the message before this attempt did."""
+    shape: Raw = NULL
+    """What the JSON of `result` does not say."""
 
 
 def after_attempt(status: Status, outcome: ReportedOutcome, attempt: int) -> Status:
@@ -65,6 +67,7 @@ def after_attempt(status: Status, outcome: ReportedOutcome, attempt: int) -> Sta
         status,
         phase="done" if kind == "done" else status.phase,
         result=outcome.result,
+        shape=outcome.shape,
         attempts=attempts,
         progress=outcome.progress or status.progress,
         started_ms=outcome.started_ms or status.started_ms,

@@ -142,6 +142,8 @@ class Status(Struct, frozen=True, omit_defaults=True):
     """None for a plain job, and for a job of a legacy SDK that no command has touched."""
     is_repeat: bool = False
     """Whether a handler may have begun the message before the latest attempt did, as before a snooze."""
+    shape: Raw = NULL
+    """What the JSON of `result` does not say."""
 
     @property
     def is_final(self) -> bool:

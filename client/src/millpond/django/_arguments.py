@@ -19,7 +19,7 @@ from typing import Any, Final
 from msgspec import Raw
 
 from millpond import tasks
-from millpond._jobs.call import TaskCall, encode, fields_of
+from millpond._jobs.call import NULL, TaskCall, encode, fields_of
 from millpond.django.framework import Task, normalize_json
 from millpond.tasks.signature import Signature
 from millpond.wire.errors import InvalidArguments
@@ -66,7 +66,7 @@ class DjangoSignature(Signature):
                 return self._outer.bind(*args, **kwargs)
             raise
 
-    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[bytes, Raw]:
         bound = self.bound(args, kwargs)
         named = bound.arguments
         if bound.signature is self._outer:
@@ -80,7 +80,7 @@ class DjangoSignature(Signature):
             self._unwarned -= guessed
             what = "%s has a decorator; if that adds arguments, pass %s by keyword, or jobs get wrong keys"
             logging.getLogger("millpond").warning(what, self._task, " and ".join(sorted(guessed)))
-        return encode({str(name): self._json_of(name, value) for name, value in named.items()})
+        return encode({str(name): self._json_of(name, value) for name, value in named.items()}), NULL
 
     def _json_of(self, name: str, value: object) -> Raw:
         try:
@@ -89,10 +89,10 @@ class DjangoSignature(Signature):
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
 
     def decode(
-        self, arguments: bytes | Raw, *, is_strict: bool = False
+        self, arguments: bytes | Raw, shape: Raw = NULL, *, is_strict: bool = False
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         if not bytes(arguments).startswith(b"{" + encode(UNNAMED)):
-            return super().decode(arguments, is_strict=is_strict)
+            return super().decode(arguments, shape, is_strict=is_strict)
         kwargs = json.loads(bytes(arguments))
         self.bound(args := tuple(kwargs.pop(UNNAMED)), kwargs)
         return args, kwargs

@@ -32,7 +32,7 @@ from millpond.tasks._rules.schedules import (
 )
 from millpond.tasks._rules.schemas import check_types
 from millpond.tasks._rules.waiting import wait
-from millpond.tasks._steps.values import converter_of
+from millpond.tasks._steps.values import sent_to_job
 from millpond.tasks.backends.names import app_in, check_app_name, prefix_of
 from millpond.tasks.options import ScheduleOptions, schedule_of
 from millpond.tasks.scans import Action, JobScans, ScannedJob, for_each
@@ -156,7 +156,8 @@ class JobCalls:
 
     async def signal(self, id: str, name: str, value: Any = None) -> bool:  # noqa: A002 - as above
         """Send a signal, as `Job.signal` does."""
-        return await self._jobs.signal(id, name=name, value=converter_of(type(value)).encode(value))
+        encoded, shape = sent_to_job(value)
+        return await self._jobs.signal(id, name=name, value=encoded, shape=shape)
 
     async def send_message(
         self,
@@ -167,10 +168,10 @@ class JobCalls:
         idempotency_key: str | None = None,
     ) -> bool:
         """Add a message to a channel, as `Job.send_message` does."""
-        encoded = converter_of(type(value)).encode(value)
+        encoded, shape = sent_to_job(value)
         request = self._jobs.port.new_id()
         return await self._jobs.send_message(
-            id, channel=channel, value=encoded, request=request, idempotency_key=idempotency_key
+            id, channel=channel, value=encoded, shape=shape, request=request, idempotency_key=idempotency_key
         )
 
     async def change_matching(

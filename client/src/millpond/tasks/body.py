@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from msgspec import Raw, json
 
-from millpond._jobs.call import VALUE_BYTES_MAX, TaskCall
+from millpond._jobs.call import NULL, VALUE_BYTES_MAX, TaskCall
 from millpond._jobs.owner.commands import Delivery
 from millpond._runner.job import (
     call_with_hooks,
@@ -41,6 +41,7 @@ from millpond.tasks._raised import Snooze, Suspended, described
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
+from millpond.tasks._warnings import TaskWarning
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps
 from millpond.tasks.context import Current, Fail, running
@@ -98,12 +99,13 @@ def _decoded(task: Task[Any, Any], job: Current, arguments: Raw) -> tuple[tuple[
     A bulk task gets the items that can be decoded. The jobs of the others have their outcomes from here on.
     """
     if not isinstance(job, BulkCall):
-        return task.signature.decode(arguments, is_strict=job.message.is_strict and task.settings.is_strict)
+        is_strict = job.message.is_strict and task.settings.is_strict
+        return task.signature.decode(arguments, job.message.shape, is_strict=is_strict)
     items = []
     for index, call in enumerate(job.calls):
         try:
             is_strict = call.is_strict and task.settings.is_strict
-            args, kwargs = task.signature.decode(call.arguments, is_strict=is_strict)
+            args, kwargs = task.signature.decode(call.arguments, call.shape, is_strict=is_strict)
         except InvalidArguments as error:
             job.of_items[index] = outcome_of_error("unfit", error)
         else:
@@ -300,14 +302,17 @@ def _done(task: Task[Any, Any], result: object) -> AttemptOutcome:
     since another attempt would only repeat the body's effects.
     """
     try:
-        data = task.signature.result.encode(result)
+        data, shape = task.signature.encode_result(result)
+    except TaskWarning as error:
+        return outcome_of_error("fail", error)
     except InvalidRecord as error:
         return outcome_of_error("fail", InvalidRecord(reason=f"the result cannot be encoded: {error}"))
     if len(data) > VALUE_BYTES_MAX:
         too_large = RecordTooLarge(size_bytes=len(data), limit_bytes=VALUE_BYTES_MAX)
         reason = f"the result is too large: {too_large}"
         return AttemptOutcome("fail", error=(RecordTooLarge.__name__, reason, ""))
-    return AttemptOutcome("done", data)
+    outcome = AttemptOutcome("done", data)
+    return outcome if shape is NULL else outcome._replace(shape=bytes(shape))
 
 
 def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> AttemptOutcome:
@@ -318,7 +323,7 @@ def _failed(task: Task[Any, Any], error: BaseException, *, has_begun: bool) -> A
         return outcome_of_error("unfit", error)
     if isinstance(error, Snooze):
         return AttemptOutcome("snooze", seconds=error.seconds)
-    if isinstance(error, (Fail, *task.settings.fail_on)):  # these are not retried
+    if isinstance(error, (Fail, TaskWarning, *task.settings.fail_on)):  # these are not retried
         return outcome_of_error("fail", error)
     return outcome_of_error("error", error)
 

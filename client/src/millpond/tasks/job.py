@@ -21,7 +21,7 @@ from millpond.tasks._output import JobOutput
 from millpond.tasks._rules.batches import Record, cancel_batch, count_states, find_batch, jobs_in
 from millpond.tasks._rules.jobs import Enqueued, Jobs
 from millpond.tasks._rules.waiting import job_of_edit, view_if_done, wait, wait_for_all
-from millpond.tasks._steps.values import converter_of
+from millpond.tasks._steps.values import sent_to_job
 from millpond.tasks.session import Work, new_id
 from millpond.wire.durations import Duration
 from millpond.wire.errors import OperationTimeout
@@ -240,8 +240,8 @@ class Job(Generic[R]):
         return await self._app.session.acall(self._signalling(name, value), repeats=True)
 
     def _signalling(self, name: str, value: Any) -> Work[bool]:
-        encoded = converter_of(type(value)).encode(value)
-        return self._doing(partial(Jobs.signal, name=name, value=encoded, sent=self._sent))
+        encoded, shape = sent_to_job(value)
+        return self._doing(partial(Jobs.signal, name=name, value=encoded, shape=shape, sent=self._sent))
 
     def send_message(self, channel: str, value: Any = None, *, idempotency_key: str | None = None) -> bool:
         """Add a value to a channel of the job, from which each `receive_message` takes the next. It is on
@@ -258,9 +258,14 @@ class Job(Generic[R]):
         return await self._app.session.acall(self._sending(channel, value, idempotency_key), repeats=True)
 
     def _sending(self, channel: str, value: Any, key: str | None) -> Work[bool]:
-        encoded = converter_of(type(value)).encode(value)
+        encoded, shape = sent_to_job(value)
         send = partial(
-            Jobs.send_message, channel=channel, value=encoded, request=new_id(), idempotency_key=key
+            Jobs.send_message,
+            channel=channel,
+            value=encoded,
+            shape=shape,
+            request=new_id(),
+            idempotency_key=key,
         )
         return self._doing(partial(send, sent=self._sent))
 
@@ -416,7 +421,7 @@ def result_of(app: App, status: Status, timeout: Duration | None) -> Any:
     task = app.find_task(status.call.task)
     if task is None:
         return json.decode(status.result)
-    return task.signature.result.decode(bytes(status.result))
+    return task.signature.decode_result(status.result, status.shape)
 
 
 def warn_if_other(stored: Record | None, own: Record) -> None:

@@ -3,27 +3,32 @@
 Arguments are stored as one JSON object, by the names of their parameters. `*args` is one parameter with a
 list, and `**kwargs` one with an object.
 
-`task` makes a `Signature` for each task, and encodes arguments with it. `body` decodes them in the worker.
+What the JSON does not say travels beside it, as a shape.
 """
 
 from __future__ import annotations
 
 import inspect
-import logging
 import math
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from msgspec import Raw, json
 
 from millpond._core.typed_json import Json, decode_strictly
-from millpond._jobs.call import Parameter, encode
+from millpond._jobs.call import NULL, Parameter, encode
 from millpond.tasks._declared_types import schema_of
+from millpond.tasks._steps.values import Shape, Tell, decode_shape, received_value, sent_value, shape_beside
+from millpond.tasks._warnings import warn
 from millpond.wire.errors import InvalidArguments, InvalidRecord
 
 _BINARY: Final = (bytes, bytearray, memoryview)
+_EXACT: Final = (str, int, bool)
+"""JSON says all about a value of these types."""
+_SETS: Final = (set, frozenset)
 _decode_object: Final = json.Decoder(dict[str, Raw]).decode
 
 
@@ -41,8 +46,6 @@ class Signature:
         """`adapt` turns the function's annotations into those of a job, where the two differ."""
         self._is_strict = is_strict
         """Whether workers refuse a field that the annotation lacks."""
-        self._warned: set[str] = set()
-        """The parameters about whose extra fields a warning has been logged."""
         self._task = task
         self._signature = inspect.signature(function)
         try:
@@ -68,7 +71,9 @@ class Signature:
         returned = hints.get("return", Any)
         if returned in (typing.NoReturn, typing.Never):
             returned = None
-        self.result = self._converter("the result", returned)
+        self._result = self._converter("the result", returned)
+        self._tells = {name: partial(self._warn, f"argument {name!r}") for name in self._hints}
+        self._tell_of_result = partial(self._warn, "the result")
         self.parameters = tuple(map(self._described, self._signature.parameters.values()))
         self._required = frozenset(parameter.name for parameter in self.parameters if parameter.is_required)
         kinds = {parameter.kind for parameter in self._signature.parameters.values()}
@@ -83,12 +88,15 @@ class Signature:
         except TypeError as error:
             raise TypeError(f"{what} of task {self._task}: {error}") from None
 
+    def _warn(self, what: str, difference: str) -> None:
+        warn(self._task, what, f"{what} does not arrive as it was sent: {difference}")
+
     def _described(self, parameter: inspect.Parameter) -> Parameter:
         name = parameter.name
         default = None
         if parameter.default is not parameter.empty:
             with suppress(InvalidArguments):
-                default = json.decode(self._encode_one(name, parameter.default))
+                default = json.decode(self._encode_one(name, parameter.default, lambda _: None)[0])
         is_many = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         is_required = parameter.default is parameter.empty and not is_many
         return Parameter(name, inspect.formatannotation(self._hints[name]), is_required, default)
@@ -104,17 +112,35 @@ class Signature:
         except TypeError as error:
             raise InvalidArguments(task=self._task, reason=str(error)) from None
 
-    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        """Return a JSON object with the given arguments, by name. Raises InvalidArguments."""
+    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[bytes, Raw]:
+        """Return a JSON object with the given arguments by name, and its shape. Raises InvalidArguments."""
         if not kwargs and len(args) == len(self._hints) and self._are_all_positional:
             given = dict(zip(self._hints, args, strict=True))  # as `bound` would, in a fifth of the time
         else:
             given = self.bound(args, kwargs).arguments
-        return encode({name: Raw(self._encode_one(name, value)) for name, value in given.items()})
+        values: dict[str, Raw] = {}
+        shapes: dict[str, Shape] = {}
+        for name, value in given.items():
+            data, shape = self._encode_one(name, value, self._tells[name])
+            values[name] = Raw(data)
+            if shape is not None:
+                shapes[name] = shape
+        arguments = encode(values)
+        if not shapes:
+            return arguments, NULL
+        return arguments, shape_beside(arguments, Shape(parts=shapes), partial(self._warn, "the call"))
+
+    def encode_result(self, result: object) -> tuple[bytes, Raw]:
+        """Return the JSON of a result, and its shape. Raises InvalidRecord."""
+        data, shape = sent_value(result, self._result, self._tell_of_result)
+        return data, shape_beside(data, shape, self._tell_of_result)
+
+    def decode_result(self, result: Raw, shape: Raw) -> Any:
+        return received_value(self._result.decode(bytes(result)), decode_shape(shape), self._result)
 
     def has_extra_fields(self, arguments: bytes) -> bool:
         """Whether encoded arguments have a field that their annotation lacks, as an instance of a subclass
-        may. Even a worker of this release would refuse that. It warns once for each parameter.
+        may. Even a worker of this release would refuse that. It warns of the field.
         """
         if not self._is_strict:
             return False
@@ -125,19 +151,18 @@ class Signature:
                 if name not in self._untyped and (data := bytes(raw)).startswith((b"{", b"[")):
                     decode_strictly(self._converters[name], data)
             except ValueError as error:
-                if name not in self._warned:
-                    self._warned.add(name)
-                    template = "argument %r of task %s has more than its annotation, which workers drop: %s"
-                    logging.getLogger("millpond").warning(template, name, self._task, error)
+                self._tells[name](f"workers drop what its annotation lacks: {error}")
                 return True
         return False
 
-    def _encode_one(self, name: str, value: Any) -> bytes:
+    def _encode_one(self, name: str, value: Any, tell: Tell) -> tuple[bytes, Shape | None]:
         converter = self._converters[name]
         try:
             if name in self._untyped:
                 check_plain(value)
-            data = converter.encode(value)
+            if name in self._untyped or (type(value) is self._hints[name] and type(value) in _EXACT):
+                return converter.encode(value), None
+            data, shape = sent_value(value, converter, tell)
             # Bytes are a string in JSON, so the converter takes either for the other. Refuse both mix-ups.
             if isinstance(value, _BINARY):
                 is_mixed_up = not isinstance(converter.decode(data), _BINARY)
@@ -149,12 +174,12 @@ class Signature:
                 )
         except (InvalidRecord, TypeError, RecursionError) as error:
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
-        if isinstance(value, set | frozenset):  # a unique key must not depend on the order of hashes
-            return encode(sorted(json.decode(data), key=encode))
-        return data
+        if isinstance(value, _SETS):  # a unique key must not depend on the order of hashes
+            return encode(sorted(json.decode(data), key=encode)), None
+        return data, shape
 
     def decode(
-        self, arguments: bytes | Raw, *, is_strict: bool = False
+        self, arguments: bytes | Raw, shape: Raw = NULL, *, is_strict: bool = False
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the positional and the keyword arguments of a call. Raises InvalidArguments.
 
@@ -168,6 +193,9 @@ class Signature:
                 if name not in self._converters:
                     raise ValueError("there is no such parameter")
                 values[name] = decode(self._converters[name], bytes(raw))
+            if shape != NULL:
+                for name, part in (decode_shape(shape) or Shape()).parts.items():
+                    values[name] = received_value(values[name], part, self._converters[name])
         except Exception as error:  # the validators of the program's models may raise anything
             raise InvalidArguments(task=self._task, argument=name, reason=str(error)) from None
         for name in self._required.difference(values):  # raises for the first one, if there is any

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, ParamSpec, TypeV
 
 from msgspec import Raw, Struct, json, structs
 
-from millpond._jobs.call import Options, TaskCall, TaskInfo, call_of, encode, key_of
+from millpond._jobs.call import NULL, Options, TaskCall, TaskInfo, call_of, encode, key_of
 from millpond._jobs.ids import beside_key
 from millpond.tasks._raised import running_job
 from millpond.tasks._rules.batches import Planned, Record, enqueue_batch, plan
@@ -213,8 +213,10 @@ class Bound(Generic[P, R]):
         The job's id is the one from `using(id=…)`, or else `job_id`, or else a new one.
         """
         task = self._task
-        arguments = task.signature.encode(args, kwargs)
+        arguments, shape = task.signature.encode(args, kwargs)
         call = call_of(task.info, arguments, self._options, job_id or new_id(), task.app.session.now_ms())
+        if shape is not NULL:
+            call = structs.replace(call, shape=shape)
         has_new_id = not (job_id or self._options.id)
         if call.key and has_new_id:
             call = structs.replace(call, id=beside_key(call.id, call.key))

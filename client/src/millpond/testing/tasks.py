@@ -86,7 +86,7 @@ class EnqueuedCall:
 
     def __init__(self, task: Task[Any, Any], call: TaskCall) -> None:
         self._task = task
-        bound = task.signature.bound(*task.signature.decode(call.arguments))
+        bound = task.signature.bound(*task.signature.decode(call.arguments, call.shape))
         self.id = call.id
         self.args = bound.args
         self.kwargs = bound.kwargs

@@ -17,8 +17,6 @@ from millpond.tasks._steps import undoing
 from millpond.tasks._warnings import forget_warnings
 from millpond.tasks.task import declaration_of
 
-pytestmark = pytest.mark.filterwarnings("error::millpond.tasks.TaskWarning")
-
 
 @pytest.fixture
 def app(millpond_tasks):

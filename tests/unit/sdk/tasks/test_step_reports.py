@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
@@ -17,10 +18,10 @@ def app(millpond_tasks):
     return App("shop")
 
 
-async def after(turns: int, ran: list[str], name: str) -> str:
+async def after(turns: int, note: Callable[[str], None], name: str) -> str:
     for _ in range(turns):
         await asyncio.sleep(0)
-    ran.append(name)
+    note(name)
     return name
 
 
@@ -28,8 +29,8 @@ def test_dbos_steps_that_begin_in_another_order_get_their_own_results(app):
     ran, turns = [], {"a": 1, "b": 5, "c": 9}
 
     async def branch(name):
-        await after(turns[name], [], name)
-        return await current().astep(name, after, 1, ran, name)
+        await after(turns[name], [].append, name)
+        return await current().astep(name, after, 1, ran.append, name)
 
     @app.task
     async def three() -> list[str]:
@@ -96,13 +97,13 @@ def test_temporal_a_failure_does_not_drop_the_results_of_its_siblings(app):
     ran = []
 
     async def broken() -> None:
-        await after(1, ran, "broken")
+        await after(1, ran.append, "broken")
         raise OSError
 
     @app.task(retries=[1])
     async def both() -> None:
         await asyncio.gather(
-            current().astep("broken", broken), current().astep("slow", after, 50, ran, "slow")
+            current().astep("broken", broken), current().astep("slow", after, 50, ran.append, "slow")
         )
 
     job = both.enqueue()

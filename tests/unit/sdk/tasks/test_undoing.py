@@ -207,7 +207,7 @@ def test_a_branch_that_has_waited_for_its_turn_begins_no_work_in_a_cancelled_job
             try:
                 await current().await_signal(f"confirm {number}")
             except JobCancelled:
-                await current().astep(f"unbook {number}", events.remove, number)
+                await current().astep(f"unbook {number}", lambda at=number: events.remove(at))
                 raise
 
     async def book_all() -> None:

@@ -13,7 +13,7 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from millpond.errors import InvalidConfig
-from millpond.tasks import App
+from millpond.tasks import App, TaskWarning
 
 pytestmark = pytest.mark.usefixtures("millpond_tasks")
 
@@ -179,13 +179,13 @@ class Derived(Data):
 @pytest.mark.parametrize(
     ("annotation", "sent"), [(Dict, NEW), (Data, Derived(7)), (list[Data], [Derived(7)])]
 )
-@pytest.mark.parametrize(("unknown_fields", "warnings"), [("refuse", 1), ("ignore", 0)])
-def test_a_field_that_the_callers_own_annotation_lacks_is_dropped(
-    annotation, sent, unknown_fields, warnings, caplog
-):
+@pytest.mark.parametrize("unknown_fields", ["refuse", "ignore"])
+@pytest.mark.filterwarnings("always::millpond.tasks.TaskWarning")
+def test_a_field_that_the_callers_own_annotation_lacks_is_dropped(annotation, sent, unknown_fields, recwarn):
     @App("shop").task(unknown_fields=unknown_fields)
     def refund(what: annotation) -> bool:
         return "dry_run" in repr(what)
 
     assert [refund.enqueue(sent).result() for _ in range(2)] == [False, False]
-    assert caplog.text.count("dry_run") == warnings
+    is_as_asked = annotation is Dict and unknown_fields == "ignore"  # the others also lose their class
+    assert [each.category for each in recwarn] == ([] if is_as_asked else [TaskWarning])

@@ -12,7 +12,9 @@ import zlib
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import Raw, json
+from msgspec.structs import replace
 
+from millpond._jobs.call import NULL
 from millpond._jobs.history import Entry, digest_of
 from millpond._jobs.owner.commands import Delivered, Message
 from millpond.wire.errors import InvalidRequest
@@ -36,7 +38,7 @@ _DIGITS: Final = 16
 
 
 class _Unread(NamedTuple):
-    """An entry of the inbox. The message's value is a part of its own."""
+    """An entry of the inbox. The message's value is a part of its own, and so is its shape."""
 
     number: int
     channel: str
@@ -98,7 +100,9 @@ class Channels:
         """
         head = self._steps.head
         inbox = self._inbox()
-        size_bytes = sum(unread.size_bytes for unread in inbox) + len(message.value)
+        has_shape = message.shape != NULL
+        own_bytes = len(message.value) + (len(message.shape) if has_shape else 0)
+        size_bytes = sum(unread.size_bytes for unread in inbox) + own_bytes
         is_full = len(inbox) >= UNREAD_MAX or size_bytes > UNREAD_BYTES_MAX
         if is_full and not is_awaited:
             bounds = f"{UNREAD_MAX:,} unread messages with {UNREAD_BYTES_MAX >> 20} MiB in all"
@@ -107,7 +111,9 @@ class Channels:
             )
         head.messages += 1
         self._steps.write(f"message:{head.messages}", message.value)
-        self._save_inbox([*inbox, _Unread(head.messages, message.channel, now_ms, len(message.value))])
+        if has_shape:
+            self._steps.write(f"message:{head.messages}:shape", message.shape)
+        self._save_inbox([*inbox, _Unread(head.messages, message.channel, now_ms, own_bytes)])
 
         key = _key_of(message)
         known = self._keys_beside(key).items()
@@ -123,20 +129,24 @@ class Channels:
         for unread in self._inbox():
             if unread.channel == channel and unread.number > after:
                 value = Raw(self._steps.read(f"message:{unread.number}") or b"null")
-                return Entry(
-                    "", "sent", unread.at_ms, "message", value=value, index=unread.number, channel=channel
-                )
+                shape = Raw(self._steps.read(f"message:{unread.number}:shape") or b"null")
+                sent = Entry("", "sent", unread.at_ms, "message", index=unread.number, channel=channel)
+                return replace(sent, value=value, shape=shape)
         return None
 
     def take(self, number: int) -> None:
         """Remove a message that a step has as its result."""
-        self._steps.delete(f"message:{number}")
+        self._delete(number)
         self._save_inbox([unread for unread in self._inbox() if unread.number != number])
+
+    def _delete(self, number: int) -> None:
+        self._steps.delete(f"message:{number}")
+        self._steps.delete(f"message:{number}:shape")
 
     def remove(self) -> None:
         """Delete all messages and idempotency keys."""
         for unread in self._inbox():
-            self._steps.delete(f"message:{unread.number}")
+            self._delete(unread.number)
         self._save_inbox([])
         if self._steps.head.messages:
             for number in range(KEY_PARTS):

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec import Raw, Struct, field, json
 
 from millpond._jobs.backend_types import Place
-from millpond._jobs.call import Pause, TaskCall
+from millpond._jobs.call import NULL, Pause, TaskCall
 from millpond._jobs.history import Entry
 from millpond._jobs.ids import UNIQUE
 from millpond._jobs.outcomes import ReportedOutcome
@@ -104,10 +104,12 @@ class Signal(_Command, frozen=True):
     trace: tuple[str, str] | None = None
     has_imported: bool = False
     """Whether the caller has imported the steps of a legacy SDK, after the answer `Unconverted`."""
+    shape: Raw = NULL
+    """What the JSON of `value` does not say."""
 
 
 class Message(_Command, frozen=True):
-    """Add a message to a channel of the job (rule J12). `call` is as for a signal."""
+    """Add a message to a channel of the job (rule J12). `call` and `shape` are as for a signal."""
 
     channel: str
     value: Raw
@@ -115,6 +117,7 @@ class Message(_Command, frozen=True):
     """Names the call. It is the same when the command is sent again, and differs between calls."""
     idempotency_key: str = ""
     call: TaskCall | None = None
+    shape: Raw = NULL
 
 
 class Cancel(_Command, frozen=True):

@@ -208,6 +208,7 @@ def _end_for(status: Status, watcher: Watcher) -> MemberEnded:
         status.finished_ms or 0,
         "jobs",
         value=status.result,
+        shape=status.shape,
         error=_error_for_parent(status),
         index=watcher.member.index,
         task=call.task,

@@ -140,6 +140,7 @@ def _merged(stored: Status, written: Status) -> Status:
         attempts=written.attempts,
         errors=written.errors,
         result=written.result,
+        shape=written.shape,
         progress=written.progress,
         started_ms=written.started_ms,
         finished_ms=written.finished_ms,

@@ -107,7 +107,7 @@ def without_values(status: Status) -> Status:
     """
     if status.has_history_inside or status.output is not None:
         status = with_owned(status, journal=NULL, output=None)
-    return replace(status, call=replace(status.call, arguments=NULL), result=NULL)
+    return replace(status, call=replace(status.call, arguments=NULL, shape=NULL), result=NULL, shape=NULL)
 
 
 def owned_of(status: Status) -> Owned:

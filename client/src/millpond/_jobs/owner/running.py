@@ -453,6 +453,7 @@ def _next_run(call: TaskCall, successor: TaskCall, now_ms: int) -> TaskCall:
         task=successor.task,
         lane=successor.lane,
         arguments=successor.arguments,
+        shape=successor.shape,
         is_strict=successor.is_strict,
         notes=successor.notes,
         priority=successor.priority,
@@ -549,7 +550,7 @@ def signal(change: Change, command: Signal) -> Answer:
     change.partition.check_space(len(value), "follow-ups")
 
     steps.head.has_unshared_signal = True
-    steps.append([Entry(name, "sent", change.now_ms, "signal", value=value)])
+    steps.append([Entry(name, "sent", change.now_ms, "signal", value=value, shape=command.shape)])
     steps.save()
     status = woken(change, _with_steps(status, command.trace))
     if status != stored:

@@ -207,7 +207,7 @@ def _after(later: TaskCall, call: TaskCall) -> TaskCall:
     An older stored call must not bring its outdated arguments back. But it must not be dropped either: the
     later call's job may have begun before the data behind the older call were committed.
     """
-    return replace(call, arguments=later.arguments, enqueued_ms=later.enqueued_ms + 1)
+    return replace(call, arguments=later.arguments, shape=later.shape, enqueued_ms=later.enqueued_ms + 1)
 
 
 def _stands_for(change: Change, status: Status, call: TaskCall, request: Request) -> bool:

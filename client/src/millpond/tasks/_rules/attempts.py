@@ -100,6 +100,8 @@ class AttemptOutcome(NamedTuple):
     """When the body ended, if its own thread has stored the result (rule N6)."""
     lack_of_space: str = ""
     """With `snooze`: the backend's error, if the job goes back because its output has found no space."""
+    shape: bytes = b"null"
+    """What the JSON of `result` does not say."""
     of_items: tuple[Any, ...] = ()
     """For a call of a bulk task: each job's own `AttemptOutcome`, or None if it shares that of the call."""
 
@@ -256,7 +258,7 @@ class Attempts:
         next_run = outcome.next_run
         if next_run is not None:
             # The successor's arguments replace those of the job, and both together may not fit a command.
-            delivery = replace(delivery, call=replace(call, arguments=Raw(b"{}")))
+            delivery = replace(delivery, call=replace(call, arguments=Raw(b"{}"), shape=NULL))
             command = Continue(call.id, delivery, outcome=reported, **next_run._asdict())
         else:
             assert outcome.pause is not None, "the pass has ended in a wait"
@@ -367,6 +369,7 @@ class Attempts:
             ended.admission.status is not None or outcome.has_steps,  # is_fenced
             outcome.entries,
             ended.admission.is_repeat,
+            Raw(outcome.shape) if outcome.kind == "done" else NULL,
         )
 
     async def _after_finish(self, ended: Ended, answer: Answer) -> None:

@@ -18,7 +18,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from millpond._jobs.backend_types import Found, Outgoing
-from millpond._jobs.call import VALUE_BYTES_MAX, TaskCall, check_name, encode, is_id
+from millpond._jobs.call import NULL, VALUE_BYTES_MAX, TaskCall, check_name, encode, is_id
 from millpond._jobs.history import Entry, late_signal
 from millpond._jobs.owner.commands import (
     Accepted,
@@ -423,7 +423,14 @@ class Jobs:
         return Drop(entry, tuple(history.names_from(step)), history.chunks)
 
     async def signal(
-        self, job: str, lane: str | None = None, *, name: str, value: bytes, sent: TaskCall | None = None
+        self,
+        job: str,
+        lane: str | None = None,
+        *,
+        name: str,
+        value: bytes,
+        shape: Raw = NULL,
+        sent: TaskCall | None = None,
     ) -> bool:
         """Store a signal. Returns False if an earlier one with another value counts. Raises UnknownJob, and
         InvalidRequest if it is too late. `sent`: the job's message, if this process has sent it.
@@ -432,7 +439,7 @@ class Jobs:
         if len(value) > VALUE_BYTES_MAX:
             raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
         sent_ms = self.port.now_ms()
-        command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent))
+        command = Signal(job, name, Raw(value), self._unfinished_unless_stored(sent), shape=shape)
         try:
             answer = await self._ask_about(command, lane)
         except InvalidRequest as error:
@@ -453,6 +460,7 @@ class Jobs:
         *,
         channel: str,
         value: bytes,
+        shape: Raw = NULL,
         request: str,
         idempotency_key: str | None = None,
         sent: TaskCall | None = None,
@@ -466,7 +474,7 @@ class Jobs:
         if len(value) > VALUE_BYTES_MAX:
             raise RecordTooLarge(size_bytes=len(value), limit_bytes=VALUE_BYTES_MAX)
         call = self._unfinished_unless_stored(sent)
-        command = Message(job, channel, Raw(value), request, idempotency_key or "", call)
+        command = Message(job, channel, Raw(value), request, idempotency_key or "", call, shape)
         answer = await self._ask_about(command, lane)
         assert isinstance(answer, Delivered), "any other answer is a refusal"
         return answer.is_new

@@ -87,7 +87,9 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
             made = call_of(task, bytes(call.arguments), options, call.id, call.enqueued_ms)
         except InvalidArguments:  # the job will report that
             return call
-        return replace(made, expires_ms=call.expires_ms, notes=call.notes, is_strict=call.is_strict)
+        return replace(
+            made, expires_ms=call.expires_ms, notes=call.notes, is_strict=call.is_strict, shape=call.shape
+        )
 
     @property
     def ticks(self) -> object:

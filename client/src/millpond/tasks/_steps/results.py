@@ -9,8 +9,10 @@ Each call of `current()` ends with one of these functions.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NoReturn, TypeVar
 
+from msgspec import json
 from msgspec.structs import replace
 
 from millpond._core.typed_json import Json
@@ -21,7 +23,14 @@ from millpond.tasks._steps.children import Children, FindTask, failure_of, has_f
 from millpond.tasks._steps.errors import lacks_class, revived, stored_error
 from millpond.tasks._steps.placeholders import placeholder
 from millpond.tasks._steps.stepper import Stop
-from millpond.tasks._steps.values import ClassMissing, converter_of, decode_shape, restored_value
+from millpond.tasks._steps.values import (
+    ClassMissing,
+    converter_of,
+    decode_shape,
+    received_value,
+    restored_value,
+)
+from millpond.tasks._warnings import TaskWarning, warn
 
 T = TypeVar("T")
 
@@ -54,12 +63,29 @@ def _decoded(call: StepCall, decode: Callable[[], T]) -> T:
     """Return what `decode` makes of stored data. If it raises, leave the job to another release."""
     try:
         return decode()
+    except TaskWarning as error:
+        call.stepper.end(Stop("fail", error))
     except Exception as error:  # the validators of the program's models may raise anything
         call.stepper.end_unrunnable(call.name, error)
 
 
+def _tell(call: StepCall, what: str, difference: str) -> None:
+    text = f"the {what} of step {call.name!r} does not arrive as it was sent: {difference}"
+    warn(call.stepper.call.task, what, text)
+
+
+def _warn_of_change(call: StepCall, function: str, argument: str) -> None:
+    text = (
+        f"in step {call.name!r}, {function} has changed its argument {argument!r}. Later passes do not run "
+        "the step, and miss that change. Return what is new, and make the change in the body"
+    )
+    warn(call.stepper.call.task, f"{function} {argument}", text)
+
+
 def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -> Any:
     """Return the result of a function, or a placeholder if it is not stored or its class is missing."""
+    if call.change is not None:  # only now, so that a result is stored even if the warning is an error
+        _decoded(call, partial(_warn_of_change, call, *call.change))
     raise_if_failed(call, outcome)
     stepper = call.stepper
     entry = outcome.entry
@@ -70,7 +96,7 @@ def of_function(call: StepCall, outcome: Outcome, converter: Json[Any] | None) -
         if shape is not None and shape.lost:
             return placeholder(what, shape.lost, stepper.refuse, class_name=shape.type)
         try:
-            return restored_value(entry.value, shape, converter)
+            return restored_value(entry.value, shape, converter, partial(_tell, call, "result"))
         except ClassMissing as error:
             return placeholder(what, str(error), stepper.refuse)
 
@@ -110,7 +136,12 @@ def of_sender(call: StepCall, outcome: Outcome, kind: Any) -> Any:
         sent = call.stepper.rules.history.signals[call.name]
     else:
         sent = entry
-    return _decoded(call, lambda: converter.decode(bytes(sent.value)))
+
+    def received() -> Any:
+        read = converter.decode(bytes(sent.value))
+        return received_value(read, decode_shape(sent.shape), converter, partial(_tell, call, entry.kind))
+
+    return _decoded(call, received)
 
 
 def of_children(
@@ -134,7 +165,8 @@ def of_children(
         if child.error is not None:
             return failure_of(child)
         task = find(child.task)
-        converter = converter_of(Any) if task is None else task.signature.result
-        return converter.decode(bytes(child.value))
+        if task is None:
+            return json.decode(child.value)
+        return task.signature.decode_result(child.value, child.shape)
 
     return _decoded(call, lambda: [result_of(child) for child in ends])

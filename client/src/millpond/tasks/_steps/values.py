@@ -1,13 +1,12 @@
-"""Stores the result of a step as JSON, and gives it back with its types.
-
-The function's return annotation says the types. Where there is none, or it says `Any`, JSON alone would turn
-a Decimal into a str and a tuple into a list. The value is then stored with a *shape*, which names the types
-of the parts that differ from their JSON form.
+"""Stores a value as JSON, with a *shape* beside it that says what the JSON does not.
 
 To find the shape, the value is encoded and decoded again. Then what was *sent* is compared with what was
-*read*, part by part. Restoring never imports a module, since the names of classes come from stored data.
+*read*, part by part. A reader decodes the JSON as its annotation says, and then applies the shape.
 
-`call` stores results, `results` restores them, and `errors` does both for the parts of an exception.
+The result of a step gets its types back, also where the annotation is missing or says `Any`. Arguments, the
+results of tasks, signals and messages keep their JSON form there, and the program is told of that.
+
+Restoring never imports a module, since the names of classes come from stored data.
 """
 
 from __future__ import annotations
@@ -17,7 +16,8 @@ import math
 import sys
 import typing
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -32,9 +32,10 @@ from zoneinfo import ZoneInfo
 import msgspec
 import msgspec.inspect
 from msgspec import Raw, Struct, json
+from msgspec.structs import replace
 
 from millpond._core.typed_json import Json, is_model, is_pydantic
-from millpond._jobs.call import NULL, encode
+from millpond._jobs.call import NULL, VALUE_BYTES_MAX, encode
 from millpond.wire.errors import InvalidRecord
 
 _FROM_JSON: Final[tuple[type, ...]] = (Decimal, UUID, datetime, date, time, timedelta, bytes, bytearray)
@@ -44,6 +45,13 @@ _FROM_PLAIN: Final[tuple[type, ...]] = (tuple, set, frozenset, Counter, OrderedD
 _BY_NAME: Final = {kind.__name__: kind for kind in (str, int, float, *_FROM_JSON, *_FROM_PLAIN)}
 """The types that a shape names without a module."""
 _SCALARS: Final = (str, int, float, bool, type(None))
+_PLAIN: Final = (*_SCALARS, list, dict)
+_OPEN: Final = (msgspec.inspect.AnyType, msgspec.inspect.CustomType)
+"""The parts of an annotation that may leave types open, as in `dict[str, Any]` or in a Pydantic model."""
+_BEYOND_EQUALITY: Final = (msgspec.inspect.CustomType, msgspec.inspect.DateTimeType)
+"""The parts of an annotation whose equal values may differ: in the fields that are set, or in their zones."""
+_HOOKS: Final = ("__pydantic_validator__", "__post_init__", "__attrs_attrs__")
+"""A class with one of these attributes may change its fields when it is read."""
 _PUBLIC_MODULE: Final = "millpond.tasks"
 _FORMER_MODULES: Final = ("millpond._core.tasks.", "millpond._core.durations")
 """Earlier releases have stored classes of `_PUBLIC_MODULE`, such as `JobInfo`, under these private names."""
@@ -66,6 +74,12 @@ class Shape(Struct, frozen=True, omit_defaults=True):
     """Whether the value did not fit its function's annotation."""
     lost: str = ""
     """Why the value is not stored, if it is not. `type` then names its class."""
+    unset: tuple[str, ...] = ()
+    """The fields of a Pydantic model that were not set, although the JSON has them."""
+    copy: tuple[Raw, Shape | None] | None = None
+    """The JSON and the shape of a part that replaces what was read, as after a validator has changed it."""
+    differs: str = ""
+    """How a part differs from what was sent, if no reader can mend that."""
 
 
 class StoredValue(NamedTuple):
@@ -82,6 +96,14 @@ class Unstorable(Exception):
 class ClassMissing(LookupError):
     """A stored value or exception has a class that this process has not imported."""
 
+
+_SAME: Final = Shape()
+_TOO_LARGE: Final = Shape(differs="it is too large to arrive with more than its JSON says; send less")
+_ERRORS: Final = (TypeError, ValueError, ArithmeticError, RecursionError, InvalidRecord)
+"""What encoding and decoding raise."""
+
+Tell = Callable[[str], None]
+"""Takes a text that says how a value has not arrived as it was sent."""
 
 decode_shape: Final[Callable[[Raw], Shape | None]] = json.Decoder(Shape | None).decode
 
@@ -141,13 +163,13 @@ def _annotations_of(function: Callable[..., Any]) -> Mapping[str, Any]:
 
 
 @lru_cache(maxsize=1000)
-def _leaves_types_open(converter: Json[Any]) -> bool:
-    """Whether an annotation has parts whose types it does not say, as `dict[str, Any]` has."""
+def _has_part(converter: Json[Any], kinds: tuple[type, ...]) -> bool:
+    """Whether an annotation has a part of one of these kinds of `msgspec.inspect`."""
     seen: set[int] = set()
     to_visit: list[object] = [msgspec.inspect.type_info(converter._annotation)]  # noqa: SLF001 - not for users
     while to_visit:
         part = to_visit.pop()
-        if isinstance(part, msgspec.inspect.AnyType | msgspec.inspect.CustomType):
+        if isinstance(part, kinds):
             return True
         if isinstance(part, tuple):
             to_visit += part
@@ -188,23 +210,25 @@ def _is_described_by_class(kind: type) -> bool:
     return is_model(kind) or is_named_tuple or issubclass(kind, Enum) or is_attrs_class
 
 
-def _type_name(value: object) -> str:
-    """Return the name of the type as which a value comes back, for its shape. Raises Unstorable."""
+def _kind_of(value: object) -> type:
+    """Return the type as which a value comes back. Raises Unstorable."""
     kind = Path if isinstance(value, Path) else type(value)
+    if _BY_NAME.get(kind.__name__) is kind or _is_described_by_class(kind):
+        return kind
+    for base in (tuple, set, frozenset):
+        if issubclass(kind, base):
+            return base
+    raise Unstorable(f"{kind.__name__} has no JSON form")
+
+
+def _type_name(kind: type, *, must_be_found: bool) -> str:
+    """Return the name of a type, for a shape. Raises Unstorable."""
     if _BY_NAME.get(kind.__name__) is kind:
         return kind.__name__
-    if not _is_described_by_class(kind):
-        for base in (tuple, set, frozenset):
-            if issubclass(kind, base):
-                return base.__name__
-        raise Unstorable(f"{kind.__name__} has no JSON form")
-    try:
-        is_found = class_named(name_of_class(kind)) is kind
-    except ClassMissing:
-        is_found = False
-    if not is_found:
-        raise Unstorable(f"{kind.__name__} is not a class at the top of a module, and no annotation names it")
-    return name_of_class(kind)
+    with suppress(ClassMissing):
+        if not must_be_found or class_named(name_of_class(kind)) is kind:
+            return name_of_class(kind)
+    raise Unstorable(f"{kind.__name__} is not a class at the top of a module, and no annotation names it")
 
 
 def _type_named(name: str) -> Any:
@@ -232,28 +256,29 @@ _encode_any: Final = json.Encoder(enc_hook=_encode_other).encode
 
 
 def stored_value(value: object, converter: Json[Any] | None = None) -> StoredValue:
-    """Return the JSON and the shape of a value. `converter` is that of its annotation. A value that does not
-    fit its annotation is stored as if it had none. Raises Unstorable.
+    """Return the JSON and the shape of a value that keeps its types. `converter` is that of its annotation. A
+    value that does not fit its annotation is stored as if it had none. Raises Unstorable.
     """
-    if converter is None:
-        return _stored_without_annotation(value, ignores_annotation=False)
-    try:
-        data = converter.encode(value)
-        shape = _shape_of(value, converter.decode(data), is_open=_leaves_types_open(converter))
-    except (InvalidRecord, Unstorable):
-        return _stored_without_annotation(value, ignores_annotation=True)
-    return StoredValue(Raw(data), Raw(encode(shape)))
+    if converter is not None:
+        with suppress(InvalidRecord, Unstorable):
+            data, read, _ = converter._round_trip(value)  # noqa: SLF001 - not for users
+            comparison = _Comparison(is_open=_has_part(converter, _OPEN), keeps_types=True)
+            encoded = encode(comparison.shape_of(value, read))
+            if len(data) + len(encoded) <= VALUE_BYTES_MAX:
+                return StoredValue(Raw(data), Raw(encoded))
+    plain, shape = _copy_of(value)
+    if converter is not None:
+        shape = replace(shape or Shape(), ignores_annotation=True)
+    return StoredValue(plain, Raw(encode(shape)))
 
 
-def _stored_without_annotation(value: object, *, ignores_annotation: bool) -> StoredValue:
+def _copy_of(value: object) -> tuple[Raw, Shape | None]:
+    """Return the JSON and the shape from which a value is made without an annotation. Raises Unstorable."""
     try:
         data = _encode_any(value)
-        shape = _shape_of(value, json.decode(data), is_open=True)
-    except (TypeError, ValueError, ArithmeticError, RecursionError, InvalidRecord) as error:
+        return Raw(data), _Comparison(is_open=True, keeps_types=True).shape_of(value, json.decode(data))
+    except _ERRORS as error:
         raise Unstorable(str(error)) from None
-    if ignores_annotation:
-        shape = msgspec.structs.replace(shape or Shape(), ignores_annotation=True)
-    return StoredValue(Raw(data), Raw(encode(shape)))
 
 
 def lost_value(value: object, reason: str) -> Shape:
@@ -261,81 +286,191 @@ def lost_value(value: object, reason: str) -> Shape:
     return Shape(name_of_class(type(value)), lost=reason)
 
 
-def _shape_of(sent: Any, read: Any, *, is_open: bool) -> Shape | None:
-    """Compare a value with what was read from its JSON, and return their difference, or None if there is
-    none.
-
-    `is_open`: a part may have been read without a type. Otherwise the annotation decides all types, and a
-    part of another type comes back converted.
+def sent_value(value: object, converter: Json[Any], tell: Tell) -> tuple[bytes, Shape | None]:
+    """Return the JSON and the shape of an argument or of a task's result, and tell what its reader will miss.
+    Raises InvalidRecord.
     """
-    if type(sent) is type(read) and type(sent) in _SCALARS:
-        return None
-    is_nan_or_infinite = isinstance(sent, float) and not math.isfinite(sent)
-    if is_open and is_nan_or_infinite and read is None:  # JSON has null for those
-        return Shape("float", str(sent))
+    data, read, is_equal = converter._round_trip(value)  # noqa: SLF001 - not for users
+    if is_equal and (type(read) in _SCALARS or not _has_part(converter, _BEYOND_EQUALITY)):
+        return data, None
+    shape = _shape_of_sent(value, read, is_open=_has_part(converter, _OPEN))
+    if shape is not None:
+        _Reader(tell, keeps_types=False).restored(read, shape)
+    return data, shape
 
-    name = ""
-    if is_open and _has_lost_type(sent, read):
-        name = _type_name(sent)
-        if isinstance(sent, tuple | set | frozenset) and name in _BY_NAME:
-            sent = list(sent)
+
+def sent_to_job(value: object) -> tuple[bytes, Raw]:
+    """Return the JSON and the shape of a signal or a message. Only its reader knows the annotation, and so
+    whether a part is lost. Raises InvalidRecord and TypeError.
+    """
+    data = converter_of(type(value)).encode(value)
+    return data, shape_beside(data, _shape_of_sent(value, json.decode(data), is_open=True))
+
+
+def shape_beside(data: bytes, shape: Shape | None, tell: Tell | None = None) -> Raw:
+    """Encode the shape of a value that is sent as `data`. The two share the bound of a value's size."""
+    if shape is None:
+        return NULL
+    encoded = encode(shape)
+    if len(data) + len(encoded) <= VALUE_BYTES_MAX:
+        return Raw(encoded)
+    if tell is not None and len(data) <= VALUE_BYTES_MAX:
+        tell(_TOO_LARGE.differs)
+    return Raw(encode(_TOO_LARGE))
+
+
+def _shape_of_sent(sent: object, read: object, *, is_open: bool) -> Shape | None:
+    """Return the shape of a value that is sent, whether or not it can arrive as it is."""
+    try:
+        return _Comparison(is_open=is_open, keeps_types=False).shape_of(sent, read)
+    except Exception as error:  # the validators of the program's models may raise anything
+        return Shape(differs=f"{error!s:.200}")
+
+
+class _Comparison:
+    """Compares a value with what was read from its JSON."""
+
+    def __init__(self, *, is_open: bool, keeps_types: bool) -> None:
+        self._is_open = is_open
+        """Whether a part may have been read without a type. Otherwise the annotation converts all parts."""
+        self._keeps_types = keeps_types
+        """Whether the reader makes the types that the shape names."""
+        self._converted_models = 0
+        """How many parts the annotation has turned into a model of another class."""
+
+    def shape_of(self, sent: Any, read: Any) -> Shape | None:
+        """Return the difference of the two, or None if there is none. It changes `read`."""
+        if type(sent) is type(read) and type(sent) in _SCALARS:
+            return None
+        is_nan_or_infinite = isinstance(sent, float) and not math.isfinite(sent)
+        if self._is_open and is_nan_or_infinite and read is None:  # JSON has null for those
+            return Shape("float", str(sent))
+
+        name = differs = ""
+        if self._is_open and _has_lost_type(sent, read):
+            kind = _kind_of(sent)
+            name = _type_name(kind, must_be_found=self._keeps_types)
+            if kind in (tuple, set, frozenset):
+                sent = list(sent)
+            else:
+                read = _converted(read, kind)
+        elif type(sent) is not type(read) and _is_described_by_class(type(read)):
+            self._converted_models += 1
+            if isinstance(sent, type(read)):
+                with suppress(Unstorable):
+                    if self._keeps_types:
+                        return Shape(copy=_copy_of(sent))
+                differs = _arrives_as(type(sent).__name__, read)
+        # JSON keeps a time's offset, but not the name of its zone.
+        if isinstance(sent, datetime) and isinstance(sent.tzinfo, ZoneInfo) and isinstance(read, datetime):
+            return Shape(name, sent.tzinfo.key or "")
+        if self._is_open and isinstance(read, set | frozenset) and read != set(sent):
+            raise Unstorable("the items of a set would change their types")
+
+        if isinstance(read, dict | list | tuple):
+            shape = self._of_items(sent, read, name)
         else:
-            read = _converted(read, name)
-    # JSON keeps a time's offset, but not the name of its zone.
-    if isinstance(sent, datetime) and isinstance(sent.tzinfo, ZoneInfo) and isinstance(read, datetime):
-        return Shape(name, sent.tzinfo.key or "")
-    if is_open and isinstance(read, set | frozenset) and read != set(sent):
-        raise Unstorable("the items of a set would change their types")
+            shape = self._of_fields(sent, read, name)
+        if differs:
+            return replace(shape, differs=differs)
+        return None if shape == _SAME else shape
 
-    shape = _shape_of_parts(sent, read, name, is_open=is_open)
-    return None if shape == Shape() else shape
+    def _of_items(self, sent: Any, read: Any, name: str) -> Shape:
+        """Return the shape of a container. `name` is its `Shape.type`."""
+        keys: tuple[str, ...] = ()
+        read_parts = _parts_of(read)
+        if not (isinstance(sent, Mapping) and isinstance(read, dict)):
+            sent_parts = _parts_of(sent)
+        elif all(type(key) is str for key in sent):  # an annotation may have left some out
+            sent_parts = dict(sent)
+        elif len(sent) == len(read):  # JSON has changed the keys, so the items are paired by position
+            sent_parts = dict(zip(read_parts, sent.values(), strict=True))
+            if self._is_open and all(type(key) is str for key in read):
+                keys = tuple(_type_name(_kind_of(key), must_be_found=self._keeps_types) for key in sent)
+                keys = keys[:1] if len(set(keys)) == 1 else keys
+        else:
+            raise Unstorable("two keys of a dict have the same JSON form")
+
+        shapes = {
+            label: self.shape_of(sent_parts[label], part)
+            for label, part in read_parts.items()
+            if label in sent_parts
+        }
+        first = next(iter(shapes.values()), None)
+        is_uniform = len(shapes) == len(read_parts) > 1 and all(shape == first for shape in shapes.values())
+        if is_uniform:
+            return Shape(name, each=first, keys=keys)
+        return Shape(name, parts={label: shape for label, shape in shapes.items() if shape}, keys=keys)
+
+    def _of_fields(self, sent: Any, read: Any, name: str) -> Shape:
+        """Return the shape of a model, or of a value without parts. `name` is its `Shape.type`."""
+        sent_parts = _parts_of(sent)
+        has_hook = isinstance(sent, type(read)) and any(hasattr(read, hook) for hook in _HOOKS)
+        parts: dict[str, Shape] = {}
+        for field, part in _parts_of(read).items():
+            if field not in sent_parts:
+                continue
+            converted_before = self._converted_models
+            may_be_changed = has_hook and _differ(sent_parts[field], part)
+            shape = self.shape_of(sent_parts[field], part)
+            if may_be_changed and converted_before == self._converted_models:
+                _set_field(read, field, _Reader(keeps_types=False).restored(part, shape))
+                shape = _undoing_of_change(sent, read, field) or shape
+            if shape is not None:
+                parts[field] = shape
+        if _is_base_model(sent) and _is_base_model(read):
+            return Shape(
+                name, parts=parts, unset=tuple(sorted(read.model_fields_set - sent.model_fields_set))
+            )
+        return Shape(name, parts=parts)
+
+
+def _differ(sent: object, read: object) -> bool:
+    try:
+        return bool(sent != read)
+    except _ERRORS:  # the two cannot be compared, as arrays
+        return True
+
+
+def _undoing_of_change(sent: Any, read: Any, field: str) -> Shape | None:
+    """Return the shape of a field that its class has changed when it was read, or None if it has not."""
+    part = getattr(sent, field)
+    if not _is_base_model(sent) and type(part) is not type(getattr(read, field)):
+        return None  # the annotation has converted it
+    written = _json_of_field(sent, field)
+    if written == _json_of_field(read, field):
+        return None
+    with suppress(Unstorable):
+        copy = _copy_of(part)
+        if bytes(copy[0]) in written:  # what a serializer hides must not travel in the shape
+            return Shape(copy=copy)
+    return Shape(differs="its class converts it again; make the validator keep a value that it has converted")
+
+
+def _json_of_field(model: Any, field: str) -> bytes:
+    if not _is_base_model(model):
+        with suppress(*_ERRORS):
+            return _encode_any(getattr(model, field))
+        return b""
+    only = None if model.__pydantic_root_model__ else {field}
+    text: str = model.model_dump_json(include=only, by_alias=True, round_trip=True, warnings=False)
+    return text.encode()
 
 
 def _has_lost_type(sent: Any, read: Any) -> bool:
     """Whether a value was read as plain JSON, and its shape has to name its type. A subclass of a JSON type
     comes back as that JSON type, unless this module knows how to make it.
     """
-    if type(sent) is type(read) or type(read) not in (*_SCALARS, list, dict):
+    if type(sent) is type(read) or type(read) not in _PLAIN:
         return False
     if type(sent) in _FROM_PLAIN or _is_described_by_class(type(sent)):
         return True
-    return not isinstance(sent, (*_SCALARS, list, dict))
+    return not isinstance(sent, _PLAIN)
 
 
-def _shape_of_parts(sent: Any, read: Any, name: str, *, is_open: bool) -> Shape:
-    """Return the shape of a container or a model, from those of its parts. `name` is its `Shape.type`."""
-    keys: tuple[str, ...] = ()
-    read_parts = _parts_of(read)
-    if isinstance(sent, Mapping) and isinstance(read, dict):
-        if all(type(key) is str for key in sent):  # an annotation may have left some out
-            sent_parts = dict(sent)
-        elif len(sent) == len(read):  # JSON has changed the keys, so the items are paired by position
-            sent_parts = dict(zip(read_parts, sent.values(), strict=True))
-            keys = _types_of_keys(sent, read) if is_open else ()
-        else:
-            raise Unstorable("two keys of a dict have the same JSON form")
-    else:
-        sent_parts = _parts_of(sent)
-
-    shapes = {
-        label: _shape_of(sent_parts[label], part, is_open=is_open)
-        for label, part in read_parts.items()
-        if label in sent_parts
-    }
-    first = next(iter(shapes.values()), None)
-    is_uniform = len(shapes) == len(read_parts) > 1 and all(shape == first for shape in shapes.values())
-    if is_uniform:
-        return Shape(name, each=first, keys=keys)
-    parts = {label: shape for label, shape in shapes.items() if shape is not None}
-    return Shape(name, parts=parts, keys=keys)
-
-
-def _types_of_keys(sent: Mapping[Any, Any], read: dict[Any, Any]) -> tuple[str, ...]:
-    """Return the `Shape.keys` of a dict whose keys are not all strings."""
-    if not all(type(key) is str for key in read):  # the annotation says their type
-        return ()
-    names = tuple(map(_type_name, sent))
-    return names[:1] if len(set(names)) == 1 else names
+def _is_base_model(value: object) -> bool:
+    """Whether this is a model of Pydantic, and not one of its dataclasses."""
+    return is_pydantic(type(value)) and hasattr(value, "model_fields_set")
 
 
 def _parts_of(value: Any) -> dict[str, Any]:
@@ -344,66 +479,137 @@ def _parts_of(value: Any) -> dict[str, Any]:
         return {key if type(key) is str else repr(key): part for key, part in value.items()}
     if isinstance(value, list | tuple):
         return {str(index): part for index, part in enumerate(value)}
-    if is_pydantic(type(value)) and hasattr(value, "model_fields_set"):
-        return dict(vars(value))
-    fields = getattr(value, "__dataclass_fields__", None) or getattr(value, "__struct_fields__", None)
-    names = fields or [field.name for field in getattr(value, "__attrs_attrs__", ())]
-    return {name: getattr(value, name) for name in names if hasattr(value, name)}
+    if _is_base_model(value):
+        fields = type(value).model_fields
+        return {name: part for name, part in vars(value).items() if name in fields} | (
+            value.model_extra or {}
+        )
+    return {name: getattr(value, name) for name in field_names(type(value)) if hasattr(value, name)}
+
+
+def field_names(kind: type) -> Collection[str]:
+    """Return the fields of a dataclass, or of a class of attrs, msgspec or Pydantic. Others have none."""
+    for mark in ("__dataclass_fields__", "__struct_fields__"):
+        if hasattr(kind, mark):
+            names: Collection[str] = getattr(kind, mark)
+            return names
+    if is_pydantic(kind):
+        return tuple(getattr(kind, "model_fields", ()))
+    return [field.name for field in getattr(kind, "__attrs_attrs__", ())]
+
+
+def _set_field(model: Any, name: str, part: object) -> None:
+    """Set a field of a model that was just read, also if it is frozen."""
+    if isinstance(model, Struct):
+        msgspec.structs.force_setattr(model, name, part)
+    elif _is_base_model(model) and name in (model.model_extra or ()):
+        model.model_extra[name] = part
+    else:
+        object.__setattr__(model, name, part)
 
 
 # --- restoring ------------------------------------------------------------------------------------------
 
 
-def restored_value(value: Raw, shape: Shape | None, converter: Json[Any] | None = None) -> Any:
-    """Return a stored value. Raises ClassMissing, and whatever the validators of its models raise."""
+def restored_value(
+    value: Raw, shape: Shape | None, converter: Json[Any] | None = None, tell: Tell | None = None
+) -> Any:
+    """Return what `stored_value` has stored. Raises ClassMissing, and whatever its validators raise."""
     ignores_annotation = shape is not None and shape.ignores_annotation
-    if converter is None or ignores_annotation:
-        return _restored(json.decode(value), shape)
-    return _restored(converter.decode(bytes(value)), shape)
+    read = json.decode(value) if converter is None or ignores_annotation else converter.decode(bytes(value))
+    return read if shape is None else _Reader(tell, keeps_types=True).restored(read, shape)
 
 
-def _converted(read: Any, name: str) -> Any:
-    """Convert what was read from JSON to the type with this name."""
-    kind = _type_named(name)
+def received_value(read: Any, shape: Shape | None, converter: Json[Any], tell: Tell | None = None) -> Any:
+    """Return what was sent, given what `converter` has read. Raises as `restored_value` does."""
+    if shape is None:
+        return read
+    return _Reader(tell, keeps_types=False, is_open=_has_part(converter, _OPEN)).restored(read, shape)
+
+
+def _converted(read: Any, kind: Any) -> Any:
+    """Convert what was read from JSON to a type."""
     if kind in _FROM_PLAIN:
         return kind(read)
     return converter_of(kind).decode(_encode_any(read))
 
 
-def _restored(read: Any, shape: Shape | None) -> Any:
-    """Give what was read from JSON the types that its shape names."""
-    if shape is None:
-        return read
-    if shape.type == "float":
-        return float(shape.detail)
-    if shape.type in ("tuple", "set", "frozenset"):  # a set can only take its items once they are hashable
-        return _converted(_with_restored_parts(list(read), shape), shape.type)
-    if shape.type:
-        read = _converted(read, shape.type)
-    if shape.detail and isinstance(read, datetime):
-        return read.astimezone(ZoneInfo(shape.detail))
-    return _with_restored_parts(read, shape)
+def _is_read_as_base(read: object, shape: Shape) -> bool:
+    """Whether a value was read as a base of the class that its shape names."""
+    with suppress(ClassMissing):
+        return ":" in shape.type and type(read) in class_named(shape.type).__mro__[1:]
+    return False
 
 
-def _with_restored_parts(read: Any, shape: Shape) -> Any:
-    has_parts_to_restore = shape.each is not None or shape.parts or shape.keys
-    if not has_parts_to_restore:
+def _arrives_as(name: str, read: object) -> str:
+    return f"{name} arrives as {type(read).__name__}; annotate it with its type"
+
+
+class _Reader:
+    """Applies a shape to what was read from JSON."""
+
+    def __init__(self, tell: Tell | None = None, *, keeps_types: bool, is_open: bool = True) -> None:
+        self._tell = tell
+        self._is_open = is_open
+        """As for a comparison. A type that the annotation converts, as a UUID to a str, is not lost."""
+        self._keeps_types = keeps_types
+        """Whether to make the types that the shape names. Otherwise their loss is told."""
+
+    def _note(self, difference: str, path: str) -> None:
+        """Tell the first difference of a value."""
+        tell, self._tell = self._tell, None
+        if tell is not None:
+            tell(f"at `{path}`, {difference}")
+
+    def restored(self, read: Any, shape: Shape | None, path: str = "$") -> Any:
+        if shape is None:
+            return read
+        if shape.copy is not None:
+            return restored_value(*shape.copy, tell=self._tell)
+        if shape.differs:
+            self._note(shape.differs, path)
+        if not self._keeps_types:
+            is_plain = shape.type not in ("", "tuple") and type(read) in _PLAIN
+            is_lost = self._is_open if is_plain else _is_read_as_base(read, shape)
+            if is_lost:
+                self._note(_arrives_as(shape.type.rpartition(":")[2], read), path)
+            if is_plain:
+                return read
+        elif shape.type == "float":
+            return float(shape.detail)
+        elif shape.type in ("tuple", "set", "frozenset"):  # a set can only take items that are hashable
+            return _BY_NAME[shape.type](self._with_parts(list(read), shape, path))
+        elif shape.type:
+            read = _converted(read, _type_named(shape.type))
+        if shape.detail and isinstance(read, datetime):
+            return read.astimezone(ZoneInfo(shape.detail))
+        if shape.unset and _is_base_model(read):
+            read.model_fields_set.difference_update(shape.unset)
+        return self._with_parts(read, shape, path)
+
+    def _with_parts(self, read: Any, shape: Shape, path: str) -> Any:
+        has_parts_to_restore = shape.each is not None or shape.parts or shape.keys
+        if not has_parts_to_restore:
+            return read
+        read_parts = _parts_of(read)
+        parts = {
+            label: self.restored(part, shape.each or shape.parts.get(label), f"{path}.{label}")
+            for label, part in read_parts.items()
+        }
+        if isinstance(read, dict):
+            keys = _restored_keys(read, shape) if self._keeps_types else list(read)
+            if shape.keys and self._is_open and not self._keeps_types and set(map(type, keys)) == {str}:
+                self._note("the keys arrive as str; annotate the dict with their type", path)
+            read.clear()  # a dict of another class, such as a defaultdict, stays that
+            read.update(dict(zip(keys, parts.values(), strict=True)))
+            return read
+        if isinstance(read, list | tuple):
+            make = getattr(read, "_make", type(read))  # a named tuple has `_make`
+            return make(parts.values())
+        for name, part in parts.items():
+            if part is not read_parts[name]:
+                _set_field(read, name, part)
         return read
-    parts = {
-        label: _restored(part, shape.each or shape.parts.get(label))
-        for label, part in _parts_of(read).items()
-    }
-    if isinstance(read, dict):
-        return type(read)(dict(zip(_restored_keys(read, shape), parts.values(), strict=True)))
-    if isinstance(read, list | tuple):
-        make = getattr(read, "_make", type(read))  # a named tuple has `_make`
-        return make(parts.values())
-    for name, part in parts.items():  # the instance is new, so it may be changed even if it is frozen
-        if isinstance(read, Struct):
-            msgspec.structs.force_setattr(read, name, part)
-        else:
-            object.__setattr__(read, name, part)
-    return read
 
 
 def _restored_keys(read: dict[Any, Any], shape: Shape) -> list[Any]:

@@ -1,0 +1,331 @@
+"""A value arrives as it was sent, or the program is told; and so is a step that changes its arguments."""
+
+from __future__ import annotations
+
+import warnings
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+from functools import partial
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+
+from millpond.tasks import App, JobFailed, TaskWarning, current
+from millpond.tasks._steps.changes import PARTS_MAX, Snapshot
+
+
+class Patch(pydantic.BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+class Quote(pydantic.BaseModel, frozen=True):
+    cents: int = pydantic.Field(alias="price")
+
+    @pydantic.field_validator("cents", mode="before")
+    @classmethod
+    def from_euros(cls, euros):
+        return round(float(euros) * 100)
+
+
+class Trail(pydantic.RootModel[list[Quote]]):
+    @pydantic.field_validator("root")
+    @classmethod
+    def with_fee(cls, quotes):
+        return [*quotes, Quote(price=1)]
+
+
+@dataclass
+class Gross:
+    cents: int
+
+    def __post_init__(self):
+        self.cents *= 2
+
+
+@dataclass
+class Parcel:
+    patches: list[Patch]
+    quotes: dict[int, Quote]
+    trail: Trail
+    gross: Gross
+    due: datetime
+
+
+PARCEL = Parcel(
+    [Patch(name="Ann"), Patch(email=None)],
+    {1: Quote(price="5.00")},
+    Trail([Quote(price=2)]),
+    Gross(3),
+    datetime(2027, 3, 1, tzinfo=ZoneInfo("Europe/Berlin")),
+)
+
+
+def look(parcel):
+    return repr(parcel), [patch.model_dump(exclude_unset=True) for patch in parcel.patches]
+
+
+@pytest.fixture
+def app(millpond_tasks):
+    return App("shop")
+
+
+def test_a_value_is_the_same_on_each_way_into_and_out_of_a_job(app):
+    seen = []
+
+    def fetch() -> Parcel:
+        return PARCEL
+
+    @app.bulk_task
+    def echo(parcels: list[Parcel]) -> list[Parcel]:
+        return parcels
+
+    @app.task(retries=0)
+    def body(parcel: Parcel, is_last: bool = False) -> Parcel:
+        job = current()
+        if is_last:
+            return parcel
+        values = [
+            job.step("annotated", fetch),
+            job.step("bare", lambda: PARCEL),
+            job.call("child", echo.later(parcel)),
+            job.wait("signal", Parcel),
+            job.receive_message("message", Parcel, channel="post"),
+        ]
+        job.sleep("nap", 1)
+        seen.extend([parcel, *values])
+        return job.continue_as(body.later(values[-1], is_last=True))
+
+    job = body.enqueue(PARCEL)
+    job.signal("signal", PARCEL)
+    job.send_message("post", PARCEL)
+    seen.append(job.result())
+    assert list(map(look, seen)) == [look(PARCEL)] * 7
+
+
+def test_the_json_has_all_fields_and_without_its_shape_is_validated(app):
+    @app.task
+    def update(patch: Patch, quote: Quote) -> None: ...
+
+    call = update.prepare(Patch(name="Ann"), Quote(price=5)).call
+    assert bytes(call.arguments) == b'{"patch":{"name":"Ann","email":null},"quote":{"price":500}}'
+    _, values = update.signature.decode(call.arguments)
+    assert (values["patch"].model_fields_set, values["quote"].cents) == ({"name", "email"}, 50_000)
+
+
+def test_a_debounced_call_replaces_the_shape_with_the_arguments(app):
+    @app.task
+    def update(patch: Patch) -> list[str]:
+        return sorted(patch.model_fields_set)
+
+    update.using(id="ann", debounce=1).enqueue(Patch(name="Ann"))
+    assert update.using(id="ann", debounce=1).enqueue(Patch(email="a@b")).result() == ["email"]
+
+
+class Login(pydantic.BaseModel):
+    card: str
+    password: str
+    token: str = pydantic.Field("", exclude=True)
+
+    @pydantic.field_serializer("card")
+    def masked(self, _card):
+        return "****"
+
+    @pydantic.field_serializer("password")
+    def hashed(self, password):
+        return f"hash of {len(password)}"
+
+
+def test_what_a_model_hides_does_not_travel_beside_its_json(app):
+    @app.task
+    def check(login: Login) -> None: ...
+
+    with pytest.warns(TaskWarning, match=r"\$\.password"):
+        prepared = check.prepare(Login(card="secret", password="secret", token="secret"))
+    assert b"secret" not in bytes(prepared)
+
+
+@dataclass
+class Animal:
+    name: str
+
+
+@dataclass
+class Dog(Animal):
+    breed: str = "collie"
+
+
+class AdminPatch(Patch):
+    pass
+
+
+def test_the_result_of_a_step_keeps_its_class_under_that_of_its_base(app):
+    seen = []
+
+    def fetch() -> tuple[list[Animal], Patch]:
+        return [Animal("Tom"), Dog("Rex", "pug")], AdminPatch(name="Ann")
+
+    @app.task
+    def body() -> None:
+        seen.append(current().step("fetch", fetch))
+        current().sleep("nap", 1)
+
+    body.enqueue().result()
+    assert seen == [fetch()] * 2
+
+
+@pytest.mark.parametrize(
+    ("line", "arrives", "text"),
+    [
+        ({"price": Decimal(25)}, {"price": "25"}, r"\$\.price`, Decimal arrives as str"),
+        ({"by_id": {1: 2}}, {"by_id": {"1": 2}}, "the keys arrive as str"),
+        ({"pet": Animal("Tom")}, {"pet": {"name": "Tom"}}, "Animal arrives as dict"),
+    ],
+)
+def test_a_value_under_any_arrives_as_json_with_one_warning_for_each_way(app, line, arrives, text):
+    seen = []
+
+    @app.task
+    def body(given: dict[str, Any]) -> dict[str, Any]:
+        seen.extend([given, current().wait("go", dict[str, Any])])
+        return line
+
+    with pytest.warns(TaskWarning, match=text) as caught:  # noqa: PT031 - they come from both sides
+        for job in [body.enqueue(line) for _ in range(2)]:
+            job.signal("go", line)
+            assert job.result() == arrives
+    assert seen == [arrives] * 4
+    assert len(caught) == 3
+
+
+def test_a_signal_that_its_reader_annotates_and_a_tuple_get_no_warning(app):
+    @app.task
+    def body():
+        return 1, str(current().wait("go", dict[int, Decimal])[1] * 2)
+
+    job = body.enqueue()
+    job.signal("go", {1: Decimal(2)})
+    assert job.result() == [1, "4"]
+
+
+def test_a_wait_is_told_that_it_reads_a_subclass_as_its_base(app):
+    @app.task
+    def body() -> str:
+        return current().wait("pet", Animal).name
+
+    job = body.enqueue()
+    job.signal("pet", Dog("Rex"))
+    with pytest.warns(TaskWarning, match="signal of step 'pet'.* Dog arrives as Animal"):
+        assert job.result() == "Rex"
+
+
+def test_a_sender_is_told_of_a_lost_subclass_and_of_a_shape_without_room(app):
+    @app.task
+    def update(patches: list[Patch]) -> None: ...
+
+    with pytest.warns(TaskWarning, match="AdminPatch arrives as Patch"):
+        update.prepare([AdminPatch()])
+    with pytest.warns(TaskWarning, match="too large"):
+        update.prepare([Patch(name="x" * 899_940)])
+
+
+@dataclass
+class Chat:
+    turns: list[dict[str, str]] = field(default_factory=lambda: [{"role": "system"}])
+
+    def ask(self):
+        self.turns[0]["role"] = "user"
+
+
+def remember(question, history):
+    history.append(question)
+
+
+@pytest.mark.parametrize(
+    ("make", "argument"),
+    [
+        (lambda: partial(remember, "why?", []), "history"),
+        (lambda: partial(remember, "why?", history=["hello"]), "history"),
+        (lambda: partial(Chat().ask), "self"),
+        (lambda: partial({1}.add, 2), "self"),
+        (lambda: partial([2, 1].sort), "self"),
+        (lambda: partial(lambda pair: setattr(pair[1], "name", "Ann"), (1, Patch())), "pair"),
+    ],
+)
+def test_a_step_that_changes_an_argument_gets_one_warning(app, make, argument):
+    @app.task
+    async def body() -> None:
+        for turn in range(2):
+            call = make()
+            await current().astep(f"turn {turn}", call.func, *call.args, **call.keywords)
+
+    with pytest.warns(TaskWarning, match=f"step 'turn 0'.* argument '{argument}'") as caught:
+        body.enqueue().result()
+    assert len(caught) == 1
+
+
+def test_a_step_that_only_reads_or_writes_the_same_gets_none(app):
+    ring: list[Any] = [float("nan"), {"name": "Ann Lee"}]
+    ring.append(ring)
+
+    @app.task
+    def body() -> None:
+        current().step("tidy", lambda it: it[1].update(name=" Ann Lee".strip()), ring)
+
+    body.enqueue().result()
+
+
+def test_the_check_reads_a_bounded_number_of_parts_and_still_sees_a_length():
+    reads = []
+
+    @dataclass
+    class Row:
+        id: int
+
+        def __getattribute__(self, name):
+            reads.append(name)
+            return object.__getattribute__(self, name)
+
+    rows, history = [Row(0) for _ in range(20 * PARTS_MAX)], []
+    snapshot = Snapshot(partial(print, rows, history=history))
+    assert snapshot.change() is None
+    assert 0 < len(reads) <= 2 * PARTS_MAX
+    history.append("why?")
+    assert snapshot.change() == ("print", "history")
+
+
+@pytest.mark.parametrize("place", ["change", "result", "body", "function"])
+def test_as_an_error_a_warning_fails_the_job_at_once_and_is_no_failure_of_a_step(app, place):
+    ran = []
+
+    @app.task
+    def total(line: dict[str, Any]) -> None: ...
+
+    def work(history):
+        ran.append(1)
+        if place == "change":
+            history.append(1)
+        if place == "function":
+            total.enqueue({"price": Decimal(1)})
+
+    @app.task(retries=3)
+    def body() -> Any:
+        try:
+            current().using(retries=3).step("work", work, [])
+        except Exception:  # no such block may hide the warning
+            return None
+        if place == "body":
+            total.enqueue({"price": Decimal(1)})
+        return Decimal(1)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", TaskWarning)
+        job = body.enqueue()
+        with pytest.raises(JobFailed, match="TaskWarning"):
+            job.result()
+    info = job.info()
+    assert (ran, info.attempts) == ([1], 1)
+    assert [step.state for step in info.steps] == ([] if place == "function" else ["done"])
