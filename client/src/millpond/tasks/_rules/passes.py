@@ -628,7 +628,9 @@ class Pass:
             is_late = known is not None and message.at_ms > (until_ms or message.at_ms)
             if not is_late:
                 ended = self._ended(entry, message.at_ms)
-                return replace(ended, value=message.value, index=message.index, channel=channel)
+                return replace(
+                    ended, value=message.value, shape=message.shape, index=message.index, channel=channel
+                )
         if until_ms is not None and max(now_ms, peeked.now_ms) >= until_ms:
             return replace(self._ended(entry, until_ms), state="timed_out")
         self._wait(replace(self._begin_wait(entry), channel=channel))

@@ -32,9 +32,11 @@ from millpond._jobs.history import Cancellation, Entry, Kind, Raised, result_of
 from millpond._runner.variables import free_variables
 from millpond.tasks._raised import JobCancelled, RunningStep, Snooze
 from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._steps.changes import Snapshot
 from millpond.tasks._steps.errors import can_be_revived, stored_error, without_parts
 from millpond.tasks._steps.stepper import Stepper, Stop
 from millpond.tasks._steps.values import StoredValue, Unstorable, lost_value, stored_value
+from millpond.tasks._warnings import TaskWarning
 from millpond.wire.errors import RecordTooLarge
 
 T = TypeVar("T")
@@ -53,7 +55,7 @@ class Ran(NamedTuple):
 class Function(NamedTuple):
     """The function of a step, with its arguments and its options."""
 
-    run: Callable[[], Any]
+    run: partial[Any]
     is_coroutine: bool
     converter: Json[Any] | None
     """For the function's return annotation. None if it has none that JSON can follow."""
@@ -157,6 +159,8 @@ class StepCall:
         self.name = name
         self.stepper = stepper
         self.branch = branch
+        self.change: tuple[str, str] | None = None
+        """The names of the step's function and of an argument that it has changed in this pass."""
         self._job = job
         self._kind: Kind = kind
         self._rules = stepper.rules
@@ -456,8 +460,12 @@ class StepCall:
             self._started_ms = self.stepper.now_ms()
             step = RunningStep(self._job, self.name)
             self.stepper.undoing.watch()
+            snapshot = Snapshot(function.run)
             with self.stepper.emitter.running(step):
                 result, error = await self.branch.run(function, step)
+            self.change = self.change or snapshot.change()
+            if isinstance(error, TaskWarning):  # a filter has made it an error, and no try would mend it
+                self.stepper.end(Stop("fail", error))
             is_no_failure = not isinstance(error, Exception) or isinstance(error, Snooze)
             if error is not None and is_no_failure:  # such as Suspended or SystemExit, which are not stored
                 raise error
