@@ -35,8 +35,8 @@ BUGS = {
     ),
     "an expiry beside a step is not stored": (
         Expiries.bind,
-        "for entry in _with_counts(final):",
-        "for entry in ():",
+        "unstored = self._unstored",
+        "unstored = []",
     ),
     "a cancelled job does not wait for its branches": (
         coroutines.let_branches_undo,

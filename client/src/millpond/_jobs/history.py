@@ -65,26 +65,26 @@ class Cancellation(Struct, frozen=True, omit_defaults=True):
     after_ms: int = 0
     """When it was cancelled, counted from the first step of its pass."""
     timers: tuple[str, ...] = ()
-    """Names the timeouts around the call that had expired, as far as they could be found."""
+    """Names the timers that have brought it about, as far as they are known."""
     is_from_function: bool = False
     """Whether the step's function has raised CancelledError although nobody had cancelled its task."""
 
 
 class Expiry(Struct, frozen=True, omit_defaults=True):
-    """How a timeout of the event loop has expired around a step, without cancelling its call."""
+    """How a timer of the body has fired that had run beside a call."""
 
     timer: str
-    """Names the timeout, as `Cancellation.timers` does."""
+    """Names the timer, as `Cancellation.timers` does."""
     after_ms: int = 0
-    """When it expired, counted from the latest end of a call. Unless `is_beside_call`, this is no more than
-    the timeout's age.
+    """Counted from the latest start or end of a call, or expiry: when the timer was set if `is_beside_call`,
+    and otherwise when it fired.
     """
     is_beside_call: bool = False
-    """Whether a call within the timeout was still under way."""
+    """Whether a call was still under way."""
     count: int = 1
-    """How many timeouts of this name have expired in a row."""
+    """How many timers of this name have fired in a row. 0 withdraws the expiry that is otherwise the same."""
     next_step: str = ""
-    """The first new call that the body has made afterwards."""
+    """The first new call that the body has made afterwards, behind a line break."""
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):
@@ -100,7 +100,8 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     - `child`: the end of the child `index`.
     - `sent`: a signal.
     - `drop`: the step and all later ones are dropped, and the generation after `index` begins.
-    - `expired`: the job's expiry number `index`, which came after the turn `after`.
+    - `expired`: the job's expiry number `index`, which came after the turn `after`. Its kind is `sleep` for
+      a pause.
     - `ended`: only legacy SDKs store it.
     """
 
@@ -126,8 +127,8 @@ class Entry(Struct, frozen=True, omit_defaults=True):
     overlaps: bool = False
     """Whether another call of the body was under way beside this one."""
     offset_ms: int = 0
-    """For a call that began beside another: when, counted from the first call of its pass. A timer of the
-    body may have started the call, so a later pass waits that long for it.
+    """For a call that began beside another: when, counted from the first call of its pass. Work outside
+    steps may have started the call, so a later pass waits that long for it.
     """
     cancellation: Cancellation | None = None
     """For a failure that is the cancellation of the call. It replaces an outcome that was stored, but that

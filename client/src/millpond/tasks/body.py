@@ -14,7 +14,7 @@ import atexit
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import partial
 from importlib import import_module
@@ -41,6 +41,7 @@ from millpond.tasks._raised import Snooze, Suspended, described
 from millpond.tasks._rules.attempts import AttemptOutcome
 from millpond.tasks._rules.passes import Admission
 from millpond.tasks._steps.coroutines import THREADS_PER_JOB, close_loop, let_branches_undo
+from millpond.tasks._steps.timers import Timers, watched
 from millpond.tasks._warnings import TaskWarning
 from millpond.tasks._working.trackers import trackers
 from millpond.tasks.app import App, apps
@@ -72,7 +73,7 @@ def run_plain(task: Task[Any, Any], job: Current, arguments: Raw, loop: LoopUser
             with _Passing(job):
                 result = task.function(*args, **kwargs)
                 if result is not None and needs_awaiting(result):  # as from a decorated `async def`
-                    return loop.run(finished(result))
+                    return loop.run(watched(job, finished(result)))
                 return result
 
         started_ms = task.app.session.now_ms()
@@ -154,8 +155,12 @@ async def run_async(task: Task[Any, Any], job: Current, arguments: Raw) -> Attem
         hooks = [partial(manager_of, hook) for hook in _arounds(task.app)]
 
         async def call(_job: object) -> Any:
-            async with _Passing(job):
-                return await task.function(*args, **kwargs)
+            with closing(Timers(job)) as timers:
+                async with _Passing(job):
+                    try:
+                        return await task.function(*args, **kwargs)
+                    finally:
+                        timers.end_body()
 
         call_in_hooks: Callable[[Any], Any] = surrounded(call, hooks) if hooks else call
         outcome = _returned(task, job, await call_in_hooks(job))
@@ -228,7 +233,7 @@ class _Passing:
         if isinstance(error, GeneratorExit) or _is_interrupt(error):
             return False
         is_cancelled = isinstance(error, asyncio.CancelledError) and _is_being_cancelled()
-        await close_loop(steps, cancels=is_cancelled)
+        await close_loop(steps, error, cancels=is_cancelled)
         if steps.emitter.end_body():
             with suppress(Suspended):
                 await steps.aask(steps.emitter.store)

@@ -40,6 +40,7 @@ from millpond._runner.termination import has_signal, on_sigterm
 from millpond._system import usable_cores
 from millpond.tasks._rules.jobs import Jobs
 from millpond.tasks._rules.releases import DECLARE_INTERVAL_MS, Declarer
+from millpond.tasks._steps.timers import check_loop
 from millpond.tasks._working.budgets import Budget, Gate
 from millpond.tasks._working.executors import watch_executors
 from millpond.tasks._working.metrics import Metrics, prometheus
@@ -177,6 +178,7 @@ class Worker:
         async with AsyncExitStack() as stack:
             if isinstance(session, ThreadSession):  # in tests, `drain` and `result` run the jobs
                 watch_executors(loop)
+                check_loop()
                 session.workers += 1
                 stack.callback(lambda: setattr(session, "workers", session.workers - 1))
                 for hook in app.lifespans:

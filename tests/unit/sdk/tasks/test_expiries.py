@@ -1,20 +1,22 @@
-"""A timeout of the event loop that has expired around a step expires in later passes too (rule J11).
-
-Only the first pass of these bodies has a short timeout, so a later one has to repeat the expiry.
-"""
+"""A timer of the body that has fired beside a step fires at the same place in later passes (rule J11)."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from contextvars import Context
 from functools import partial
 from itertools import chain, repeat
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
-from millpond.tasks import App, JobFailed, current
+from millpond.tasks import App, JobFailed, TaskWarning, current
+from millpond.tasks._rules.passes import Pass
+from millpond.tasks._steps.timers import check_loop
 from tests.sim.bodies.outside import VirtualLoop
+from tests.sim.bodies.world import _Clock
 
 LONG_SECONDS = 3600
 
@@ -26,6 +28,7 @@ def app(millpond_tasks):
 
 @pytest.fixture
 def limits():
+    """Only the first pass has a short timeout, so a later one has to repeat the expiry."""
     return chain([0.5], repeat(LONG_SECONDS))
 
 
@@ -282,3 +285,215 @@ def test_a_deploy_may_remove_a_pause_that_decides_nothing_and_add_a_step(app):
 
     finish(body.enqueue())
     assert len(passes) == 2
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+def step(name, seconds=0):
+    return current().astep(name, asyncio.sleep, seconds)
+
+
+def start(name, seconds):
+    return asyncio.create_task(step(name, seconds))
+
+
+@pytest.fixture
+def three_passes(app, millpond_tasks):
+    """Return what a function of the pass's number returns in each pass, and the seconds that it takes."""
+
+    def run(function):
+        seen, seconds = [], []
+
+        @app.task(retries=0)
+        async def body() -> None:
+            began_at = now()
+            seen.append(await function(len(seen)))
+            seconds.append(round(now() - began_at))
+            await current().asleep("second pass", 60)
+            await current().asleep("third pass", 60)
+
+        with closing(VirtualLoop()) as loop:
+            millpond_tasks._clock = _Clock(loop)
+            job = body.enqueue()
+            while not job.info().is_final and loop.now < LONG_SECONDS:
+                loop.run_until_complete(millpond_tasks.adrain())
+                loop.now += 61
+        assert job.info().state == "done"
+        return seen, seconds
+
+    return run
+
+
+def test_a_check_in_a_helper_function_sees_the_same_in_every_pass(three_passes):
+    def is_ready(task):
+        return task.done()
+
+    async def body(_number):
+        quoting = start("quote", 6)
+        await asyncio.sleep(2)
+        return is_ready(quoting), await quoting
+
+    assert three_passes(body) == ([(False, None)] * 3, [6, 0, 0])
+
+
+def test_a_callback_that_has_run_during_a_step_does_so_in_every_pass(three_passes):
+    async def body(_number):
+        calls = []
+        asyncio.get_running_loop().call_later(20, calls.append, "late")
+        await step("charge", 40)
+        return calls
+
+    assert three_passes(body) == ([["late"]] * 3, [40, 0, 0])
+
+
+def test_later_passes_do_not_wait_for_the_timeouts_that_have_cancelled_steps(three_passes):
+    async def body(_number):
+        for index in range(3):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(step(f"ask {index}", 100), 30)
+
+    assert three_passes(body)[1] == [90, 0, 0]
+
+
+@pytest.mark.parametrize("depth", [0, 3])
+@pytest.mark.parametrize(("stalled", "step_seconds"), [(0, 4), (1, 1)], ids=["first pass", "later pass"])
+def test_a_stall_of_the_loop_changes_no_decision(three_passes, stalled, step_seconds, depth):
+    async def charge(levels):
+        await (asyncio.create_task(charge(levels - 1)) if levels else step("charge", step_seconds))
+
+    async def body(number):
+        loop = asyncio.get_running_loop()
+        if number == stalled:
+            loop.call_soon(setattr, loop, "now", now() + 3)
+        charging = asyncio.create_task(charge(depth))
+        return await by_wait(charging, 2), await charging
+
+    assert three_passes(body)[0] == [(step_seconds < 2, None)] * 3
+
+
+def test_a_fallback_that_has_won_against_a_step_by_outside_work_wins_again(three_passes):
+    async def body(_number):
+        loop = asyncio.get_running_loop()
+        answer = loop.create_future()
+        loop.call_later(2, answer.set_result, None, context=Context())  # as a socket would
+        charging = start("charge", 4)
+        done, _ = await asyncio.wait([charging, answer], return_when=asyncio.FIRST_COMPLETED)
+        await step("ship" if charging in done else "release", 5)
+        return charging in done
+
+    assert three_passes(body)[0] == [False] * 3
+
+
+@pytest.mark.parametrize(("has_heartbeat", "seconds"), [(False, 0), (True, 1)])
+def test_a_step_that_a_deploy_adds_before_a_gather_does_not_slow_later_passes(
+    three_passes, has_heartbeat, seconds
+):
+    async def beat():
+        while has_heartbeat:
+            await asyncio.sleep(0.3)
+
+    async def body(number):
+        await step("long", 60)
+        beating = asyncio.create_task(beat())
+        if number:
+            await step("added")
+        beating.cancel()
+        return [await it for it in asyncio.as_completed([named("slow", 30), named("quick", 1)])]
+
+    async def named(name, length):
+        await step(name, length)
+        return name
+
+    assert three_passes(body) == ([["quick", "slow"]] * 3, [90, seconds, seconds])
+
+
+def test_a_heartbeat_beside_a_step_gets_a_warning_and_a_deploy_may_remove_it(three_passes):
+    async def beat():
+        while True:
+            await asyncio.sleep(5)
+
+    async def body(number):
+        beating = None if number else asyncio.create_task(beat())
+        await step("render", 602)
+        if beating is not None:
+            beating.cancel()
+            await step("tidy up")
+
+    with pytest.warns(TaskWarning) as caught:
+        three_passes(body)
+    assert "a timer has fired 120 times beside the step 'render'" in str(caught[0].message)
+
+
+def test_a_job_stops_if_a_deploy_removes_the_sleep_that_has_won_a_race(app):
+    effects = []
+
+    @app.task(retries=0)
+    async def order() -> None:
+        charging = start("charge", 4)
+        rivals = [] if effects else [asyncio.create_task(asyncio.sleep(2))]
+        done, _ = await asyncio.wait([charging, *rivals], return_when=asyncio.FIRST_COMPLETED)
+        name = "ship" if charging in done else "release"
+        await current().astep(name, effects.append, name)
+        await current().asleep("deploy", 60)
+
+    with pytest.raises(JobFailed, match="has expired in an earlier pass"):
+        finish(order.enqueue())
+    assert effects == ["release"]
+
+
+def test_an_expiry_that_is_named_by_its_frame_is_repeated(three_passes, monkeypatch):
+    add_expiry = Pass.add_expiry
+
+    def as_before(rules, entry):
+        expiry = replace(entry.expiry, timer="1/by_wait/1", after_ms=2000, next_step="second pass")
+        add_expiry(rules, replace(entry, expiry=expiry))
+
+    async def both():
+        await step("pick", 18)
+        await step("pack", 3)
+
+    async def body(_number):
+        packing = asyncio.create_task(both())
+        return await by_wait(packing, 20), await packing
+
+    monkeypatch.setattr(Pass, "add_expiry", as_before)
+    assert three_passes(body) == ([(False, None)] * 3, [21, 20, 20])
+
+
+def test_a_body_with_a_loop_of_its_own_gets_a_warning_and_its_later_timers_are_recorded(app):
+    seen = []
+
+    async def main():
+        await step("begin")
+        charging = start("charge", 4)
+        seen.append((await by_wait(charging, 2), await charging))
+        await current().asleep("another pass", 60)
+
+    @app.task
+    def order() -> None:
+        with closing(VirtualLoop()) as loop:
+            loop.run_until_complete(main())
+
+    with pytest.warns(TaskWarning, match="an event loop that the body has made"):
+        order.enqueue().result(LONG_SECONDS)
+    assert seen == [(False, None)] * 2
+
+
+class SealedLoop(VirtualLoop):
+    def __setattr__(self, name, value):
+        if name == "call_at":
+            raise AttributeError(name)
+        super().__setattr__(name, value)
+
+
+@pytest.mark.parametrize("kind", [VirtualLoop, SealedLoop])
+def test_a_worker_says_if_it_cannot_see_the_timers_of_its_loop(kind, caplog):
+    async def check():
+        check_loop()
+        await asyncio.sleep(1)
+
+    with closing(kind()) as loop:
+        loop.run_until_complete(check())
+    assert ("cannot be seen" in caplog.text) == (kind is SealedLoop)

@@ -19,7 +19,7 @@ The modules, from the outside in:
 - `api`, `waits`: functions, children and waits, for `Current`. Each call makes one `call.StepCall`.
 - `threads`, `coroutines`: how a call blocks in a thread, and how it waits in an asyncio task.
 - `turns`, `suspension`: for an event loop, the order of outcomes, and when waiting branches end the pass.
-- `expiries`: for an event loop, the timeouts that have expired around a step without cancelling it.
+- `timers`, `expiries`: the timers that a body sets on its event loop, and their places among the outcomes.
 - `stepper`: what all calls of a pass share, with `failures`, `order` and `activity`.
 - `paths`: whether a body has left the path that earlier passes have stored.
 - `emitting`: the job's output, which is stored in the background and before each outcome.
@@ -27,7 +27,7 @@ The modules, from the outside in:
 - `changes`: whether a function has changed its arguments.
 - `children`, `digests`: which child belongs to which call.
 - `results`, `values`, `errors`, `placeholders`: results and exceptions as stored data, and back.
-- `branches`, `timers`, `sleeps`: what private parts of asyncio tell about a job's tasks.
+- `branches`: what private parts of asyncio tell about a job's tasks.
 """
 
 # Errors that released versions have stored name this module as that of `SignalTimeout`.

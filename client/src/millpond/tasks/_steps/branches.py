@@ -2,9 +2,6 @@
 
 That takes private parts of asyncio and anyio. If a version lacks such a part, a task counts as busy, or an
 exception as seen. So a job waits longer before it is suspended, or a failure is final sooner.
-
-`suspension` and `turns` ask which branches are busy. `coroutines`, `timers` and `sleeps` follow the tasks
-above a call, as to find the timeouts around it.
 """
 
 from __future__ import annotations

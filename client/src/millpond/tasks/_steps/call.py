@@ -9,9 +9,6 @@ Invariants:
 - An outcome is stored before anything that depends on it runs.
 - The body gets outcomes in the order of their turns, in every pass.
 - A cancellation is an outcome too. It reaches the body only after the step's function has ended.
-
-The calls of `current()` each make a `StepCall`, and await its `outcome`. `timers` recognises that method's
-frame by its qualified name.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -22,7 +22,7 @@ from millpond._background import Tasks
 from millpond._jobs.history import Cancellation, Entry
 from millpond.tasks._raised import RunningStep, running_step
 from millpond.tasks._rules.jobs import Jobs
-from millpond.tasks._steps import branches, timers
+from millpond.tasks._steps import branches
 from millpond.tasks._steps.call import Function, Ran, step_timeout
 from millpond.tasks._steps.expiries import Expiries
 from millpond.tasks._steps.stepper import Stepper
@@ -49,9 +49,8 @@ class OnLoop:
         self.began_at = loop_time()
         self.tasks = Tasks("steps")
         self.turns = Turns(job, stepper, self._start_helper)
-        self.suspension = Suspension(job, stepper, self._start_helper)
-        self.expiries = Expiries(stepper, self.turns, self._start_helper)
-        self.turns.seconds_to_hold = self.expiries.seconds_to_hold
+        self.expiries = Expiries(job, stepper, self.turns, self._start_helper)
+        self.suspension = Suspension(job, stepper, self.expiries, self._start_helper)
         self.threads = asyncio.Semaphore(THREADS_PER_JOB)
         self.callers: set[asyncio.Task[Any]] = set()
         """The asyncio tasks that are running the coroutine of a step's function."""
@@ -89,10 +88,10 @@ async def let_branches_undo(stepper: Stepper) -> BaseException | None:
     return next(failures, None)
 
 
-async def close_loop(stepper: Stepper, *, cancels: bool) -> None:
+async def close_loop(stepper: Stepper, error: BaseException | None, *, cancels: bool) -> None:
     """When the body has ended, wait for the calls that are still active, and stop the helpers of this loop.
 
-    `cancels`: first cancel the coroutines of steps that still run.
+    `error` is the body's exception. `cancels`: first cancel the coroutines of steps that still run.
     """
     on_loop = stepper.loops.get(asyncio.get_running_loop())
     if on_loop is not None and cancels:
@@ -101,7 +100,8 @@ async def close_loop(stepper: Stepper, *, cancels: bool) -> None:
     while stepper.activity.active:
         await until_idle(stepper.activity, asyncio.Event())
     if on_loop is not None:
-        on_loop.expiries.close()
+        if error is not None:
+            on_loop.expiries.withdraw_uncaught(error)
         await on_loop.tasks.stop()
 
 
@@ -120,6 +120,8 @@ class TaskBranch:
         self._on_loop = stepper.loops[loop]
         self._cancellation: asyncio.CancelledError | None = None
         """The first cancellation that has come during work that must not be cut off."""
+        self._causes: tuple[str, ...] = ()
+        """The name of the timer that has brought it about, if any."""
 
     def offset_ms(self) -> int:
         return round(1000 * (loop_time() - self._on_loop.began_at))
@@ -136,6 +138,7 @@ class TaskBranch:
                 with shield:
                     await ended
             except asyncio.CancelledError as cancellation:
+                self._causes = self._causes or self._on_loop.expiries.firing
                 self._cancellation = self._cancellation or cancellation
         return future.result()
 
@@ -219,6 +222,7 @@ class TaskBranch:
     @asynccontextmanager
     async def turn(self, turn: int, *, overlaps: bool) -> AsyncIterator[int]:
         turns = self._on_loop.turns
+        await self._on_loop.expiries.keep_pace(turn)
         if self._needs_no_queue(overlaps=overlaps) and self._stepper.order.next == turn:
             yield turn
             return
@@ -249,12 +253,18 @@ class TaskBranch:
 
     # --- timeouts of the event loop ---------------------------------------------------------------------
 
-    def watching_timeouts(self, name: str) -> AbstractContextManager[None]:
-        return self._on_loop.expiries.watching(name, self.task)
+    @contextmanager
+    def watching_timeouts(self, name: str) -> Iterator[None]:
+        on_loop = self._on_loop
+        with on_loop.expiries.calling(name):
+            on_loop.turns.calling.add(self.task)
+            try:
+                yield
+            finally:
+                on_loop.turns.calling.discard(self.task)
 
     async def repeat_timeouts(self, name: str) -> None:
-        if self._on_loop.expiries.begin_repeats(name):
-            await self._timers()
+        self._on_loop.expiries.begin_repeats(name)
 
     async def settle_timeouts(self, name: str) -> None:
         stepper = self._stepper
@@ -269,27 +279,13 @@ class TaskBranch:
             stepper.check_path()
         if expiries.has_unstored:
             await let_others_run()  # so that each timeout has reached the calls that it cancels
-            expiries.bind(name)
-
-    def _timers(self) -> Awaitable[timers.Named]:
-        """Find the timeouts around this call. They can be read only while its task waits, so a callback does
-        it.
-        """
-        found: asyncio.Future[timers.Named] = self._loop.create_future()
-        body_task = self._stepper.environment.body_task
-        self._loop.call_soon(lambda: found.set_result(timers.around(self.task, body_task)))
-        return self._to_its_end(found)
+        expiries.bind(name, self.task)
 
     # --- cancellations ----------------------------------------------------------------------------------
 
     async def describe_cancellation(self) -> Cancellation:
-        is_from_function = not self.task.cancelling()
-        after_ms = self.offset_ms()
-        around = await self._timers()
-        expired = {name: timer for name, timer in around.items() if timer.cancels and timer.has_expired()}
-        for timer in expired.values():
-            self._on_loop.expiries.note_explained(timer)
-        return Cancellation(after_ms, tuple(expired), is_from_function)
+        causes = self._causes or self._on_loop.expiries.firing
+        return Cancellation(self.offset_ms(), causes, is_from_function=not self.task.cancelling())
 
     async def turn_of_cancellation(self, turn: int) -> None:
         await self._to_its_end(self._on_loop.turns.enter(turn))
@@ -297,7 +293,7 @@ class TaskBranch:
 
     async def repeat_cancellation(self, entry: Entry) -> None:
         """Cancel this call as in an earlier pass. The body sees the same as before only if its own timeout or
-        `cancel` does that. So this lets the stored timeouts expire at once, and waits for the cancellation.
+        `cancel` does that. A stored expiry has usually done it by now. Otherwise this waits for it.
         """
         stepper = self._stepper
         turns = self._on_loop.turns
@@ -307,17 +303,11 @@ class TaskBranch:
         try:
             if cancellation.is_from_function:
                 self._cancellation = self._cancellation or asyncio.CancelledError()
-            around: timers.Named = {}
-            if self._cancellation is None:
-                around = await self._timers()
-            for name, timer in around.items():
-                if name in cancellation.timers:
-                    self._on_loop.expiries.note_explained(timer)
-                    timer.expire()
-            until = loop_time() + 2 * cancellation.after_ms / 1000 + CANCEL_SLACK_SECONDS
-            while self._cancellation is None and not stepper.has_ended and loop_time() < until:  # noqa: ASYNC110 - any thread may end the pass
-                await asyncio.sleep(POLL_SECONDS)
             self.raise_cancellation()
+            until = loop_time() + 2 * cancellation.after_ms / 1000 + CANCEL_SLACK_SECONDS
+            with self._on_loop.expiries.causing_cancellation(cancellation.timers):
+                while not stepper.has_ended and loop_time() < until:  # noqa: ASYNC110 - any thread may end the pass
+                    await asyncio.sleep(POLL_SECONDS)
         finally:
             stepper.order.deliver(entry.turn)
             turns.release()

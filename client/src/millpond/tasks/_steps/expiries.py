@@ -1,489 +1,362 @@
-"""Stores that a timeout around a step has expired without cancelling it, and repeats that (rule J11).
+"""Puts the timers of a body into the order of its outcomes, and repeats that order (rule J11).
 
-Such an *expiry* can decide the body's path. A later pass gets outcomes at once, so the timeout would not
-expire again by itself. There are two kinds:
+An *expiry* is the firing of a timer that has run beside a call. It takes a turn as an outcome does, and is
+stored with the next new call, since only then can anything follow from it. A later pass fires the same timer
+at the same place, at once, and lets no other timer overtake a stored outcome.
 
-- The timeout does not cancel the step, as that of `asyncio.wait`, or one around `asyncio.shield`.
-- The step has used up most of the time, and the timeout cancels an `await` that follows the step.
-
-A plain sleep that races a step counts as a timeout of the first kind.
-
-An expiry is stored with the next new call, since only then can anything follow from it. A later pass makes
-the timeout expire at the same place among the outcomes. If the timeout is no longer there, the job stops,
-unless the body takes the stored path all the same.
-
-`timers` and `sleeps` find the timeouts. `coroutines` is the caller.
+If the timer is gone, the job stops unless the body takes the stored path all the same. A *pause* is exempt: a
+sleep after which its task has gone on. Deploys remove those, and most of them decide nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
+from collections import Counter, deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from heapq import heappop, heappush
-from itertools import count, takewhile
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
-from weakref import WeakSet
 
 from msgspec.structs import replace
 
 from millpond._jobs.history import Entry, Expiry
-from millpond.tasks._steps import timers
-from millpond.tasks._steps.branches import has_unseen_error
+from millpond.tasks._raised import leaves_of
 from millpond.tasks._steps.order import rank_of
-from millpond.tasks._steps.sleeps import PREFIX, Sleeps
 from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.timers import Timer
-from millpond.tasks._steps.turns import POLL_SECONDS, StartHelper, Turns, let_others_run, loop_time
+from millpond.tasks._steps.timers import UNSEEN, Timer, Timers
+from millpond.tasks._steps.turns import (
+    POLL_SECONDS,
+    TIMER_RANK,
+    StartHelper,
+    Turns,
+    let_others_run,
+    loop_time,
+)
+from millpond.tasks._warnings import warn
 
-NEAR_SECONDS: Final = 0.002
-"""A timeout is checked this long before its deadline. If it has ended by then, it has not expired. Most
-timeouts do not tell that afterwards.
-"""
-SEARCH_SECONDS: Final = (0.01, 0.1)
-"""While branches are in calls, their parents are searched for new timeouts. The pause between two searches
-grows from the first of these times to the second.
-"""
-REST_SECONDS: Final = 0.0003
-"""Each call under way adds this to the pause between searches, times the number of passes that search. It is
-about ten times what the search from one call takes.
-"""
 SLACK_SECONDS: Final = 1.0
-"""A later pass waits for a stored timeout to begin for twice as long as the first pass waited for its expiry,
-and this much more.
+"""A later pass waits for a stored timer twice as long as the first pass did, and this much more."""
+FIRINGS_TO_WARN: Final = 20
+"""A task whose timer fires this often between two new calls gets a warning."""
+UNSTORED_MAX: Final = 10_000
+"""Beyond this many expiries between two new calls, pauses are left out, so that they fill no history."""
+RECORDED: Final = "\n"
+"""Begins `Expiry.next_step`. No step has such a name, so an SDK that still searches frames for timeouts finds
+that the body has left its path, and leaves the job to a newer one.
 """
 
-_searchers: Final = WeakSet["Expiries"]()
-"""The passes of this process that are searching the parents of their branches."""
 
+class _Fired(NamedTuple):
+    """An expiry of this pass, and the task that has set its timer."""
 
-@dataclass(eq=False)
-class _Watched:
-    """A timeout that was found around a call."""
-
-    timer: Timer
-    found_at: float
-    names: dict[str, str] = field(default_factory=dict)
-    """By each step that it surrounds: the timeout's name as seen from that step. The latest step is last."""
-    is_near: bool = False
-    """Whether it was running just before its deadline."""
-    is_explained: bool = False
-    """Whether the history already tells that it has expired."""
-
-
-class _Seen(NamedTuple):
-    """An expiry that is not stored yet."""
-
-    watched: _Watched
     entry: Entry
+    expiry: Expiry
+    task: asyncio.Task[Any] | None
 
 
 class Expiries:
-    """The timeouts around the calls of one pass on one event loop."""
+    """The expiries of one pass on one event loop."""
 
-    def __init__(self, stepper: Stepper, turns: Turns, start: StartHelper) -> None:
+    def __init__(self, job: object, stepper: Stepper, turns: Turns, start: StartHelper) -> None:
         self._stepper = stepper
-        self._body_task = stepper.environment.body_task
-        self.sleeps = Sleeps(self._body_task, stepper.environment.package)
         self._turns = turns
         self._start = start
-        self._loop = asyncio.get_running_loop()
-        self._calls: dict[str, asyncio.Task[Any]] = {}
-        """The calls that are under way, by the names of their steps."""
-        self._raced: dict[str, None] = {}
-        """The steps among those calls that a sleep can outrun, as an ordered set."""
-        self._unsearched: list[str] = []
-        """The steps of new calls, whose timeouts are searched for in the next turn of the loop."""
+        timers = Timers.of(job)
+        self._is_own_loop = timers is None and not stepper.has_ended
+        """Whether the body has made this loop itself. Its timers are then seen from its first call on."""
+        self.timers = timers or Timers(job)
+        self.timers.on_due = self._note_due
+        self._latest_step = ""
         self._changed_at = loop_time()
-        """When a call last ended, or a timeout last expired."""
-        self._changed = asyncio.Event()
-        self._searcher: asyncio.Task[None] | None = None
-        self._watched: dict[Timer, _Watched] = {}
-        self._by_name: dict[tuple[str, str], _Watched] = {}
-        """By step and name: the latest timeout with that name. Only steps with stored expiries are in it."""
-        self._missed: set[tuple[str, str]] = set()
-        """The step and the name of each timeout for which a repeat has waited in vain."""
-        self._missed_sleeps: set[str] = set()
-        """The names of the sleeps among them. The repeats beside other steps do not wait for them again."""
-        self._expired_early: set[int] = set()
-        """The numbers of the stored expiries whose first timeout was made to expire together with an earlier
-        one.
-        """
-        self._expired_at = -math.inf
-        """When a timeout was last seen to expire."""
-        self._checks: list[tuple[float, int, _Watched]] = []
-        """A heap of the next check of each running timeout: its time, a number that breaks ties, and the
-        timeout.
-        """
-        self._numbers = count()
-        self._alarm: asyncio.TimerHandle | None = None
-        """Fires at the first of those checks."""
-        self._seen: list[_Seen] = []
+        """When a call last began or ended, or a timer last fired."""
+        self._due = deque[Timer]()
+        self._helper: asyncio.Task[None] | None = None
+        self._fires_at_once = False
+        self.firing: tuple[str, ...] = ()
+        """The name of the timer to which the body is reacting, if any."""
+        self._unstored: list[_Fired] = []
+        self._held: dict[asyncio.Task[Any], Entry] = {}
+        """By task: its latest stored expiry, while only other branches have gone on since."""
+        self._paces_s: dict[int, float] | None = None
+        self._missed: set[str] = set()
+        """The names for which a repeat has waited in vain, and their kinds. No repeat waits again."""
         self.repeats: set[asyncio.Task[None]] = set()
         """A task for each stored expiry that is still to be repeated."""
 
-    def close(self) -> None:
-        """Stop checking timeouts."""
-        self._checks.clear()
-        self._set_alarm()
-
-    # --- finding timeouts -------------------------------------------------------------------------------
-
     @contextmanager
-    def watching(self, step: str, task: asyncio.Task[Any]) -> Iterator[None]:
-        """Surround a call, in its own task, and watch the timeouts around it."""
-        is_branch = task is not self._body_task
-        self._check_due()
-        self._calls[step] = task
-        if self.sleeps.note_call(task):
-            self._raced[step] = None
-        self._watch(step, timers.scopes_of(task))  # before the step's function enters its own
-        self._search_soon(step)
-        if is_branch and self._searcher is None:
-            self._searcher = self._start(self._search_parents())
-        try:
-            yield
-        finally:
-            if is_branch:
-                self._watch(step, timers.above(task, self._body_task))
-            if step in self._stepper.rules.history.expiries:
-                self._watch_sleeps(step)
-            self._raced.pop(step, None)
-            self._calls.pop(step, None)  # a body may have used the name twice
-            self._note_change()
-
-    def _search_soon(self, step: str) -> None:
-        """Search for the timeouts around a call in the next turn of the loop, when its task waits."""
-        if not self._unsearched:
-            self._loop.call_soon(self._search_new_calls)
-        self._unsearched.append(step)
-
-    def _search_new_calls(self) -> None:
-        steps = self._unsearched
-        self._unsearched = []
-        for step in steps:
-            task = self._calls.get(step)
-            if task is not None:
-                self._watch(step, timers.blocks_of(task) | timers.above(task, self._body_task))
-
-    async def _search_parents(self) -> None:
-        """Search the tasks above all calls again and again, since a parent can begin a timeout while its
-        branch is in a call.
-        """
-        least_s, most_s = SEARCH_SECONDS
-        pause_s = least_s
-        _searchers.add(self)
-        try:
-            while self._calls and not self._stepper.has_ended:
-                self._changed.clear()
-                if pause_s == least_s:
-                    await let_others_run()
-                for step, task in self._calls.items():
-                    self._watch(step, timers.above(task, self._body_task))
-                if self._raced:
-                    self._watch_sleeps(next(iter(self._raced)))
-                await asyncio.sleep(REST_SECONDS * len(self._calls) * len(_searchers))
-
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(pause_s):
-                        await self._changed.wait()
-                if self._changed.is_set():
-                    pause_s = least_s
-                else:
-                    pause_s = min(2 * pause_s, most_s)
-        finally:
-            _searchers.discard(self)
-            self._searcher = None
-
-    def _watch_sleeps(self, step: str) -> None:
-        """Watch the sleeps that count as timeouts around this step."""
-        sleeps = self.sleeps.running()
-        self._watch(step, sleeps)
-        for name, timer in sleeps.items():
-            watched = self._watched.get(timer)
-            if watched is not None and watched.names[step].startswith(PREFIX):
-                watched.names[step] = name  # a sleep's name changes when another sleep ends
-
-    def _watch(self, step: str, timeouts: timers.Named) -> None:
-        """Note that these timeouts surround a step, and begin to watch the new ones that are running."""
-        for name, timer in timeouts.items():
-            watched = self._watched.get(timer)
-            if watched is None:
-                deadline = timer.deadline()
-                if deadline is None:
-                    continue
-                self._watched[timer] = watched = _Watched(timer, loop_time())
-                self._plan_check(watched, deadline)
-                self._set_alarm()
-            watched.names.setdefault(step, name)
-            if step in self._stepper.rules.history.expiries:
-                self._by_name[step, name] = watched
-
-    def _note_change(self) -> None:
+    def calling(self, step: str) -> Iterator[None]:
+        """Surround a call."""
+        if not self.timers.are_seen:
+            warn(self._stepper.call.task, "loop", UNSEEN % type(self.timers.loop).__name__)
+        elif self._is_own_loop and not self._latest_step:
+            text = (
+                f"the step {step!r} runs on an event loop that the body has made. A timeout that began "
+                "before this call may not expire again in a later pass. Declare the task with `async def`"
+            )
+            warn(self._stepper.call.task, "loop", text)
+        self._latest_step = step
         self._changed_at = loop_time()
-        self._changed.set()
+        try:
+            with self.timers.calling():
+                yield
+        finally:
+            self._changed_at = loop_time()
 
-    # --- seeing them expire -----------------------------------------------------------------------------
+    # --- timers that are due ----------------------------------------------------------------------------
 
-    def _plan_check(self, watched: _Watched, deadline: float) -> None:
-        """Plan the next check of a timeout: shortly before its deadline, or at the deadline if
-        that is near.
-        """
-        watched.is_near = deadline - loop_time() < 2 * NEAR_SECONDS
-        at = deadline if watched.is_near else deadline - NEAR_SECONDS
-        heappush(self._checks, (at, next(self._numbers), watched))
+    def _note_due(self, timer: Timer) -> None:
+        self._due.append(timer)
+        self._keep_helper()
 
-    def _set_alarm(self) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
-        self._alarm = None
-        if self._checks:
-            self._alarm = self._loop.call_at(self._next_check_at, self._check_due)
+    def _keep_helper(self) -> None:
+        if self._fires_at_once or self._stepper.has_ended:
+            while timer := self._first_due():
+                timer.fire()
+        elif self._helper is None and self._first_due():
+            self._helper = self._start(self._fire_in_turns())
+            self._helper.add_done_callback(self._after_helper)
 
-    @property
-    def _next_check_at(self) -> float:
-        """The time of the first planned check, or infinity."""
-        if not self._checks:
-            return math.inf
-        at, _, _ = self._checks[0]
-        return at
+    def _after_helper(self, helper: asyncio.Task[None]) -> None:
+        self._helper = None
+        self._fires_at_once |= helper.cancelled()  # the loop is closing
+        self._keep_helper()
 
-    def _check_due(self) -> None:
-        """Check the timeouts whose checks are due. Those that still run get another check, and those that
-        have expired are noted.
-        """
-        if not self._checks:
-            return
-        due: list[_Watched] = []
-        while self._checks and self._next_check_at < loop_time() + NEAR_SECONDS:
-            _, _, watched = heappop(self._checks)
-            due.append(watched)
-        now_ms = self._stepper.now_ms()
-        for watched in due:
-            deadline = watched.timer.deadline()
-            if deadline is not None:
-                self._plan_check(watched, deadline)
-                continue
-            del self._watched[watched.timer]
-            has_expired = watched.is_near and watched.timer.has_expired()
-            if has_expired and not watched.is_explained:
-                self._note_expiry(watched, now_ms)
-        self._set_alarm()
+    def _first_due(self) -> Timer | None:
+        while self._due and not self._due[0].is_running:
+            self._due.popleft()
+        return self._due[0] if self._due else None
 
-    def _note_expiry(self, watched: _Watched, now_ms: int) -> None:
-        """Make the entry of an expiry, under the latest step that the timeout surrounds. `bind` stores it."""
-        step, name = next(reversed(watched.names.items()))
-        is_beside_call = any(surrounded in self._calls for surrounded in watched.names)
-        if is_beside_call:
-            since = self._changed_at
-        else:
-            since = max(self._changed_at, watched.found_at)
-        expiry = Expiry(name, round(1000 * (loop_time() - since)), is_beside_call)
-        after = self._stepper.order.delivered if self._stepper.rules.is_loaded else 0
-        entry = Entry(step, "expired", now_ms, after=after, expiry=expiry)
-        self._seen.append(_Seen(watched, entry))
-        self._expired_at = loop_time()
-        self._note_change()
+    async def _fire_in_turns(self) -> None:
+        """Fire each due timer in a turn of its own, but never before a stored outcome that is on its way."""
+        stepper = self._stepper
+        while self._first_due() and not stepper.has_ended:
+            await self._turns.take(TIMER_RANK)
+            must_wait = stepper.rules.is_loaded and stepper.order.is_repeating
+            try:
+                if not must_wait and (timer := self._first_due()):
+                    await self._fire_anew(timer)
+            finally:
+                self._turns.release()
+            await (asyncio.sleep(POLL_SECONDS) if must_wait else self._turns.let_next_go())
 
-    def seconds_to_hold(self) -> float:
-        """Return how long an outcome has to wait, so that it does not tie with a timeout. A later pass could
-        not repeat a tie.
-        """
-        self._check_due()
-        is_about_to_expire = bool(self._checks) and self._next_check_at < loop_time() + 2 * NEAR_SECONDS
-        if is_about_to_expire or loop_time() - self._expired_at < NEAR_SECONDS:
-            return 3 * NEAR_SECONDS
-        return 0.0
+    async def _fire_anew(self, timer: Timer) -> None:
+        """Fire a timer, note its expiry, and let the body react."""
+        stepper = self._stepper
+        is_beside_call = self.timers.begun_calls > self.timers.ended_calls
+        until = timer.when - timer.seconds if is_beside_call else loop_time()
+        after_ms = max(0, round(1000 * (until - self._changed_at)))
+        expiry = Expiry(_name_of(timer, self.timers.running()), after_ms, is_beside_call)
+        after = stepper.order.delivered if stepper.rules.is_loaded else 0
+        entry = Entry(self._latest_step, "expired", stepper.now_ms(), after=after)
+        self.firing = (expiry.timer,)
+        try:
+            timer.fire()
+            self._changed_at = loop_time()
+            await asyncio.sleep(0)  # the task that has slept goes on, or ends
+            is_pause = self.timers.is_sleep(timer) and timer.task is not None and not timer.task.done()
+            self._note(_Fired(replace(entry, kind="sleep" if is_pause else "step"), expiry, timer.task))
+            await let_others_run()
+        finally:
+            self.firing = ()
 
-    def note_explained(self, timer: Timer) -> None:
-        """Note that a timeout's expiry needs no new entry: the outcome of a call that it has cancelled tells
-        of it, or it repeats a stored expiry.
-        """
-        watched = self._watched.get(timer)
-        if watched is not None:
-            watched.is_explained = True
-        self._seen = [seen for seen in self._seen if seen.watched.timer != timer]
+    async def _fire(self, timer: Timer) -> None:
+        timer.fire()
+        self._changed_at = loop_time()
+        await let_others_run()
+
+    def _note(self, fired: _Fired) -> None:
+        """Keep an expiry for `bind`. Those of a loop that polls become one, with a count."""
+        last = self._unstored[-1] if self._unstored else None
+        if last is not None and fired.expiry.is_beside_call and _place_of(last) == _place_of(fired):
+            after_ms = max(fired.expiry.after_ms, last.expiry.after_ms)
+            expiry = replace(last.expiry, after_ms=after_ms, count=last.expiry.count + 1)
+            self._unstored[-1] = last._replace(expiry=expiry)
+        elif fired.entry.kind != "sleep" or len(self._unstored) < UNSTORED_MAX:
+            self._unstored.append(fired)
+
+    # --- storing expiries -------------------------------------------------------------------------------
 
     @property
     def has_unstored(self) -> bool:
-        return bool(self._seen)
+        return bool(self._unstored or self.firing)
 
-    def bind(self, next_step: str) -> None:
-        """Let the next write store the expiries that the body may have seen, since it now calls
-        `next_step`.
-        """
-        final = [seen.entry for seen in self._seen if self._may_be_seen(seen.watched)]
-        self._seen = [seen for seen in self._seen if not self._may_be_seen(seen.watched)]
-        for entry in _with_counts(final):
-            assert entry.expiry is not None, "the entry is one of an expiry"
-            self._stepper.rules.add_expiry(replace(entry, expiry=replace(entry.expiry, next_step=next_step)))
+    def bind(self, next_step: str = "", caller: object = None) -> None:
+        """Let the next write store the expiries so far, since the task `caller` now calls `next_step`."""
+        body_task = self._stepper.environment.body_task
+        unstored = self._unstored
+        self._unstored = []
+        for entry, expiry, task in unstored:
+            stored = replace(entry, expiry=replace(expiry, next_step=RECORDED + next_step))
+            self._stepper.rules.add_expiry(stored)
+            if task is not None and entry.kind != "sleep" and (task is not body_task or task.cancelling()):
+                self._held[task] = stored
+        if self._held:
+            self._held = {task: it for task, it in self._held.items() if caller not in (task, body_task)}
+        if unstored and next_step:
+            self._warn_of_heartbeat(unstored)
 
-    def _may_be_seen(self, watched: _Watched) -> bool:
-        """Whether the body may know of an expiry. It does not while the TimeoutError still waits for a
-        function to end, or lies in a branch whose exception nobody has got.
+    def _warn_of_heartbeat(self, expiries: list[_Fired]) -> None:
+        firings = Counter[tuple[object, str]]()
+        for entry, expiry, task in expiries:
+            firings[task, entry.name] += expiry.count
+        [((_, step), most)] = firings.most_common(1)
+        if most >= FIRINGS_TO_WARN:
+            text = (
+                f"a timer has fired {most} times beside the step {step!r}, and each later pass fires it as "
+                "often, without a pause. Put a heartbeat inside its step, and await a step instead of polling"
+            )
+            warn(self._stepper.call.task, "heartbeat", text)
+
+    def withdraw_uncaught(self, error: BaseException) -> None:
+        """Withdraw each held expiry whose own TimeoutError has ended the body. The next attempt then gives
+        its block the whole time again, and still has to keep to the stored path.
         """
-        timer = watched.timer
-        if timer.is_unwinding():
-            return False
-        return not (timer.cancels and has_unseen_error(timer.task))
+        if not self._held or self._stepper.stop is not None or self._stepper.failures.has_ended_body(error):
+            return
+        timeouts = [leaf for leaf in leaves_of(error) if isinstance(leaf, TimeoutError)]
+        for task, entry in self._held.items() if timeouts else ():
+            has_raised_it = task.done() and not task.cancelled() and task.exception() in timeouts
+            if has_raised_it or task is self._stepper.environment.body_task:
+                self._stepper.rules.add_expiry(_withdrawal_of(entry))
 
     # --- repeating stored expiries ----------------------------------------------------------------------
 
-    def begin_repeats(self, step: str) -> bool:
-        """Start a task for each stored expiry of a step, and return whether there are any. If so, the step's
-        call has to let the loop turn, so that the timeouts around it are found.
-        """
+    def begin_repeats(self, step: str) -> None:
+        """Start a task for each expiry that is stored under a step."""
         entries = self._stepper.rules.history.expiries.get(step, ())
+        withdrawals = [replace(entry, index=0) for entry in entries if not _expiry_of(entry).count]
         for entry in entries:
+            expiry = _expiry_of(entry)
+            if entry.kind != "sleep":
+                next_step = expiry.next_step.removeprefix(RECORDED) or step
+                checked = replace(entry, expiry=replace(expiry, next_step=next_step))
+                self._stepper.unrepeated[entry.index] = checked
+            if withdrawals and _withdrawal_of(entry) in withdrawals:
+                self._stepper.order.skip(rank_of(entry))
+                continue
             self._stepper.order.claim(rank_of(entry))
-            self._stepper.unrepeated[entry.index] = entry
-            repeat = self._start(self._repeat(entry))
+            repeat = self._start(self._repeat(entry, expiry))
             self.repeats.add(repeat)
             repeat.add_done_callback(self.repeats.discard)
-        if entries:
-            self._search_soon(step)  # the first search may have come before the history was loaded
-        return bool(entries)
 
-    async def _repeat(self, entry: Entry) -> None:
-        """Repeat a stored expiry in its turn. If its timeout is not there, it stays in
-        `stepper.unrepeated`.
-        """
-        stepper = self._stepper
-        expiry = entry.expiry
-        assert expiry is not None, "the entry is one of an expiry"
+    async def _repeat(self, entry: Entry, expiry: Expiry) -> None:
+        """Repeat an expiry in its turn. Unless its very timer is there, it stays in `stepper.unrepeated`."""
+        find = self._find if _is_recorded(expiry) else self._find_by_deadline
         await self._turns.take(rank_of(entry))
         try:
-            times = expiry.count
-            if entry.index in self._expired_early:
-                times -= 1
-            for _ in range(times):
-                if not await self._expire_again(entry, expiry):
+            for _ in range(expiry.count):
+                timer = await find(expiry)
+                if timer is None or not timer.is_running:
                     return
-                await let_others_run()
-            del stepper.unrepeated[entry.index]
+                await self._fire(timer)
+            if expiry.timer not in self._missed:
+                self._stepper.unrepeated.pop(entry.index, None)
         finally:
-            stepper.order.skip(rank_of(entry))
+            self._stepper.order.skip(rank_of(entry))
             self._turns.release()
 
-    async def _expire_again(self, entry: Entry, expiry: Expiry) -> bool:
-        """Make a stored timeout expire once, and return whether it was there to expire.
-
-        A timeout that has cancelled a plain `await` first gets the time that it had left, so that it cancels
-        the same `await` again.
+    async def _find(self, expiry: Expiry) -> Timer | None:
+        """Wait for the timer that an expiry names. If none of its length is set in time, one of its kind will
+        do, since a length may be computed.
         """
-        if self._take_early_expiry(entry.name, expiry):
-            return True
-        watched = await self._find(entry.name, expiry)
-        if watched is None:
-            return False
-        if not expiry.is_beside_call:
-            expires_at = max(self._changed_at, watched.found_at) + expiry.after_ms / 1000
-            await asyncio.sleep(expires_at - loop_time())
-            self._check_due()
-            if not self._can_stand_for_expiry(watched):
-                return False
-        together = self._expired_together_with(entry, watched)
-        # Those that cancel come first, so that they reach the task before another timeout wakes it.
-        for timeout in sorted(together, key=lambda other: not other.timer.cancels):
-            self.note_explained(timeout.timer)
-            timeout.timer.expire()
-        self._note_change()
-        return True
-
-    def _take_early_expiry(self, step: str, expiry: Expiry) -> bool:
-        """Return whether this pass has been so slow that the timeout has expired by itself, in an earlier
-        round of the body's loop. That expiry then counts as the repeat.
-        """
-        latest = self._by_name.get((step, expiry.timer))
-        for seen in self._seen:
-            names = seen.watched.names
-            if expiry.timer.startswith(PREFIX):  # a sleep has the same name from every step
-                is_same = expiry.timer in names.values()
-            else:
-                is_same = expiry.timer == names.get(step)
-            if is_same and seen.watched is not latest:
-                self.note_explained(seen.watched.timer)
-                return True
-        return False
-
-    def _expired_together_with(self, entry: Entry, first: _Watched) -> list[_Watched]:
-        """Return this timeout, and the running ones whose stored expiries came at the same moment. If nested
-        timeouts have one deadline, the body must not see the inner one expire alone.
-        """
-        together = [first]
-        later = (self._stepper.unrepeated.get(index) for index in count(entry.index + 1))
-        for other in takewhile(lambda expired: _is_at_once(entry, expired), later):
-            assert other is not None, "it is at once"
-            watched = self._by_name.get((other.name, other.expiry.timer if other.expiry else ""))
-            if watched is None or watched.timer.deadline() is None:
-                break
-            if watched in together or other.index in self._expired_early:
-                break
-            self._expired_early.add(other.index)
-            together.append(watched)
-        return together
-
-    def _can_stand_for_expiry(self, watched: _Watched) -> bool:
-        """Whether a timeout is still running, or has just expired by itself. One with the right name may
-        instead be from an earlier round of the body's loop, and have ended.
-        """
-        has_just_expired = any(seen.watched is watched for seen in self._seen)
-        return has_just_expired or watched.timer.deadline() is not None
-
-    async def _find(self, step: str, expiry: Expiry) -> _Watched | None:
-        """Wait for the timeout that a stored expiry names. Returns None if it has not begun in time, or the
-        step's call has ended first.
-        """
+        by_length, _, by_kind = expiry.timer.partition(",")
         until = loop_time() + 2 * expiry.after_ms / 1000 + SLACK_SECONDS
-        while not (self._stepper.has_ended or (step, expiry.timer) in self._missed):
-            task = self._calls.get(step)
-            if task is not None:
-                self._watch(step, timers.above(task, self._body_task))
-                self._watch_sleeps(step)
-            self._check_due()
-            watched = self._by_name.get((step, expiry.timer))
-            if watched is not None and self._can_stand_for_expiry(watched):
-                return watched
-            is_hopeless = task is None or expiry.timer in self._missed_sleeps
-            if is_hopeless or loop_time() >= until:
-                self._missed.add((step, expiry.timer))
-                if task is not None and expiry.timer.startswith(PREFIX):
-                    self._missed_sleeps.add(expiry.timer)
-            else:
+        while (timer := _named(self.timers.running(), "length", by_length)) is None:
+            timer = _named(self.timers.running(), "kind", by_kind)
+            has_waited = expiry.timer in self._missed or (timer is not None and by_kind in self._missed)
+            if has_waited or loop_time() >= until or self._stepper.has_ended:
+                self._missed.update((expiry.timer, by_kind))
+                break
+            await asyncio.sleep(POLL_SECONDS)
+        if timer is not None and not expiry.is_beside_call:  # so that it cancels the same `await`
+            await asyncio.sleep(self._changed_at + expiry.after_ms / 1000 - loop_time())
+        return timer
+
+    @contextmanager
+    def causing_cancellation(self, names: tuple[str, ...]) -> Iterator[None]:
+        """Surround the wait for a stored cancellation that no stored expiry has brought about. The timers
+        with these names fire now, and others when they are due.
+        """
+        running = self.timers.running()
+        for name in names:
+            by_length, is_recorded, _ = name.partition(",")
+            only_timer = running[0] if len(running) == 1 else None
+            timer = _named(running, "length", by_length) if is_recorded else only_timer
+            if timer is not None and timer.is_running:
+                timer.fire()
+        self._fires_at_once = True
+        self._keep_helper()
+        try:
+            yield
+        finally:
+            self._fires_at_once = False
+
+    # --- expiries whose names are places in frames, as SDKs have stored them before timers were recorded -
+
+    async def keep_pace(self, turn: int) -> None:
+        """Before such an expiry, let each step within a timer take as long as at first."""
+        if self._paces_s is None:
+            history = self._stepper.rules.history
+            stored = (entry for entries in history.expiries.values() for entry in entries)
+            last = max((entry.after for entry in stored if not _is_recorded(_expiry_of(entry))), default=0)
+            steps = (entry for entry in history.steps.values() if entry.kind == "step")
+            self._paces_s = {it.turn: (it.at_ms - it.started_ms) / 1000 for it in steps if it.turn <= last}
+        if turn in self._paces_s:
+            await let_others_run()
+            if self.timers.running():
+                await asyncio.sleep(self._paces_s[turn])
+
+    async def _find_by_deadline(self, expiry: Expiry) -> Timer | None:
+        """Wait for the next timeout that is due, or the next sleep if the expiry names one. If none is due in
+        time, the nearest will do.
+        """
+        is_sleep = (
+            expiry.timer.startswith("sleep/") and expiry.timer.count("/") == 3
+        )  # as in `sleep/checkout/0.5/1`
+        until = loop_time() + 2 * expiry.after_ms / 1000 + SLACK_SECONDS
+        while loop_time() < until and not self._stepper.has_ended:
+            timer = self._first_due()
+            if timer is None:
                 await asyncio.sleep(POLL_SECONDS)
-        return None
+            elif self.timers.is_sleep(timer) == is_sleep:
+                return timer
+            else:
+                await self._fire(timer)
+        self._missed.add(expiry.timer)
+        alike = (timer for timer in self.timers.running() if self.timers.is_sleep(timer) == is_sleep)
+        return min(alike, key=lambda timer: timer.when, default=None)
 
 
-def _is_at_once(first: Entry, other: Entry | None) -> bool:
-    """Whether the `other` expiry came after the `first` with no outcome between, and no time after the one
-    before it.
+def _expiry_of(entry: Entry) -> Expiry:
+    assert entry.expiry is not None, "the entry is one of an expiry"
+    return entry.expiry
+
+
+def _is_recorded(expiry: Expiry) -> bool:
+    return expiry.next_step.startswith(RECORDED)
+
+
+def _withdrawal_of(entry: Entry) -> Entry:
+    return replace(entry, index=0, expiry=replace(_expiry_of(entry), count=0))
+
+
+def _place_of(fired: _Fired) -> tuple[object, ...]:
+    return fired.entry.name, fired.entry.after, fired.expiry.timer
+
+
+def _name_of(timer: Timer, running: list[Timer]) -> str:
+    """Return a name such as `2.00 0 1,Timeout._on_timeout 1 3`: a timer's length and its kind, each with its
+    index among the running timers that share it, and their number.
     """
-    if other is None or other.expiry is None:
-        return False
-    return other.after == first.after and not other.expiry.after_ms
+    parts = []
+    for trait in ("length", "kind"):
+        value = getattr(timer, trait)
+        same = [other for other in running if getattr(other, trait) == value]
+        parts.append(f"{value} {same.index(timer)} {len(same)}")
+    return ",".join(parts)
 
 
-def _with_counts(entries: list[Entry]) -> list[Entry]:
-    """Merge repeated expiries into one entry with a count. They come from a body that polls a running step in
-    a loop, with a short timeout each time.
-    """
-    merged: list[Entry] = []
-    for entry in entries:
-        last = merged[-1] if merged else None
-        if last is not None and last.expiry is not None and _is_same_again(last, entry):
-            merged[-1] = replace(last, expiry=replace(last.expiry, count=last.expiry.count + 1))
-        else:
-            merged.append(entry)
-    return merged
-
-
-def _is_same_again(first: Entry, second: Entry) -> bool:
-    """Whether the second expiry is a further one of the same timeout, at the same place among the
-    outcomes.
-    """
-    assert first.expiry is not None, "it is an expiry"
-    assert second.expiry is not None, "it is an expiry"
-    is_same_place = (first.name, first.after) == (second.name, second.after)
-    return is_same_place and first.expiry.timer == second.expiry.timer and second.expiry.is_beside_call
+def _named(running: list[Timer], trait: str, part: str) -> Timer | None:
+    """Return the timer that one part of a name stands for."""
+    value, index, number = part.rsplit(" ", 2)
+    same = [timer for timer in running if getattr(timer, trait) == value]
+    return same[int(index)] if len(same) == int(number) else None

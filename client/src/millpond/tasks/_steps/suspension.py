@@ -7,7 +7,7 @@ A branch that is busy outside steps gets some time first. Nobody can tell whethe
 connection, or is about to ask for the job's signal. So it is then cut off, and the job gets further passes,
 at growing intervals, each of which gives such a branch more time. No attempt fails for that.
 
-`coroutines.TaskBranch` is the caller. `branches` recognises `Suspension._park` by its qualified name.
+`branches` recognises `Suspension._park` by its qualified name.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from millpond.tasks._raised import Suspended
-from millpond.tasks._steps import timers
 from millpond.tasks._steps.activity import Activity
 from millpond.tasks._steps.branches import Busy, busy_branches
+from millpond.tasks._steps.expiries import Expiries
 from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.turns import StartHelper, let_others_run, loop_time
 
@@ -64,7 +64,8 @@ async def until_idle(activity: Activity, over: asyncio.Event, seconds: float | N
 class Suspension:
     """The waiting calls of one pass on one event loop. A helper task watches them while there are any."""
 
-    def __init__(self, job: object, stepper: Stepper, start: StartHelper) -> None:
+    def __init__(self, job: object, stepper: Stepper, expiries: Expiries, start: StartHelper) -> None:
+        self._expiries = expiries
         self._job = job
         self._stepper = stepper
         self._start = start
@@ -141,7 +142,7 @@ class Suspension:
                 await until_idle(activity, self._has_new_wait, self._seconds_to_next_check())
                 continue
             if None in self._waiting.values():  # a call gives way
-                stepper.suspend(next_pass_ms=0)
+                self._suspend(next_pass_ms=0)
 
             # All calls wait. Only a branch that is busy outside steps can keep the pass open.
             if changes != activity.changes:
@@ -192,9 +193,9 @@ class Suspension:
         branch = busy.any if awaits_people else busy.beside_locks
         if branch is None:
             self._warn_of_timers()
-            stepper.suspend()
+            self._suspend()
         if stepper.environment.is_worker_stopping():
-            stepper.suspend(next_pass_ms=0)
+            self._suspend(next_pass_ms=0)
 
         waited_ms = stepper.rules.waited_ms(stepper.now_ms())
         is_program_busy = busy.of_program is not None and stepper.has_news
@@ -206,15 +207,20 @@ class Suspension:
                 template = "job %s cuts off a branch that is busy outside steps: %s"
                 _log.warning(template, stepper.call.id, busy.of_program)
             self._warn_of_timers()
-            stepper.suspend(max(NEXT_PASS_MS, NEXT_PASS_FACTOR * waited_ms))
+            self._suspend(max(NEXT_PASS_MS, NEXT_PASS_FACTOR * waited_ms))
+
+    def _suspend(self, next_pass_ms: int | None = None) -> NoReturn:
+        if self._stepper.failures.has_open and not self._stepper.has_ended:
+            self._expiries.bind()  # the cancellations become final, so their causes do too
+        self._stepper.suspend(next_pass_ms)
 
     def _warn_of_timers(self) -> None:
         """Warn once if a call waits within a timeout of the event loop, which cannot outlast the pass."""
         if not self._stepper.has_news:  # an earlier pass has had the same waits
             return
+        limited = {timer.task for timer in self._expiries.timers.running()}
         for name, task in self._tasks.items():
-            timeouts = timers.scopes_of(task) | timers.blocks_of(task)
-            if any(timer.deadline() is not None for timer in timeouts.values()):
+            if task in limited:
                 template = (
                     "job %s waits in step %r within a timeout of the event loop, which ends with the pass"
                 )

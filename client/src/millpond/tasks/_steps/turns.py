@@ -2,27 +2,28 @@
 
 After each outcome, the event loop runs until the body has reacted to it. The first pass and all later ones go
 through here alike, so the same branch wins a race in each.
-
-`order` numbers the outcomes. `coroutines` and `expiries` wait here for their turns.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, NamedTuple
 
-from millpond.tasks._steps.branches import busy_branches
+from millpond.tasks._steps.branches import tasks_of
 from millpond.tasks._steps.stepper import Stepper
 
 LOOP_TURNS: Final = 20
 """Within this many turns of the event loop, a result or an exception has passed all `gather`s above it."""
 GAP_SECONDS: Final = 1.0
-"""How long later outcomes wait for a stored one that no branch has asked for yet, while some branch is busy.
-The wait has a bound because a deploy may have removed that step. The outcome's `Entry.offset_ms` is added.
+"""How long later outcomes wait for a stored one that no branch has asked for yet. The wait has a bound
+because a deploy may have removed that step, or added one before it. `Order.offsets_ms` is added.
 """
+TIMER_RANK: Final = -1
+"""The place of a timer that is due: before all outcomes that wait."""
 POLL_SECONDS: Final = 0.01
 
 StartHelper = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
@@ -63,8 +64,10 @@ class Turns:
         self._waiters: list[_Waiter] = []
         """A heap."""
         self._numbers = count()
-        self.seconds_to_hold: Callable[[], float] = float
-        """Returns for how long no outcome may be handed out. `OnLoop` sets it to that of `Expiries`."""
+        self.calling: set[asyncio.Task[Any]] = set()
+        """The tasks that are in calls."""
+        self._gap_began_at: float | None = None
+        """Since when the next outcome has waited for a call that no branch has made."""
         self._is_held = False
         self._changed = asyncio.Event()
         self._helper: asyncio.Task[None] | None = None
@@ -72,7 +75,7 @@ class Turns:
     @property
     def is_free(self) -> bool:
         """Whether an outcome could be handed out at once."""
-        return not (self._waiters or self._is_held or self.seconds_to_hold())
+        return not (self._waiters or self._is_held)
 
     def enter(self, rank: float, *, is_new: bool = False) -> asyncio.Future[int]:
         """Queue for a turn, and return a future that gets it. The caller then has to `release` it."""
@@ -121,7 +124,15 @@ class Turns:
         self._is_held = False
         self._changed.set()
 
+    async def let_next_go(self) -> None:
+        """Give a waiter the time to get its turn, so that a quick timer in a loop does not starve it."""
+        if self._waiters:
+            await let_others_run()
+            await let_others_run()
+
     def _hand_over(self, waiter: _Waiter) -> None:
+        if waiter.rank != TIMER_RANK:
+            self._gap_began_at = None
         if not waiter.future.done():
             self._is_held = True
             turn = self._stepper.order.claim_next() if waiter.is_new else int(waiter.rank)
@@ -131,8 +142,6 @@ class Turns:
         while self._waiters and not self._stepper.has_ended:
             while self._is_held and not self._stepper.has_ended:
                 await self._until_changed()
-            if seconds := self.seconds_to_hold():
-                await asyncio.sleep(seconds)
             await let_others_run()
             if await self._is_first_due():
                 self._hand_over(heappop(self._waiters))
@@ -144,26 +153,23 @@ class Turns:
         stepper = self._stepper
         order = self._stepper.order
         first = self._waiters[0]
-        if first.future.done():  # its call was cancelled
+        if first.future.done() or first.rank == TIMER_RANK:  # a cancelled call and a timer wait for nothing
             return True
-        until = loop_time() + GAP_SECONDS
-        has_busy_branch = True
-        while True:
-            earlier = order.next
-            if earlier is None or not (first.is_new or earlier < first.rank):
-                break
-            if order.is_claimed(earlier):  # its call is under way, as when its result is being stored
+        rank = math.inf if first.is_new else first.rank
+        has_free_branch = None
+        while (awaited := order.awaited_before(rank)) is not None:
+            if order.is_claimed(awaited):  # its call is under way, as when its result is being stored
                 await self._until_changed()
                 return False
-            # No call has asked for the earlier outcome. Only a busy branch still can, so wait while there is
-            # one.
-            if has_busy_branch and loop_time() < until + order.offsets_ms.get(earlier, 0) / 1000:
-                busy = await busy_branches(self._job, stepper.environment.package)
-                has_busy_branch = busy.any is not None
-                if has_busy_branch:
-                    await self._until_changed()
+            if has_free_branch is None:  # only a branch that is in no call can still make that call
+                has_free_branch = tasks_of(self._job) != self.calling
+            if self._gap_began_at is None:
+                self._gap_began_at = loop_time()
+            until = self._gap_began_at + GAP_SECONDS + order.offsets_ms.get(awaited, 0) / 1000
+            if has_free_branch and loop_time() < until:
+                await self._until_changed()
             else:
-                order.skip(earlier)
+                order.pass_over(awaited, rank)
             if self._waiters[0] is not first or stepper.has_ended:
                 return False
         if first.is_new and stepper.activity.checks:  # another wait may have ended before this one

@@ -248,8 +248,7 @@ class InferredUndoing(Undoing):
             self._refused[task] = entry.name
         if task is not None:
             awaited = (future for parent in parents for future in branches.awaited_by(parent))
-            known = self._stepper.loops[task.get_loop()].expiries.sleeps.branches
-            tasks = (future for future in (*awaited, *known) if isinstance(future, asyncio.Task))
+            tasks = (future for future in (*awaited, *self._callers) if isinstance(future, asyncio.Task))
             self._siblings.update(sibling for sibling in tasks if sibling is not self._body_task)
 
     def _caught_by_starter(self, task: object, parents: Sequence[Parent]) -> list[BaseException]:
