@@ -103,8 +103,10 @@ class OutputWriter:
         """The `after` of the stretches that the body's own branch has gone through in earlier passes."""
         self._passed_values = Counter[bytes]()
         """The items of those stretches that this pass has not emitted yet."""
-        self._repeats = Counter[tuple[str | None, bytes]]()
-        """The other finished items outside steps that this pass has not emitted yet, with their `after`."""
+        self._repeats = Counter[tuple[bool, bytes]]()
+        """The other finished items outside steps that this pass has not emitted yet, each with whether it is
+        of the body's own branch. Its `after` changes if a deploy adds a step.
+        """
 
     @property
     def has_missed_items(self) -> bool:
@@ -130,7 +132,7 @@ class OutputWriter:
             elif note.step:
                 self._step_parts[note.step] = number
             elif note.after not in self._passed:
-                self._repeats.update((note.after, bytes(value)) for value in part.values)
+                self._repeats.update((note.after is not None, bytes(value)) for value in part.values)
             else:
                 self._passed_values.update(map(bytes, part.values))
         self._withdraw(unfinished)
@@ -202,16 +204,15 @@ class OutputWriter:
         differ from pass to pass, so there the value has to tell. So it has behind a step that a deploy has
         added, which is a new place.
         """
-        has_passed_value = item.after is not None and self._passed_values[item.value] > 0
+        is_of_body = item.after is not None
+        is_passed = item.after in self._passed
+        if not is_passed and self._repeats[is_of_body, item.value] > 0:
+            self._repeats[is_of_body, item.value] -= 1
+            return True
+        has_passed_value = is_of_body and self._passed_values[item.value] > 0
         if has_passed_value:
             self._passed_values[item.value] -= 1
-        if has_passed_value or item.after in self._passed:
-            return True
-        key = item.after, item.value
-        if self._repeats[key] == 0:
-            return False
-        self._repeats[key] -= 1
-        return True
+        return has_passed_value or is_passed
 
     def _part_for(self, item: Emitted) -> int:
         """Return the part of an item, which begins with that item if necessary."""
