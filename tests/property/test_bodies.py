@@ -57,6 +57,12 @@ def test_a_body_sees_what_it_would_see_in_one_run(first, is_calm):
     assert [report[:2] for report in reports if report.broken] == []
 
 
+@pytest.mark.parametrize("is_calm", [True, False])
+def test_a_body_sees_the_same_without_the_private_names_of_asyncio(is_calm):
+    reports = (report_of(seed, is_calm=is_calm, hides_private=True) for seed in range(10))
+    assert [report[:2] for report in reports if report.broken] == []
+
+
 @pytest.mark.planted
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name):

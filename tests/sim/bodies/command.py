@@ -20,6 +20,9 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--wild", action="store_true", help="any timing, with crashes and deploys at any moment"
     )
+    parser.add_argument(
+        "--hidden", action="store_true", help="hide the private names of asyncio from the SDK"
+    )
     parser.add_argument("--commit", help="test the SDK of this release, with the calls that it has")
 
 
@@ -32,5 +35,7 @@ def main(options: argparse.Namespace) -> int:
         if is_release:
             extract_source(options.commit, Path(directory))
             sys.path.insert(0, os.fspath(Path(directory, SOURCES[0])))  # for the new processes
-        reports = run_seeds(partial(report_of, **kinds), options, spawns=is_release)
+        reports = run_seeds(
+            partial(report_of, hides_private=options.hidden, **kinds), options, spawns=is_release
+        )
     return conclude(reports, options)

@@ -83,6 +83,15 @@ class Node(NamedTuple):
     how: str = ""
 
 
+class Deploy(NamedTuple):
+    """A release that the job meets in the pass `first_pass`. It moves each timeout into its helper function
+    or out of it, and adds a step before the nodes named in `adds_before`.
+    """
+
+    first_pass: int
+    adds_before: frozenset[str]
+
+
 class Body(NamedTuple):
     nodes: tuple[Node, ...]
     is_async: bool
@@ -90,10 +99,15 @@ class Body(NamedTuple):
     cancelled_at: float | None = None
     emits: bool = False
     is_explicit: bool = False
+    in_helpers: frozenset[str] = frozenset()
+    """The timeouts that are in helper functions."""
+    stalls: bool = False
+    deploy: Deploy | None = None
 
 
 class _Generator:
-    def __init__(self, random, *, is_calm, has_new_calls):
+    def __init__(self, random, *, is_calm, has_new_calls, polls_in_background):
+        self.polls_in_background = polls_in_background
         self.random = random
         self.is_calm = is_calm
         self.has_new_calls = has_new_calls
@@ -192,7 +206,7 @@ class _Generator:
         if not self.is_calm:  # the manual says not to wait in such a block
             seconds = self.random.choice([1.0, self.seconds(6.0)])
             block = self.sequence(depth - 1, may_wait=False)
-            if how in CANCEL_NOTHING:
+            if how in CANCEL_NOTHING and not self.polls_in_background:
                 block = without_polling(block)
             if how in ("timeout", "wait_for") and self.random.random() < 0.5:
                 block += (self.node("pause", seconds=self.seconds() + 0.0025),)  # which ties with no step
@@ -225,7 +239,9 @@ class _Generator:
 def body_of(seed, *, is_calm=True, has_new_calls=True):
     """`has_new_calls`: also use the calls that the legacy SDK lacks."""
     random = Random(seed)
-    generator = _Generator(random, is_calm=is_calm, has_new_calls=has_new_calls)
+    extras = Random(f"extras {seed}")  # of their own, so that a further one leaves each seed its nodes
+    polls = has_new_calls and extras.random() < 0.5
+    generator = _Generator(random, is_calm=is_calm, has_new_calls=has_new_calls, polls_in_background=polls)
     is_async = not is_calm or random.random() < 0.8
     nodes = generator.sequence(3) if is_async else generator.plain_sequence(3)
     if random.random() < 0.8:  # most bodies go on after an error, so that later passes have to repeat it
@@ -237,7 +253,30 @@ def body_of(seed, *, is_calm=True, has_new_calls=True):
         )
     cancelled_at = generator.seconds(8.0) if generator.is_cancelled else None
     emits = has_new_calls and random.random() < 0.5
-    return Body(nodes, is_async, is_calm, cancelled_at, emits, is_explicit=random.random() < 0.5)
+    body = Body(nodes, is_async, is_calm, cancelled_at, emits, is_explicit=random.random() < 0.5)
+    return _with_extras(body, extras) if has_new_calls else body
+
+
+def _with_extras(body, random):
+    """A stall moves the ends of rivals, so a calm body has none. In a cancelled job, an added step would
+    raise JobCancelled before the stored steps, so that deploy adds none.
+    """
+    timeouts = [node.name for node in nodes_in(body.nodes) if node.kind == "timeout"]
+    in_helpers = frozenset(name for name in timeouts if random.random() < 0.5)
+    places = [] if body.cancelled_at is not None else _own_nodes(body.nodes)
+    deploy = Deploy(random.randint(2, 5), frozenset(node.name for node in places if random.random() < 0.4))
+    stalls = not body.is_calm and random.random() < 0.4
+    return body._replace(
+        in_helpers=in_helpers, stalls=stalls, deploy=deploy if random.random() < 0.4 else None
+    )
+
+
+def _own_nodes(nodes):
+    """Yield the nodes that the body's own branch begins outside any timeout."""
+    for node in nodes:
+        yield node
+        for part in node.parts if node.kind == "attempt" else ():
+            yield from _own_nodes(part)
 
 
 def without_pauses(nodes):
@@ -247,7 +286,7 @@ def without_pauses(nodes):
 
 
 def without_polling(nodes):
-    """The manual says that the sleeps of a task in the background are not stored."""
+    """Let nested timeouts wait where they would sleep."""
     return tuple(
         node._replace(
             parts=tuple(map(without_polling, node.parts)),

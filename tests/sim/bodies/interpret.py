@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import asynccontextmanager, nullcontext
 from contextvars import copy_context
 
 from millpond.tasks import JobFailed
@@ -35,6 +35,20 @@ def is_cancellation(error):
     return type(error).__name__ == "JobCancelled"
 
 
+@asynccontextmanager
+async def limited_to(seconds):
+    async with asyncio.timeout(seconds):
+        yield
+
+
+async def through_helper(work):
+    return await work
+
+
+def is_ready(task):
+    return task.done()
+
+
 class Interpreter:
     """One pass. In a plain function, its coroutines never suspend."""
 
@@ -43,6 +57,7 @@ class Interpreter:
         self.job = job
         self.outside = outside
         self.is_async = is_async
+        self.deploy = outside.deploy
         self.timeouts = 0
         self.is_cancelled = False
         outside.open_sagas = set()
@@ -51,6 +66,9 @@ class Interpreter:
     async def run(self, nodes, view):
         for node in nodes:
             self.emit(f"before {node.name}")
+            if self.deploy is not None and node.name in self.deploy.adds_before:
+                await self.call(Node("step", f"added before {node.name}"), view, ("step", "astep"), int)
+            self.outside.may_stall()
             await getattr(self, node.kind)(node, view)
             self.emit(f"after {node.name}")
         return view
@@ -204,8 +222,15 @@ class Interpreter:
     async def timeout(self, node, view):
         """What the block has seen before it was cancelled counts too."""
         self.timeouts += 1
+        block = self._timeout(node, view)
+        await (through_helper(block) if self._is_in_helper(node) else block)
+
+    def _is_in_helper(self, node):
+        return (node.name in self.outside.in_helpers) != (self.deploy is not None)
+
+    async def _timeout(self, node, view):
         if node.how == "timeout":
-            async with asyncio.timeout(node.seconds):
+            async with (limited_to if self._is_in_helper(node) else asyncio.timeout)(node.seconds):
                 await self.run(node.parts[0], view)
         elif node.how == "wait_for":
             await asyncio.wait_for(self.run(node.parts[0], view), node.seconds)
@@ -232,7 +257,7 @@ class Interpreter:
             return bool((await asyncio.wait([block], timeout=0 if node.how == "look" else node.seconds))[0])
         if node.how.endswith("sleep"):
             await asyncio.sleep(node.seconds)
-            return block.done()
+            return is_ready(block) if self._is_in_helper(node) else block.done()
         if node.how == "rival":
             rival = asyncio.create_task(asyncio.sleep(node.seconds))
             done, _ = await asyncio.wait([block, rival], return_when=asyncio.FIRST_COMPLETED)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import warnings
 from collections import Counter
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from random import Random
 
 from tests.sim.bodies.emitted import Emitted
 from tests.sim.bodies.generate import body_of, may_drop_cancellation, nodes_in
+from tests.sim.bodies.hidden import private_names_hidden
 from tests.sim.bodies.interpret import Interpreter, seen_of
 from tests.sim.bodies.outside import Outside, VirtualLoop
 from tests.sim.bodies.plain import PlainJob
@@ -36,7 +38,8 @@ DROPPED = "had dropped the JobCancelled of another branch"
 def _surroundings(body, seed):
     logging.disable(logging.CRITICAL)
     try:
-        with closing(VirtualLoop()) as loop:
+        with closing(VirtualLoop()) as loop, warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".* a timer has fired")  # some bodies poll
             loop.set_exception_handler(lambda *_: None)  # bodies leave branches behind
             yield Outside(loop, Random(seed), Emitted(seed, emits=body.emits))
     finally:
@@ -71,9 +74,10 @@ def _difference(expected, found):
 
 def _judge(body, seed, faults, expected, counts):
     with _surroundings(body, seed) as outside:
+        outside.stalls = Random(f"stalls {seed}") if body.stalls else None
         world = World(body, outside, faults)
         info = outside.loop.run_until_complete(world.play())
-    counts.update({"passes": world.passes, "crashes": world.crashes})
+    counts.update({"passes": world.passes, "crashes": world.crashes, "deploys": int(bool(outside.deploy))})
     if outside.breaches:
         return outside.breaches[0]
     if not info.is_final:
@@ -112,14 +116,18 @@ def _judge_output(world, info, expected, counts):
     )
 
 
-def report_of(seed, *, is_calm=True, has_new_calls=True):
+def report_of(seed, *, is_calm=True, has_new_calls=True, hides_private=False):
     body, counts, expected = body_of(seed, is_calm=is_calm, has_new_calls=has_new_calls), Counter(), None
+    if hides_private:  # `graceful_cancel=True` needs those names
+        body = body._replace(is_explicit=True)
     counts["coroutines" if body.is_async else "plain functions"] += 1
     if is_calm:
         result, outside = _as_plain_python(body, seed)
         counts["with a tie" if outside.has_tie else "compared"] += 1
         expected = None if outside.has_tie else (result, outside.effects, outside.emitted.all_items())
     for faults in ("none", "stores") if is_calm else ("any",):
-        if broken := _judge(body, seed, faults, expected, counts):
+        with private_names_hidden() if hides_private else nullcontext():
+            broken = _judge(body, seed, faults, expected, counts)
+        if broken:
             return Report(seed, (*broken, f"with the faults {faults!r}"), counts)
     return Report(seed, (), counts)

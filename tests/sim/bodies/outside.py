@@ -87,6 +87,11 @@ class Outside:
         self.answers = []
         self.child = None
         self.is_explicit = False
+        self.in_helpers = frozenset()
+        self.deploy = None
+        """The deploy that the latest pass has met, if any."""
+        self.stalls = None
+        """The generator of the loop's stalls, if it has any."""
         self.forward_steps = set()
         self.open_sagas = set()
         """The blocks that the latest pass has begun, and has neither left nor undone."""
@@ -99,6 +104,18 @@ class Outside:
 
     def shuffled(self, items):
         return self.random.sample(items, len(items))
+
+    def may_stall(self):
+        """Perhaps hold the loop for some seconds, a few of its turns from now, as a blocking library does."""
+
+        def stall(turns, seconds):
+            if turns:
+                self.loop.call_soon(stall, turns - 1, seconds)
+            else:
+                self.loop.now += seconds
+
+        if self.stalls is not None and self.stalls.random() < 0.1:
+            stall(self.stalls.choice([1, 1, 2, 3, 10, 30]), self.stalls.uniform(0.5, 7))
 
     def answer_later(self, node):
         heappush(

@@ -65,6 +65,7 @@ class World:
         self._task = self._declare()
         outside.forward_steps = forward_steps(body)
         outside.is_explicit = body.is_explicit
+        outside.in_helpers = body.in_helpers
         outside.is_alive = lambda: (it := _pass.get()) is None or not it.is_dead
 
     def _declare(self):
@@ -163,6 +164,8 @@ class World:
             if task is not self._task:
                 return await run(task, job, given)
             self.passes += 1
+            if self.body.deploy is not None and self.passes >= self.body.deploy.first_pass:
+                self.outside.deploy = self.body.deploy
             self._own = own = _Pass()
             if self.faults == "any":
                 self._plan_fault(own, job)
