@@ -1,4 +1,4 @@
-"""Finds the asyncio tasks of a job, what each of them waits for, and which tasks wait for it.
+"""Finds the asyncio tasks of a job, and what each of them waits for.
 
 That takes private parts of asyncio and anyio. If a version lacks such a part, a task counts as busy, or an
 exception as seen. So a job waits longer before it is suspended, or a failure is final sooner.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import sys
 import sysconfig
 import time
 from collections.abc import Iterable, Iterator
@@ -24,11 +23,11 @@ REST: Final = 9
 of the loop's time.
 """
 # The following sets have the qualified names of coroutines, in all supported versions of Python.
-GROUP_EXITS: Final = {"TaskGroup.__aexit__", "TaskGroup._aexit"}
-AS_COMPLETED: Final = {"as_completed.<locals>._wait_for_one", "_AsCompletedIterator._wait_for_one"}
 _JOINS: Final = {
-    *GROUP_EXITS,
-    *AS_COMPLETED,
+    "TaskGroup.__aexit__",
+    "TaskGroup._aexit",
+    "as_completed.<locals>._wait_for_one",
+    "_AsCompletedIterator._wait_for_one",
     "Suspension._park",
     "Turns.take",
     "TaskBranch.repeat_cancellation",
@@ -108,7 +107,7 @@ def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
             if waits_for_own_job:
                 continue
 
-        own_frames = [frame for frame in frames if is_of_program(frame, package)]
+        own_frames = [frame for frame in frames if _is_of_program(frame, package)]
         if own_frames:
             name = f"{own_frames[0].f_code.co_qualname} (line {own_frames[0].f_lineno})"
         else:
@@ -121,14 +120,9 @@ def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
     return busy
 
 
-def package_of(frame: FrameType) -> str:
-    """Return the first part of the name of a frame's module."""
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
-
-
-def is_of_program(frame: FrameType, package: str) -> bool:
+def _is_of_program(frame: FrameType, package: str) -> bool:
     """Whether a frame runs the program's own code, and not that of a library."""
-    module = package_of(frame)
+    module = str(frame.f_globals.get("__name__")).partition(".")[0]
     if module == package:
         return True
     return not (module == "millpond" or frame.f_code.co_filename.startswith(_LIBRARIES))
@@ -206,95 +200,3 @@ def awaited_by(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
             to_visit += children
         elif future is not None:
             yield future
-
-
-class Waiter(NamedTuple):
-    """A task above another: it waits for that child, or has started it in a task group."""
-
-    task: asyncio.Task[Any]
-    group: object | None
-    """None if the task waits for its child. Otherwise the task group in whose block it still does
-    other work.
-    """
-    level: int
-    """1 if its child is the task that was asked about, 2 if its child is the waiter of that one,
-    and so on.
-    """
-
-
-def waiters_of(task: asyncio.Task[Any], body_task: object) -> list[Waiter]:
-    """Return the tasks that wait for this one, directly or through others, up to the body's. The nearest come
-    first.
-    """
-    waiters = [Waiter(task, None, 0)]
-    for below in waiters:  # a breadth-first search: the list grows meanwhile
-        if below.task is body_task:
-            continue
-        for above, group in _direct_waiters_of(below.task).items():
-            if all(waiter.task is not above for waiter in waiters):
-                waiters.append(Waiter(above, group, below.level + 1))
-    return waiters[1:]
-
-
-def _direct_waiters_of(task: asyncio.Task[Any]) -> dict[asyncio.Task[Any], object | None]:
-    """Return the tasks directly above a task, each with its `Waiter.group`. This follows the callbacks by
-    which the end of a task wakes others.
-    """
-    waiters: dict[asyncio.Task[Any], object | None] = {}
-    futures: list[asyncio.Future[Any]] = [task]
-    for future in futures:  # the list grows meanwhile, by the futures that the end of these would end
-        for callback, _context in getattr(future, "_callbacks", None) or ():
-            owner = getattr(callback, "__self__", None)
-            if isinstance(owner, asyncio.Task):
-                waiters[owner] = None
-            elif isinstance(owner, asyncio.TaskGroup) and (parent := getattr(owner, "_parent_task", None)):
-                is_exiting = getattr(owner, "_exiting", False)
-                waiters.setdefault(parent, None if is_exiting else owner)
-            else:
-                futures += [ended for ended in _ended_by(callback) if ended not in futures]
-    group = _scope_of_anyio_group(task)
-    if group is not None:
-        is_exiting = any(frame.f_code.co_qualname == "TaskGroup.__aexit__" for frame in frames_of(group.host))
-        waiters.setdefault(group.host, None if is_exiting else group.scope)
-    return waiters
-
-
-class _GroupScope(NamedTuple):
-    """The cancel scope of a task group of anyio, and the task that has the group's block."""
-
-    scope: object
-    host: asyncio.Task[Any]
-
-
-def _scope_of_anyio_group(task: asyncio.Task[Any]) -> _GroupScope | None:
-    """If a task group of anyio has started this task, return that group's scope."""
-    for scope in anyio_scopes_of(task):
-        host = getattr(scope, "_host_task", None)
-        if isinstance(host, asyncio.Task) and host is not task:
-            return _GroupScope(scope, host)
-    return None
-
-
-def anyio_scopes_of(task: asyncio.Task[Any]) -> Iterator[Any]:
-    """Yield the cancel scopes of anyio that a task is in, from the innermost."""
-    states = getattr(sys.modules.get("anyio._backends._asyncio"), "_task_states", {})
-    scope = getattr(states.get(task), "cancel_scope", None)
-    while scope is not None:
-        yield scope
-        scope = getattr(scope, "_parent_scope", None)
-
-
-def _ended_by(callback: Any) -> Iterator[asyncio.Future[Any]]:
-    """Yield the futures that a callback of `gather`, `wait`, `wait_for`, `shield` or `as_completed` ends."""
-    function = getattr(callback, "func", callback)
-    if getattr(function, "__module__", None) != "asyncio.tasks":
-        return
-    # The callback has those futures as arguments of a partial, in its closure, or as getters of a queue.
-    cells = getattr(function, "__closure__", None) or ()
-    held = [*getattr(callback, "args", ()), *gc.get_referents(*cells)]
-    held.append(getattr(getattr(function, "__self__", None), "_done", None))
-    for value in held:
-        if isinstance(value, asyncio.Queue):
-            yield from getattr(value, "_getters", ())
-        elif isinstance(value, asyncio.Future) and not isinstance(value, asyncio.Task):
-            yield value

@@ -30,6 +30,7 @@ from millpond._jobs.history import Entry, Kind
 from millpond.tasks._raised import JobCancelled, RunningStep, has_cancellation, is_failure, running_job
 from millpond.tasks._steps import branches
 from millpond.tasks._steps.inferred.refusals import Refusals
+from millpond.tasks._steps.inferred.waiters import waiters_of
 from millpond.tasks._steps.undoing import Undoing
 
 if TYPE_CHECKING:
@@ -214,7 +215,7 @@ class InferredUndoing(Undoing):
 
     def _parents_of(self, task: Any) -> list[Parent]:
         """Return the tasks above an asyncio task, the nearest first."""
-        waiters = [] if task is None else branches.waiters_of(task, self._body_task)
+        waiters = [] if task is None else waiters_of(task, self._body_task)
         return [Parent(waiter.task, is_waiting=waiter.group is None) for waiter in waiters]
 
     def _note_failure(self, caller: Any) -> None:
