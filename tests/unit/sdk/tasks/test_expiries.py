@@ -497,3 +497,18 @@ def test_a_worker_says_if_it_cannot_see_the_timers_of_its_loop(kind, caplog):
     with closing(kind()) as loop:
         loop.run_until_complete(check())
     assert ("cannot be seen" in caplog.text) == (kind is SealedLoop)
+
+
+def test_after_a_stall_the_work_behind_a_step_does_not_overtake_its_stored_timeout(three_passes):
+    async def body(number):
+        loop = asyncio.get_running_loop()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await step("charge")
+                if number:
+                    loop.call_later(0.5, setattr, loop, "now", now() + 6)
+                await asyncio.sleep(3)
+                return "in time"
+        return "late"
+
+    assert three_passes(body)[0] == ["late"] * 3

@@ -11,7 +11,7 @@ sleep after which its task has gone on. Deploys remove those, and most of them d
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
@@ -64,11 +64,10 @@ class Expiries:
         self._is_own_loop = timers is None and not stepper.has_ended
         """Whether the body has made this loop itself. Its timers are then seen from its first call on."""
         self.timers = timers or Timers(job)
-        self.timers.on_due = self._note_due
+        self.timers.on_due = self._keep_helper
         self._latest_step = ""
         self._changed_at = loop_time()
         """When a call last began or ended, or a timer last fired."""
-        self._due = deque[Timer]()
         self._helper: asyncio.Task[None] | None = None
         self._fires_at_once = False
         self.firing: tuple[str, ...] = ()
@@ -103,15 +102,10 @@ class Expiries:
 
     # --- timers that are due ----------------------------------------------------------------------------
 
-    def _note_due(self, timer: Timer) -> None:
-        self._due.append(timer)
-        self._keep_helper()
-
     def _keep_helper(self) -> None:
         if self._fires_at_once or self._stepper.has_ended:
-            while timer := self._first_due():
-                timer.fire()
-        elif self._helper is None and self._first_due():
+            self.timers.fire_due()
+        elif self._helper is None and self.timers.first_due():
             self._helper = self._start(self._fire_in_turns())
             self._helper.add_done_callback(self._after_helper)
 
@@ -120,20 +114,15 @@ class Expiries:
         self._fires_at_once |= helper.cancelled()  # the loop is closing
         self._keep_helper()
 
-    def _first_due(self) -> Timer | None:
-        while self._due and not self._due[0].is_running:
-            self._due.popleft()
-        return self._due[0] if self._due else None
-
     async def _fire_in_turns(self) -> None:
         """Fire each due timer in a turn of its own, but never before a stored outcome that is on its way."""
         stepper = self._stepper
-        while self._first_due() and not stepper.has_ended:
+        while self.timers.first_due() and not stepper.has_ended:
             await self._turns.take(TIMER_RANK)
             must_wait = stepper.rules.is_loaded and stepper.order.is_repeating
             try:
-                if not must_wait and (timer := self._first_due()):
-                    await self._fire_anew(timer)
+                if not must_wait and (timer := self.timers.first_due()):
+                    await (self._fire_anew(timer) if timer.has_run_beside_call else self._fire(timer))
             finally:
                 self._turns.release()
             await (asyncio.sleep(POLL_SECONDS) if must_wait else self._turns.let_next_go())
@@ -314,7 +303,7 @@ class Expiries:
         )  # as in `sleep/checkout/0.5/1`
         until = loop_time() + 2 * expiry.after_ms / 1000 + SLACK_SECONDS
         while loop_time() < until and not self._stepper.has_ended:
-            timer = self._first_due()
+            timer = self.timers.first_due()
             if timer is None:
                 await asyncio.sleep(POLL_SECONDS)
             elif self.timers.is_sleep(timer) == is_sleep:

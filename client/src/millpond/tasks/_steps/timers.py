@@ -4,13 +4,15 @@ Every timeout and sleep, of whatever library, ends in the loop's `call_at` or `c
 hook there, so this module wraps the two on the loop's object. A timer is the body's if its context has the
 job, outside any call of a step. All other timers pass unchanged.
 
-A timer that has run beside a call goes to `Timers.on_due` when it is due. The body's other timers just fire.
+A timer that has run beside a call is queued in `Timers` when it is due. The body's other timers just fire,
+unless they would overtake a queued one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
 from contextvars import Context, ContextVar, copy_context
@@ -52,7 +54,7 @@ class Timer:
         self.callback = callback
         self.context = copy_context() if context is None else context
         self.task = asyncio.current_task(timers.loop)
-        self.ended_calls = timers.ended_calls
+        self._ended_calls = timers.ended_calls
         """How many calls had ended when it was set."""
         self.has_fired = False
 
@@ -68,6 +70,10 @@ class Timer:
     @property
     def is_running(self) -> bool:
         return not (self.has_fired or self.handle.cancelled())
+
+    @property
+    def has_run_beside_call(self) -> bool:
+        return self._timers.begun_calls > self._ended_calls
 
     def __call__(self) -> None:
         self._timers.note_due(self)
@@ -108,8 +114,9 @@ class Timers:
         self.numbers = count()
         self.begun_calls = 0
         self.ended_calls = 0
-        self.on_due: Callable[[Timer], None] = Timer.fire
-        """Gets each timer that is due and has run beside a call, and has to fire it."""
+        self.on_due: Callable[[], None] = self.fire_due
+        """Is called when a timer is queued, and has to fire it."""
+        self._due = deque[Timer]()
         self._timers = WeakValueDictionary[int, Timer]()
         """The loop lets go of a timer that is cancelled."""
         self._after_stall: list[Timer] = []
@@ -162,8 +169,9 @@ class Timers:
             return
         if self._after_stall:
             self._after_stall.append(timer)
-        elif self._has_run_beside_call(timer):
-            self.on_due(timer)
+        elif timer.has_run_beside_call or self.first_due():
+            self._due.append(timer)
+            self.on_due()
         elif self.loop.time() - timer.when > STALL_SECONDS:
             self._after_stall.append(timer)
             self._catch_up(TURNS_AFTER_STALL)
@@ -171,20 +179,23 @@ class Timers:
             timer.has_fired = True
             timer.context.run(timer.callback)
 
-    def _has_run_beside_call(self, timer: Timer) -> bool:
-        return self.begun_calls > timer.ended_calls
+    def first_due(self) -> Timer | None:
+        """Return the first queued timer that is still to fire."""
+        while self._due and not self._due[0].is_running:
+            self._due.popleft()
+        return self._due[0] if self._due else None
+
+    def fire_due(self) -> None:
+        while timer := self.first_due():
+            timer.fire()
 
     def _catch_up(self, turns: int) -> None:
         if turns:
             self.loop.call_soon(self._catch_up, turns - 1, context=Context())
             return
-        due = self._after_stall
-        self._after_stall = []
-        for timer in due:
-            if timer.is_running and self._has_run_beside_call(timer):
-                self.on_due(timer)
-            elif timer.is_running:
-                timer.fire()
+        self._due += self._after_stall
+        self._after_stall.clear()
+        self.on_due()
 
 
 class _WrappedLoop(NamedTuple):
