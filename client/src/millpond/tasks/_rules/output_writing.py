@@ -206,10 +206,10 @@ class OutputWriter:
         """
         is_of_body = item.after is not None
         is_passed = item.after in self._passed
-        if not is_passed and self._repeats[is_of_body, item.value] > 0:
+        has_passed_value = is_of_body and self._passed_values[item.value] > 0
+        if self._repeats[is_of_body, item.value] > 0 and not (is_passed and has_passed_value):
             self._repeats[is_of_body, item.value] -= 1
             return True
-        has_passed_value = is_of_body and self._passed_values[item.value] > 0
         if has_passed_value:
             self._passed_values[item.value] -= 1
         return has_passed_value or is_passed
