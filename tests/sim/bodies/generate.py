@@ -259,11 +259,14 @@ def body_of(seed, *, is_calm=True, has_new_calls=True):
 
 def _with_extras(body, random):
     """A stall moves the ends of rivals, so a calm body has none. In a cancelled job, an added step would
-    raise JobCancelled before the stored steps, so that deploy adds none.
+    raise JobCancelled before the stored steps, so that deploy adds none. The manual says not to add one
+    beside a branch with timeouts that the body has left behind.
     """
     timeouts = [node.name for node in nodes_in(body.nodes) if node.kind == "timeout"]
     in_helpers = frozenset(name for name in timeouts if random.random() < 0.5)
-    places = [] if body.cancelled_at is not None else _own_nodes(body.nodes)
+    gathers = [node for node in nodes_in(body.nodes) if node.kind == "first_error"]
+    leaves_timeouts = any(node.kind == "timeout" for node in nodes_in(gathers))
+    places = [] if body.cancelled_at is not None or leaves_timeouts else _own_nodes(body.nodes)
     deploy = Deploy(random.randint(2, 5), frozenset(node.name for node in places if random.random() < 0.4))
     stalls = not body.is_calm and random.random() < 0.4
     return body._replace(

@@ -28,7 +28,11 @@ T = TypeVar("T")
 STALL_SECONDS: Final = 0.02
 """A timer that is due this late shows that the loop has stalled."""
 TURNS_AFTER_STALL: Final = 8
-"""Such a timer waits this many turns of the loop, in which new tasks reach their calls."""
+"""Such a timer waits this many turns of the loop, in which new tasks reach their calls. One of no length
+does not, since no stall changes its turn.
+"""
+ROUNDING_SECONDS: Final = 0.00237
+"""Is added before a length is rounded, so that none that people write lies at the edge between two."""
 UNSEEN: Final = (
     "the timers of the event loop %s cannot be seen, so a timeout around a step may not expire again in a "
     "later pass. Use the loop of asyncio or uvloop, or `using(timeout=…)`"
@@ -60,7 +64,7 @@ class Timer:
 
     @property
     def length(self) -> str:
-        return f"{self.seconds:.2f}"
+        return f"{self.seconds + ROUNDING_SECONDS:.2f}"
 
     @property
     def kind(self) -> str:
@@ -172,7 +176,7 @@ class Timers:
         elif timer.has_run_beside_call or self.first_due():
             self._due.append(timer)
             self.on_due()
-        elif self.loop.time() - timer.when > STALL_SECONDS:
+        elif timer.seconds and self.loop.time() - timer.when > STALL_SECONDS:
             self._after_stall.append(timer)
             self._catch_up(TURNS_AFTER_STALL)
         else:
