@@ -63,6 +63,19 @@ def test_a_body_sees_the_same_without_the_private_names_of_asyncio(is_calm):
     assert [report[:2] for report in reports if report.broken] == []
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(340, id="a repeated word behind an added step"),
+        pytest.param(1397, id="a timer of no length in a stall"),
+        pytest.param(1478, id="a length between two roundings"),
+        pytest.param(2685, id="a stored loser of a race behind an added step"),
+    ],
+)
+def test_a_rare_wild_body_sees_the_same_in_every_pass(seed):
+    assert not report_of(seed, is_calm=False).broken
+
+
 @pytest.mark.planted
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name):

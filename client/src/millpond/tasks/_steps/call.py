@@ -255,7 +255,7 @@ class StepCall:
         # The body gets a wait's outcome before that is stored, and a function's result only after.
         may_be_unseen = known.state in ("held", "timed_out") or known.kind == "step"
         is_replaceable = may_be_unseen and known.state != "failed"
-        if is_replaceable and known.turn > self.stepper.order.confirmed:
+        if is_replaceable and not self.stepper.order.is_confirmed(known.turn):
             await self._note_cancellation()
         elif not self.stepper.has_ended:
             self.stepper.divergence = (

@@ -57,8 +57,15 @@ class Order:
         """A place behind all stored outcomes and expiries, and before all new outcomes."""
         self.delivered = 0
         """The latest turn that the body has got."""
-        self.confirmed = max((entry.after for entry in (*entries, *history.waits.values())), default=0)
-        """An earlier pass has gone on from the outcomes up to this turn."""
+        self._afters = {entry.after for entry in (*entries, *history.waits.values())}
+        lone = {entry.turn for entry in entries if not entry.overlaps}
+        self._confirmed = max(self._afters - lone, default=0)
+
+    def is_confirmed(self, turn: int) -> bool:
+        """Whether an earlier pass has gone on from this outcome. Going on from a later one shows that too,
+        unless that one's call was alone: a deploy may have added it in front.
+        """
+        return turn <= self._confirmed or turn in self._afters
 
     def claim_next(self) -> int:
         """Return the turn of a new outcome."""
