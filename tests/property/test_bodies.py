@@ -76,6 +76,11 @@ def test_a_rare_wild_body_sees_the_same_in_every_pass(seed):
     assert not report_of(seed, is_calm=False).broken
 
 
+@pytest.mark.parametrize("seed", [332, 1215, 1244])
+def test_a_cancelled_function_that_has_returned_doubles_no_output(seed):
+    assert not report_of(seed, is_calm=True).broken
+
+
 @pytest.mark.planted
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name):

@@ -16,7 +16,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -40,6 +40,10 @@ T = TypeVar("T")
 
 Rule: TypeAlias = Callable[[Jobs], Awaitable[Entry | None]]
 """Checks a wait. Returns how the wait has ended, or None if it goes on."""
+
+
+class _NotCancelled(Exception):
+    """Nothing cancels a call this time, and no pass has gone on from its cancellation. So it begins anew."""
 
 
 class Ran(NamedTuple):
@@ -206,7 +210,8 @@ class StepCall:
             try:
                 await branch.repeat_timeouts(self.name)
                 if known is not None and _is_repeated(known):
-                    return await self._repeat(known)
+                    with suppress(_NotCancelled):
+                        return await self._repeat(known)
                 return await self._get_anew(anew, self._rules.history.waits.get(self.name), caught)
             finally:
                 stepper.order.skip(self._turn)  # however the call ends, later outcomes must not wait for it
@@ -230,7 +235,7 @@ class StepCall:
 
     async def _repeat_cancellation(self, known: Entry) -> Outcome:
         """Repeat that the body has cancelled this call. If nothing cancels it this time, the call returns its
-        function's result if that is stored. Otherwise the job stops.
+        function's result if that is stored. Otherwise the job stops, or this raises _NotCancelled.
         """
         stepper = self.stepper
         try:
@@ -240,6 +245,8 @@ class StepCall:
                 stepper.failures.note_cancellation(known)
             raise
         stepper.check()
+        if known.state == "held" and not known.has_result:
+            raise _NotCancelled
         if not known.has_result:
             stepper.end_unrunnable(self.name, "the step was cancelled, and now nothing cancels it")
         result = result_of(known)
@@ -329,6 +336,7 @@ class StepCall:
         entry = self._stamped(self._entry("held", error=error))
         entry = replace(entry, cancellation=await self.branch.describe_cancellation())
         if self._unseen_result is not None:  # the result counts unless the body goes on from the cancellation
+            stepper.failures.hold_cancellations()
             self._rules.add(replace(entry, has_result=True, **self._unseen_result._asdict()))
         # Note the cancellation before giving up the earlier turn, so that no later call is stored without it.
         stepper.failures.note_cancellation(entry)
