@@ -189,3 +189,22 @@ def test_a_failure_in_a_pool_that_the_program_has_caught_is_final(app, catcher):
     with pytest.raises(JobFailed) if catcher == "thread that raises again" else nullcontext():
         crawl.enqueue().result()
     assert tries.count(1) == 1
+
+
+def test_a_failure_that_the_body_has_undone_in_a_pool_is_final(app):
+    tries = []
+
+    @app.task(retries=1)
+    def order() -> None:
+        job = current()
+        with ThreadPoolExecutor(1) as pool:
+            try:
+                pool.submit(job.step, "charge", failing_once(tries, "charge"), "charge").result()
+            except ConnectionError:
+                pool.submit(job.step, "release", lambda: tries.append("release")).result()
+                raise
+        job.step("ship", lambda: tries.append("ship"))
+
+    with pytest.raises(JobFailed):
+        order.enqueue().result()
+    assert tries == ["charge", "release"]

@@ -512,3 +512,29 @@ def test_after_a_stall_the_work_behind_a_step_does_not_overtake_its_stored_timeo
         return "late"
 
     assert three_passes(body)[0] == ["late"] * 3
+
+
+def test_the_timeout_of_a_later_step_does_not_stand_in_for_a_timer_that_is_gone(app):
+    clients = []
+
+    async def warm_up():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.1):
+                await asyncio.Event().wait()
+
+    @app.task(retries=0)
+    async def order() -> str:
+        job = current()
+        if not clients:
+            clients.append(asyncio.create_task(warm_up()))
+            await asyncio.sleep(0)
+        await job.astep("reserve", asyncio.sleep, 0.02)
+        await asyncio.sleep(0.15)
+        async with asyncio.timeout(60):
+            await job.astep("charge", asyncio.sleep, 0.01)
+        await job.asleep("pack", 60)
+        return "shipped"
+
+    job = order.enqueue()
+    finish(job)
+    assert job.result() == "shipped"

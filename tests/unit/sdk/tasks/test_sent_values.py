@@ -6,6 +6,7 @@ import warnings
 from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
+from enum import StrEnum
 from functools import partial
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -329,3 +330,29 @@ def test_as_an_error_a_warning_fails_the_job_at_once_and_is_no_failure_of_a_step
     info = job.info()
     assert (ran, info.attempts) == ([1], 1)
     assert [step.state for step in info.steps] == ([] if place == "function" else ["done"])
+
+
+def test_a_field_that_is_loaded_in_a_step_is_no_change():
+    row = Parcel(*range(5))
+    del row.due
+    snapshot = Snapshot(partial(print, row))
+    row.due = 4
+    assert snapshot.change() is None
+
+
+class Size(StrEnum):
+    SMALL = "small"
+
+
+class Box(pydantic.BaseModel, use_enum_values=True):
+    size: Size = Size.SMALL
+    extra: dict[str, Any] = {}
+
+
+@pytest.mark.filterwarnings("error::millpond.tasks.TaskWarning")
+def test_a_model_that_asks_for_the_values_of_enums_gets_no_warning(app):
+    @app.task(retries=0)
+    def pack(box: Box) -> str:
+        return box.size
+
+    assert pack.enqueue(Box()).result() == "small"

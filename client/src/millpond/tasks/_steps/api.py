@@ -99,6 +99,7 @@ class StepCalls:
         """
         call = self._job._in_thread(name, "step")
         step_function = self._function(function, args, kwargs)
+        call.code = getattr(step_function.run.func, "__code__", None)
         outcome = blocking(call.outcome(partial(call.compute, step_function)))
         result: T = results.of_function(call, outcome, step_function.converter)
         return result

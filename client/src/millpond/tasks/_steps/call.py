@@ -111,8 +111,10 @@ class Branch(Protocol):
         the body has gone on from the failure.
         """
 
-    def unseen_errors(self, branches: list[object]) -> Iterable[BaseException]:
-        """Return the exceptions that lie in ended branches, and that no code has got."""
+    def unseen_errors(self, code: object, branches: list[object], /) -> Iterable[BaseException]:
+        """Return the exceptions that lie in ended branches, and that the program has not got.
+        `code` is that of the new call.
+        """
 
     def turn(self, turn: int, *, overlaps: bool) -> AbstractAsyncContextManager[int]:
         """Wait until the body has had all outcomes before this turn. Later outcomes wait until the block
@@ -162,6 +164,8 @@ class StepCall:
         self.branch = branch
         self.change: tuple[str, str] | None = None
         """The names of the step's function and of an argument that it has changed in this pass."""
+        self.code: object = None
+        """The code object of the step's function, if the call is made in a thread."""
         self._job = job
         self._kind: Kind = kind
         self._rules = stepper.rules
@@ -298,7 +302,7 @@ class StepCall:
             if stepper.failures.has_open:
                 await branch.let_failures_spread()
                 stepper.check()
-                stepper.failures.bind(caught, branch.unseen_errors)
+                stepper.failures.bind(caught, partial(branch.unseen_errors, self.code))
             return await anew(waiting)
         except BaseException as error:  # only a cancellation is noted, and all are re-raised
             if branch.is_cancellation(error):

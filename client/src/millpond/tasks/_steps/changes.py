@@ -23,6 +23,8 @@ is left. Of a container that has more, the length still counts.
 """
 
 _SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
+_NOT_LOADED: Final = object()
+"""Stands for a field that an ORM has not loaded. Loading it, or letting it expire, is no change."""
 _SELF: Final = -1
 """Stands for `self` among the positions of arguments."""
 
@@ -71,11 +73,13 @@ def _contents(value: Any, count: int) -> tuple[int, list[object]]:
             return kind.__len__(value), list(islice(kind.__iter__(value), count))
     names = list(islice(_fields_of(type(value)), count))
     if names and (state := getattr(value, "__dict__", None)):  # reading an attribute may query a database
-        return 0, [state.get(name) for name in names]
+        return 0, [state.get(name, _NOT_LOADED) for name in names]
     return 0, [getattr(value, name, None) for name in names]
 
 
 def _is_same(before: object, after: object) -> bool:
+    if before is _NOT_LOADED or after is _NOT_LOADED:
+        return True
     return before is after or (type(before) in _SCALARS and type(after) is type(before) and before == after)
 
 

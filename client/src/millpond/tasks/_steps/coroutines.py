@@ -205,7 +205,7 @@ class TaskBranch:
     async def let_failures_spread(self) -> None:
         await let_others_run()
 
-    def unseen_errors(self, failed: list[object]) -> Iterable[BaseException]:
+    def unseen_errors(self, _code: object, failed: list[object]) -> Iterable[BaseException]:
         tasks = [branch for branch in failed if isinstance(branch, asyncio.Task)]
         return branches.unseen_errors(self._on_loop.job, tasks)
 

@@ -251,6 +251,8 @@ class Expiries:
         until = loop_time() + 2 * expiry.after_ms / 1000 + SLACK_SECONDS
         while (timer := _named(self.timers.running(), "length", by_length)) is None:
             timer = _named(self.timers.running(), "kind", by_kind)
+            if timer is not None and not (expiry.is_beside_call or timer.has_outlived_call):
+                timer = None  # it belongs to a call that began after the expiry
             has_waited = expiry.timer in self._missed or (timer is not None and by_kind in self._missed)
             if has_waited or loop_time() >= until or self._stepper.has_ended:
                 self._missed.update((expiry.timer, by_kind))

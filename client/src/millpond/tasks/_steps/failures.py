@@ -4,8 +4,8 @@ A failure is *held* at first. A later pass gets it too, but if the attempt ends 
 again. Before any new call, all failures that the body may have seen become final, since that call may undo
 something because of them. In doubt a failure is final, which can cost a retry but never a wrong result.
 
-A pool of threads begins its next call whatever has happened to the last. So a call outside the body's thread
-makes the failure of such a thread final only in its `except` block. The body's end decides about the others.
+A pool of threads begins its next call whatever has happened to the last. So such a call *spares* a failure
+that still lies in its pool, or one of the same function. The body's end decides about spared failures.
 
 `results` notes each failure that it raises, and `call` makes failures final. `stepper` and `body` ask what
 the exception that has ended the body means for the job.
@@ -42,6 +42,7 @@ class _Raised(NamedTuple):
     branch: object
     is_in_pool: bool
     """Whether it was raised in a thread other than the body's."""
+    code: object
 
 
 FindUnseen = Callable[[list[object]], Iterable[BaseException]]
@@ -72,7 +73,7 @@ class Failures:
         """Whether any failure or cancellation is not final yet."""
         return bool(self._held or self._cancellations)
 
-    def note(self, entry: Entry, error: BaseException, branch: object) -> None:
+    def note(self, entry: Entry, error: BaseException, branch: object, code: object) -> None:
         """Note that a call raises this exception. While a failure is held, later ones lose their local
         variables, since the first one usually ends the body.
         """
@@ -80,20 +81,26 @@ class Failures:
             free_variables(error)
         with self._lock:
             if entry.state == "held":
-                self._held[entry.name] = _Raised(error, entry.turn, branch, self._is_in_pool(branch))
+                self._held[entry.name] = _Raised(error, entry.turn, branch, self._is_in_pool(branch), code)
             else:
                 self._final.append(error)
 
     def _is_in_pool(self, branch: object) -> bool:
         return branch is None and threading.get_ident() != self._body_thread
 
-    def spare_in_pools(self) -> list[BaseException]:
+    def spare_in_pools(self, code: object) -> list[BaseException]:
         """For a new call in a thread, under the lock of `bind`: return the failures that it leaves held."""
         if not self._is_in_pool(None):
             return []
         handled = sys.exception()
         seen = set() if handled is None else _with_causes([handled])
-        names = [name for name, it in self._held.items() if it.is_in_pool and id(it.error) not in seen]
+        names = [
+            name
+            for name, it in self._held.items()
+            if it.is_in_pool
+            and id(it.error) not in seen
+            and (_lies_in_pool(it.error) or (code is not None and it.code is code))
+        ]
         self._spared.update(names)
         return [self._held[name].error for name in names]
 

@@ -55,7 +55,7 @@ def raise_if_failed(call: StepCall, outcome: Outcome) -> None:
 def _raise(call: StepCall, entry: Entry, error: BaseException) -> NoReturn:
     """Note that the body gets this exception, and raise it."""
     call.stepper.undoing.note_raised(entry, error, call.branch.task)
-    call.stepper.failures.note(entry, error, call.branch.task)
+    call.stepper.failures.note(entry, error, call.branch.task, call.code)
     raise error
 
 

@@ -86,8 +86,8 @@ class ThreadBranch:
     async def let_failures_spread(self) -> None:
         pass  # nobody can tell when a thread has got an exception
 
-    def unseen_errors(self, _branches: list[object]) -> Iterable[BaseException]:
-        return self._stepper.failures.spare_in_pools()
+    def unseen_errors(self, code: object, _branches: list[object]) -> Iterable[BaseException]:
+        return self._stepper.failures.spare_in_pools(code)
 
     @asynccontextmanager
     async def turn(self, turn: int, *, overlaps: bool) -> AsyncIterator[int]:

@@ -79,6 +79,10 @@ class Timer:
     def has_run_beside_call(self) -> bool:
         return self._timers.begun_calls > self._ended_calls
 
+    @property
+    def has_outlived_call(self) -> bool:
+        return self._timers.ended_calls > self._ended_calls
+
     def __call__(self) -> None:
         self._timers.note_due(self)
 

@@ -410,6 +410,8 @@ class _Comparison:
         for field, part in _parts_of(read).items():
             if field not in sent_parts:
                 continue
+            if not self._keeps_types and isinstance(sent_parts[field], Enum) and _uses_enum_values(read):
+                continue
             converted_before = self._converted_models
             may_be_changed = has_hook and _differ(sent_parts[field], part)
             shape = self.shape_of(sent_parts[field], part)
@@ -471,6 +473,11 @@ def _has_lost_type(sent: Any, read: Any) -> bool:
 def _is_base_model(value: object) -> bool:
     """Whether this is a model of Pydantic, and not one of its dataclasses."""
     return is_pydantic(type(value)) and hasattr(value, "model_fields_set")
+
+
+def _uses_enum_values(value: Any) -> bool:
+    """Whether this is a model that asks for the values of enums, so that it loses no type by them."""
+    return _is_base_model(value) and bool(value.model_config.get("use_enum_values"))
 
 
 def _parts_of(value: Any) -> dict[str, Any]:
