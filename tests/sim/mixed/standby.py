@@ -180,6 +180,8 @@ class Promoter(Admin):
         self.neighbour = site.source
         self._began_at = _note_beginnings_of_moments(site.context)
         self._disk_copy: DiskCopy | None = None
+        self._has_lost_by_settings = False
+        """Whether the promotion has reported a loss in the standby that a topic's settings allow."""
         if not self.drains and goes_back(site.context):
             self.world.loop.call_later(
                 self.knob("copies disks after", self.random.uniform(0.0, 6.0)), self._copy_disks
@@ -206,7 +208,8 @@ class Promoter(Admin):
                 except MillpondError as error:
                     self.heard(error)
                     await asyncio.sleep(0.5)
-                if promotion is None and self.world.rotted:  # the source may never have a whole moment again
+                # After rot, the source may never have a whole moment again.
+                if promotion is None and (self.world.rotted or self._has_lost_by_settings):
                     await self._end_drain(client)
                     self._site.is_promoted = self.stopping = True
                     await self.insist(lambda: mirror.reset(standby))
@@ -245,7 +248,7 @@ class Promoter(Admin):
             await self._end_drain(client)
 
     async def _promote(self, client: Client, standby: Client) -> Promotion | None:
-        """Returns None if the standby has no moment yet."""
+        """Returns None if the standby has no moment yet, or cannot be judged."""
         status = await mirror.status(standby)
         if status.role == "primary" and status.other:  # the last attempt has done it, and did not hear of it
             return self._promotion(self._moment)
@@ -256,7 +259,11 @@ class Promoter(Admin):
         options = {"drain_source": client, "drain_timeout": self.knob("waits for jobs", 0.0, 1.0)}
         promoted = await mirror.promote(standby, **options if self.drains else {})
         if promoted.missing:
-            raise Anomaly("standby-lacks", f"{promoted.missing}")
+            if not set(promoted.missing) <= _allowed_losses(standby):
+                raise Anomaly("standby-lacks", f"{promoted.missing}")
+            self.world.count("standby's own losses")
+            self._has_lost_by_settings = True
+            return None
         return self._promotion(promoted.moment.timestamp())
 
     def _promotion(self, moment: float) -> Promotion:
@@ -267,6 +274,16 @@ class Promoter(Admin):
     async def _end_drain(self, client: Client) -> None:
         if self.drains:
             await self.insist(lambda: mirror.reopen(client, force=True))
+
+
+def _allowed_losses(standby: Client) -> set[str]:
+    """Return what a promotion may report: losses in partitions that may have had an unclean election."""
+    return {
+        f"the standby has lost records of {name}-{each.partition}"
+        for name, topic in standby.connection.view.topics.items()
+        for each in topic.partitions
+        if topic.config.get("unclean_election") == "true" and each.leader_epoch > 0
+    }
 
 
 def _note_beginnings_of_moments(context: RunContext) -> dict[int, float]:

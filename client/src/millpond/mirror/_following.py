@@ -132,6 +132,7 @@ class Follower:
         head = self.staging.head
         self._staged = set()
         self._diverged = set()
+        self._applier.topics.forget_changed_leaders()
         await both(check_source_role(self._source.connection), self.staging.read_clock())
         snapshots = [] if head.complete is None else [head.complete.snapshot]
         earlier_copies = copies.earlier_copies(head) | await self._direct_copies()

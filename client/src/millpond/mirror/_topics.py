@@ -56,6 +56,8 @@ class Topics:
         self._made: dict[str, Wanted] = {}
         """What each topic was last made to be, so that an unchanged one costs no call."""
         self._bounds: dict[str, dict[int, Bounds]] = {}
+        self._leader_epochs: dict[TopicPartition, int] = {}
+        """As of the last `forget_changed_leaders`."""
         self._stored: Stored | None = None
         self._stored_version = 0
         self.refusals: dict[tuple[str, str], str] = {}
@@ -69,6 +71,18 @@ class Topics:
     def note_bounds(self, key: TopicPartition, bounds: Bounds) -> Bounds:
         self._bounds.setdefault(key.topic, {})[key.partition] = bounds
         return bounds
+
+    def forget_changed_leaders(self) -> None:
+        """Ask again for the bounds of logs that have a new leader, since it may lack records."""
+        epochs = {
+            TopicPartition(name, each.partition): each.leader_epoch
+            for name, topic in self._connection.view.topics.items()
+            for each in topic.partitions
+        }
+        for key, epoch in epochs.items():
+            if self._leader_epochs.get(key) != epoch:
+                self._bounds.get(key.topic, {}).pop(key.partition, None)
+        self._leader_epochs = epochs
 
     def exists(self, name: str) -> bool:
         """Whether the standby has the topic that the head names."""
