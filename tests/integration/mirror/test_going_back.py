@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
@@ -14,6 +14,7 @@ from millpond import mirror
 from millpond.backup import back_up, opened, restore
 from millpond.errors import InvalidRequest
 from millpond.mirror import _staging
+from millpond.mirror._following import Follower
 from tests.integration.mirror.pair import Pair, send, values
 from tests.support.served_broker import serving
 from tests.support.waiting import until
@@ -98,6 +99,36 @@ async def test_a_loss_that_a_topic_allows_is_followed_with_a_note(source, standb
         (note,) = (await Pair(client, standby).mirror_once()).notes
     assert "orders is copied anew" in note.text
     assert await values(standby, "orders") == [b"old", b"new", b"new"]
+
+
+async def test_an_idle_topic_is_copied_anew_if_the_standby_loses_its_records(source, tmp_path, monkeypatch):
+    between_moments = asyncio.Lock()
+    copy_moment = Follower.copy_moment
+
+    async def copy_unless_held(follower):
+        async with between_moments:
+            return await copy_moment(follower)
+
+    monkeypatch.setattr(Follower, "copy_moment", copy_unless_held)
+    await source.begin(unclean_election="true")
+    async with source.running() as client, AsyncExitStack() as brokers:
+        broker = await brokers.enter_async_context(serving(tmp_path / "standby"))
+        async with millpond.connect(broker.address) as standby:
+            pair = Pair(client, standby)
+            async with pair.mirroring():
+                await pair.caught_up()
+                async with between_moments:  # so that the mirror meets no error, and keeps what it knows
+                    await brokers.aclose()
+                    (log,) = (tmp_path / "standby" / "partitions").glob("orders-0-*")
+                    shutil.rmtree(log)
+                    await brokers.enter_async_context(serving(tmp_path / "standby", listen=broker.address))
+
+                async def is_noted():
+                    return any("orders is copied anew" in it.text for it in (await pair.caught_up()).notes)
+
+                await until(is_noted)
+                await pair.caught_up()
+            assert await values(standby, "orders") == [b"old"]
 
 
 @pytest.mark.parametrize("new_topics", [0, 5], ids=["behind", "caught up"])
