@@ -139,7 +139,7 @@ class Rollback(Program):
             if listed.name not in self.context.topics:
                 continue
             config = client.connection.view.topics[listed.name].config
-            if config.get("restoring"):  # no moment has it
+            if config["restoring"] != "0":  # no moment has it
                 continue
             async with client.consumer(listed.name, stop="end") as consumer:
                 records = {(it.partition, it.offset): (it.key, it.value) async for it in consumer}
