@@ -15,7 +15,7 @@ from millpond_broker.queues.message_keys import KEEP_SECONDS
 from millpond_broker.replication import upkeep
 from millpond_broker.replication.preloader import FRESH_SECONDS, LOADING_MAX, WAIT_SECONDS_MAX, Preloader
 from millpond_broker.storage.page_cache import BLOCK_BYTES
-from tests.sim.cluster.process import _Crowded
+from tests.sim.cluster.process import _ShortOfDescriptors
 from tests.sim.cluster.script import play, replica, state_of, values_of, within
 from tests.sim.cluster.sdk import SdkProcess
 from tests.sim.disk import SimFiles, _SimFile
@@ -374,7 +374,7 @@ def test_a_reader_gets_closed_files_through_a_thread(reader, monkeypatch):
             await reader(world, client)
         assert opened_on_loop == []
 
-    monkeypatch.setattr(_Crowded, "is_short_of_descriptors", lambda _: False)
+    monkeypatch.setattr(_ShortOfDescriptors, "is_short_of_descriptors", lambda _: False)
     monkeypatch.setitem(globals(), "evict", evict_and_close)
     play(story, brokers=1, voters=1)
 
@@ -421,7 +421,9 @@ def test_fresh_batches_need_no_probe_and_others_one_for_a_block(monkeypatch):
         assert all(map(partition.is_cached, range(len(VALUES))))
         assert 0 < len(probes) <= partition.log.size_bytes // BLOCK_BYTES + 1
 
-    monkeypatch.setattr(_Crowded, "is_short_of_descriptors", lambda _: False)  # a closed file is cold
+    monkeypatch.setattr(
+        _ShortOfDescriptors, "is_short_of_descriptors", lambda _: False
+    )  # a closed file is cold
     play(story, brokers=1, voters=1)
 
 
@@ -614,5 +616,5 @@ def test_the_age_of_a_stuck_queue_shows_although_its_file_is_closed_at_each_scra
             gauges = {name: value for name, _, value in world.hosts[1].broker.gauges()}
         assert gauges["queue_oldest_seconds"] >= 60
 
-    with patch.object(_Crowded, "is_short_of_descriptors", return_value=True):
+    with patch.object(_ShortOfDescriptors, "is_short_of_descriptors", return_value=True):
         play(story, brokers=1, voters=1)
