@@ -109,10 +109,12 @@ class Rollback(Program):
             for name in sorted(self._before.keys() & ends.keys() - self._written.keys()):
                 pairs = zip(self._before[name].bounds, ends[name].bounds, strict=False)
                 places = set()
+                is_placed_by_key = source.connection.view.topics[name].config["key_index"] == "true"
                 for number, (had, has) in enumerate(pairs):
                     for at in range(1 if more is None else had.stop - has.stop + more):
-                        sent = await producer.send(name, b"new", key=b"new %d" % at, partition=number)
-                        places.add((number, sent.offset))
+                        partition = None if is_placed_by_key else number
+                        sent = await producer.send(name, b"new", key=b"new %d" % at, partition=partition)
+                        places.add((sent.partition, sent.offset))
                 self._written[name] = places
 
     async def _until_decided(self, standby: Client) -> bool:
