@@ -192,10 +192,12 @@ async def test_what_was_withdrawn_comes_back_only_when_asked(old, new, store, wh
         assert await access(client.admin) == granted
 
 
-async def test_no_rights_come_back_once_another_cluster_has_made_a_later_snapshot(old, new, store, tmp_path):
+async def test_no_rights_come_back_once_a_successor_has_withdrawn_some(old, new, store, tmp_path):
     await grant(old.admin)
     first = await back_up(old, store)
     async with serving(tmp_path / "successor") as broker, millpond.connect(broker.address) as successor:
+        await grant(successor.admin)
+        await withdraw(successor.admin, "rule")
         await back_up(successor, store)
     before = await access(new.admin)
     (note,) = (await restore(new, store, snapshot=first.id)).notes
