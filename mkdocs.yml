@@ -76,6 +76,7 @@ nav:
       - operate/workers.md
       - operate/security.md
       - operate/rights.md
+      - operate/sign-in.md
       - operate/definitions.md
       - operate/console.md
       - operate/monitoring.md

@@ -214,10 +214,11 @@ PAGES: Final = (
         " and [schemas](../../use/schemas.md).",
         (
             Part("admin.access.AccessAdmin", ADMIN, title="Tokens and users"),
+            Part("admin.issuers.IssuerAdmin", ADMIN, title="Identity providers"),
             Part("admin.rights.RightsAdmin", ADMIN, title="Rules, tenants and quotas"),
             Part("admin.schemas.SchemaAdmin", ADMIN, title="Schemas"),
         ),
-        ("admin.access", "admin.rights", "admin.schemas"),
+        ("admin.access", "admin.issuers", "admin.rights", "admin.schemas"),
     ),
     Page(
         "serde",

@@ -156,6 +156,15 @@ groups:
           summary: Tokens expire within two weeks
           description: Programs that still use them are then locked out. `millpond token list` has the dates.
 
+      - alert: MillpondIssuerUnreachable
+        expr: max by (job) (millpond_trouble{kind="issuer_unreachable"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: docs/operate/runbook.md#what-runs-out-or-expires
+          summary: The keys of an identity provider cannot be fetched
+          description: Earlier keys stay in use, but tokens with a new key have to wait. `millpond issuer list` has the reason.
+
       - alert: MillpondClientCertificate
         expr: max by (job) (millpond_trouble{kind="client_certificate"}) > 0
         labels: {severity: warning}

@@ -24,6 +24,7 @@ BUCKETS: Final = ("0.001", "0.25", "0.5", "1.0", "+Inf")
 HEALTH_PROBLEMS: Final = (
     "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable"
     " certificate disk_slow disk_reserve disk_low token_expires client_certificate limit_near"
+    " issuer_unreachable"
     " dead_letters_expire group_unattended"
 ).split()
 QUEUE: Final = 'topic="emails",group="mailers"'
@@ -102,6 +103,7 @@ FAULTS: Final = {
     "MillpondClock": {'millpond_trouble{kind="clock"}': "1"},
     "MillpondAddressUnreachable": {'millpond_trouble{kind="address_unreachable"}': "1"},
     "MillpondCertificate": {'millpond_trouble{kind="certificate"}': "1"},
+    "MillpondIssuerUnreachable": {'millpond_trouble{kind="issuer_unreachable"}': "1"},
     "MillpondTokenExpires": {'millpond_trouble{kind="token_expires"}': "1"},
     "MillpondClientCertificate": {'millpond_trouble{kind="client_certificate"}': "1"},
     "MillpondLimitNear": {'millpond_trouble{kind="limit_near"}': "1"},

@@ -24,6 +24,7 @@ from millpond_broker.access.client_certificates import ClientCertificates
 from millpond_broker.access.credentials import Credentials
 from millpond_broker.access.expiring_tokens import log_expiring_tokens
 from millpond_broker.access.identity import Identity
+from millpond_broker.access.issuers import KeyFetcher
 from millpond_broker.access.quotas import LocalResources, Quotas
 from millpond_broker.cluster.controller import Controller, ControllerHost
 from millpond_broker.cluster.heartbeats import Heartbeats, Lease
@@ -33,7 +34,13 @@ from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests,
 from millpond_broker.cluster.readiness import features_enabled
 from millpond_broker.cluster.slow_disks import SlowDisks
 from millpond_broker.cluster.tunnel_ends import TunnelEnds
-from millpond_broker.core.cluster.early_warnings import Use, expiring_tokens, near_limits, uses_of_access
+from millpond_broker.core.cluster.early_warnings import (
+    Use,
+    expiring_tokens,
+    near_limits,
+    unreached_issuers,
+    uses_of_access,
+)
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
@@ -312,6 +319,9 @@ class Broker:
                 tasks.create_task(
                     log_expiring_tokens(member.metadata, self._clock, parts.controller), name="tokens"
                 ),
+                tasks.create_task(
+                    KeyFetcher(member.metadata, self._clock, parts.controller).run(), name="issuers"
+                ),
             ]
             await until_stopped(stopping, member.join(registration))
             assert self._voters is not None, "it is made with the other parts"
@@ -511,11 +521,13 @@ class Broker:
         uses += parts.features.keys.uses()
         if self.access.is_required:
             uses += self.quotas.uses(image)
-        expiring = ""
+        expiring = unreached = ""
         if parts.controller.is_controller:
             uses.append(Use("limits.partitions_max", tally(image).partitions, self.options.partitions_max))
             uses += [metadata.room.use(image), *uses_of_access(image, now_ms)]
             expiring = expiring_tokens(image.access.tokens.values(), now_ms)
+            unreached = unreached_issuers(image)
+        self.health_monitor.announce(HealthProblemKind.ISSUER_UNREACHABLE, unreached)
         self.health_monitor.announce(HealthProblemKind.LIMIT_NEAR, near_limits(uses))
         self.health_monitor.announce(HealthProblemKind.TOKEN_EXPIRES, expiring)
         self.health_monitor.announce(

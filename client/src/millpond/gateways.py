@@ -23,6 +23,7 @@ from millpond._jobs.status import JobInfo, View
 from millpond._streams.listening import listening_socket, unmapped
 from millpond._streams.trial_handshake import why_clients_refuse
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
+from millpond._transport.authorization import SharedToken
 from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
 from millpond._transport.gateways.consumer import committed_offsets as _committed_offsets
 from millpond._transport.gateways.consumer import set_offsets as _set_offsets
@@ -41,7 +42,7 @@ from millpond._transport.gateways.transactions import (
 )
 from millpond._transport.gateways.writing import Acks, BatchWriter, Written
 from millpond._transport.producer.expiry import expiring
-from millpond._transport.sign_in import ScramExchange
+from millpond._transport.sign_in import Provider, ProviderSignIn, ScramExchange
 from millpond._transport.tls import ClientTls, tls_files
 from millpond.client import BOOTSTRAP_VARIABLE, Client
 from millpond.consumer import Consumer
@@ -60,7 +61,7 @@ from millpond.wire.batch import (
 from millpond.wire.batch import Producer as BatchProducer
 from millpond.wire.companions import BUILT_IN_TOPICS, PRIORITIES, companion
 from millpond.wire.compression import Codec, compress
-from millpond.wire.credentials import without_secrets
+from millpond.wire.credentials import JWT_BYTES_MAX, issuer_of, without_secrets
 from millpond.wire.demand import uncounted
 from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import MillpondError, NotLeader, UnknownJob
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
 __all__ = [
     "BUILT_IN_TOPICS",
     "CUT",
+    "JWT_BYTES_MAX",
     "MARK_MIN",
     "ORIGIN_NOTE",
     "PRIORITIES",
@@ -104,9 +106,12 @@ __all__ = [
     "Login",
     "OffsetAnswer",
     "PartitionView",
+    "Provider",
+    "ProviderSignIn",
     "Question",
     "Read",
     "ScramExchange",
+    "SharedToken",
     "Span",
     "TopicView",
     "TransactionDelegate",
@@ -137,12 +142,14 @@ __all__ = [
     "is_hole",
     "is_ordinary",
     "is_reserved_name",
+    "issuer_of",
     "jobs_of_batch",
     "lineage_of",
     "listening_socket",
     "measure_lz4",
     "position_epoch",
     "positions_in",
+    "provider_sign_in",
     "read_to_end",
     "sample",
     "scram",
@@ -381,9 +388,20 @@ def scram(bootstrap: str | None = None) -> ScramExchange:
     """Return a SCRAM sign-in attempt for a user whose password this process never sees. Enter it with
     `async with`, or close it. It connects as `millpond.connect` does. Raises InvalidConfig.
     """
+    return ScramExchange(*_link_settings(bootstrap))
+
+
+def provider_sign_in(bootstrap: str | None = None) -> ProviderSignIn:
+    """Return the calls for people who sign in at an identity provider. They connect as `millpond.connect`
+    does. Raises InvalidConfig.
+    """
+    return ProviderSignIn(*_link_settings(bootstrap))
+
+
+def _link_settings(bootstrap: str | None) -> tuple[str | None, str, ClientTls | None]:
     files = tls_files(os.environ)
     bootstrap = bootstrap or os.environ.get(BOOTSTRAP_VARIABLE) or None
-    return ScramExchange(bootstrap, "millpond-gateway", None if files is None else ClientTls(files))
+    return bootstrap, "millpond-gateway", None if files is None else ClientTls(files)
 
 
 async def read_to_end(table: Table[Any, Any], *, timeout: Duration | None = None) -> None:

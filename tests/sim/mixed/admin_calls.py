@@ -15,11 +15,13 @@ from millpond import gateways
 from millpond._transport.admin.groups import list_groups
 from millpond._transport.backup.calls import has_arrived
 from millpond.client import Client
+from millpond.errors import Unauthenticated
 from millpond.v1 import produce_pb2
 from millpond.wire.errors import MillpondError, TransactionAborted
 from millpond.wire.names import DEBEZIUM_HEARTBEATS
 from millpond.wire.record import TopicPartition
 from tests.sim.cluster.nemesis import BAD_DISKS
+from tests.sim.cluster.provider import URL, SimulatedProvider, name_at
 from tests.sim.cluster.world import Anomaly
 from tests.sim.mixed.context import Program, RunContext
 from tests.sim.mixed.watch import UNWATCHED
@@ -45,6 +47,7 @@ CHECKS: Final = (
     "transaction",
     "figures",
     "access",
+    "issuer",
     "rights",
     "leaders",
     "damage",
@@ -64,6 +67,8 @@ class AdminCaller(Program):
     def __init__(self, context: RunContext) -> None:
         super().__init__(context, "tourist")
         self._numbers = count()
+        self._provider = SimulatedProvider()
+        context.patches.enter_context(self._provider.installed())
         self._checks = self.random.sample(CHECKS, len(CHECKS))
 
     async def once(self, client: Client) -> None:
@@ -158,6 +163,23 @@ class AdminCaller(Program):
         _check("whether a user is stored", name in await admin.list_users(), True)
         await admin.delete_user(name)
         _check("whether it is still stored", name in await admin.list_users(), False)
+
+    async def _check_issuer(self, client: Client, name: str) -> None:
+        """Rules A1 and A2: a new key may have to wait, but no broker that knows the issuer refuses it."""
+        admin = client.admin
+        for left in await admin.list_issuers():
+            await admin.remove_issuer(left.name)
+        await admin.add_issuer(name, URL, audience=name)
+        key = len(self._provider.published)
+        self._provider.published.append(key)
+        for host in list(self.context.world.hosts.values()):
+            if host.broker is not None and name in host.broker.metadata().access.issuers:
+                try:
+                    _check("the caller with a new key", await name_at(host.broker, key, name), f"{name}:ann")
+                except Unauthenticated as error:
+                    raise Anomaly("wrong-answer", f"a new key is refused: {error}") from None
+        await admin.remove_issuer(name)
+        _check("whether it is still stored", name in {it.name for it in await admin.list_issuers()}, False)
 
     async def _check_rights(self, client: Client, name: str) -> None:
         admin = client.admin

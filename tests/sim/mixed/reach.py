@@ -59,6 +59,12 @@ _REASONS: Final = {
         "method AccessService/CheckLogins",
         "method SignInService/Scram",
     ),
+    "only the console's sign-in uses it, which takes a browser": (
+        "method SignInService/ListProviders",
+        "method SignInService/RedeemCode",
+        "method SignInService/SignOut",
+        "command AddSession",
+    ),
     "a webhook is called over a real socket": ("queue setting webhook", "queue setting webhook_secret"),
     "it is proposed only at feature level 1, and runs begin at level 2": ("command ChangePartitions",),
 }

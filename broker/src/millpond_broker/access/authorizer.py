@@ -121,10 +121,14 @@ class Caller:
     ) -> None:
         self.name: Final = principal.name
         self.rights: Final = rights
-        permissions = Permissions(rights, principal.name)
+        permissions = Permissions(rights, principal.name, principal.groups, is_local=principal.is_local)
         self.principal: Final = principal
         self.roles: Final = permissions.roles
         self.tenant: Final = "" if is_administrator else permissions.tenant
+        self.conflict = ""
+        """Why the principal has no rights whatever the rules say. Usually empty."""
+        if len(permissions.tenants) > 1:
+            self.conflict = f"{self.name} is in several tenants: {', '.join(permissions.tenants)}"
         self.prefix: Final = prefix_of(self.tenant)
         """The tenant's prefix for names of topics and groups. The principal uses the names without it."""
         self._permissions = None if is_administrator else permissions
@@ -153,6 +157,8 @@ class Caller:
         """Decide whether the principal may perform the operation on the resource."""
         if self._permissions is None:
             return Decision(allowed=True, reason="security.administrators names it")
+        if self.conflict:
+            return Decision(allowed=False, reason=self.conflict)
         key = operation, resource
         if (known := self._decisions.get(key)) is not None:
             return known
@@ -256,9 +262,9 @@ class AccessControl:
         self._administrators = frozenset(administrators)
         self._refusals = RefusalLog(clock)
         self._rights = NO_RIGHTS
-        self._callers: OrderedDict[tuple[str, bool], Caller] = OrderedDict()
-        """By the principal's name, and by whether the caller has authenticated. An anonymous caller must not
-        get the entry of a principal that is named `anonymous`.
+        self._callers: OrderedDict[tuple[str, bool, bool, frozenset[str]], Caller] = OrderedDict()
+        """By the principal's name, whether it has authenticated, whether it is local, and its groups. An
+        anonymous caller must not get the entry of a principal that is named `anonymous`.
         """
         self._streams: dict[Stream, Caller] = {}
 
@@ -268,11 +274,12 @@ class AccessControl:
             self._rights = rights
             self._callers.clear()
         is_known = principal.kind != "anonymous"
-        if (known := self._callers.get((principal.name, is_known))) is None:
+        key = principal.name, is_known, principal.is_local, principal.groups
+        if (known := self._callers.get(key)) is None:
             is_administrator = is_known and principal.name in self._administrators
             known = Caller(principal, rights, self._refusals, is_administrator=is_administrator)
             known.meter = self._quotas.meter(rights, known.name, known.tenant)
-            self._callers[principal.name, is_known] = known
+            self._callers[key] = known
             if len(self._callers) > CALLERS_MAX:
                 self._callers.popitem(last=False)
         return known

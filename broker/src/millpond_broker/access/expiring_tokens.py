@@ -47,7 +47,11 @@ async def log_expiring_tokens(metadata: Metadata, clock: Clock, controller: Cont
 
 
 def tokens_expiring_soon(image: MetadataImage, now_ms: int) -> Iterator[tuple[str, Token]]:
-    """Yield the id and the token of each token that expires within SOON_MS."""
+    """Yield the id and the token of each token that expires within SOON_MS, and is no session."""
     for token_id, token in image.access.tokens.items():
-        if token.expires_ms is not None and now_ms < token.expires_ms <= now_ms + SOON_MS:
+        if (
+            not token.issuer
+            and token.expires_ms is not None
+            and now_ms < token.expires_ms <= now_ms + SOON_MS
+        ):
             yield token_id, token

@@ -1,8 +1,8 @@
 """Identifies the caller of each call, and ends calls whose caller is no longer accepted.
 
-Callers present a token, a password or a certificate. A token costs one hash per call or stream. A password
-costs a few milliseconds in a thread, and only the first time. A caller that guesses is slowed down, and
-cannot fill up memory or the log.
+Callers present a token, a JWT, a password or a certificate. A token costs one hash per call or stream. A
+password costs a few milliseconds in a thread, and only the first time. A caller that guesses is slowed down,
+and cannot fill up memory or the log.
 
 `rpc.interceptor` asks `Identity.caller` for each call. `rpc.sign_in` and `rpc.logins` serve the gateways.
 """
@@ -18,10 +18,10 @@ import math
 import secrets
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from ipaddress import IPv6Address
-from typing import Final, NamedTuple, NoReturn, Protocol
+from typing import Final, NamedTuple, NoReturn
 from urllib.parse import unquote
 
 from millpond.wire.credentials import (
@@ -30,16 +30,17 @@ from millpond.wire.credentials import (
     TOKEN_PREFIX,
     Verifier,
     hash_of,
+    is_jwt,
     spare_id_of,
     token_id_of,
     verifier_of,
 )
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, Unauthenticated
+from millpond_broker.access.jwts import HasMetadata, Jwt, Jwts
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.access.scram import Exchange, client_first, is_key_of, unknown
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL
-from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.system import Clock
@@ -100,13 +101,18 @@ class PresentedCredentials(NamedTuple):
 
 
 class Credential(NamedTuple):
-    """The caller's token or user in the metadata. The caller is accepted as long as that entry is
+    """The caller's JWT, or its token or user in the metadata. The caller is accepted as long as that entry is
     unchanged.
     """
 
     key: str
-    """The id of the token, or the name of the user."""
-    value: Token | User
+    """The id of the token, or the name of the user or of the JWT's issuer."""
+    value: Token | User | Jwt
+
+    @property
+    def expires_ms(self) -> int | None:
+        """When the credential expires, if it does."""
+        return None if isinstance(self.value, User) else self.value.expires_ms
 
 
 class Caller(NamedTuple):
@@ -136,15 +142,7 @@ open_call: Final[ContextVar[OpenCall | None]] = ContextVar("millpond_open_call",
 def token_expiry_ms() -> int | None:
     """Return when the token of the call that is being served expires, if it has one that does."""
     call = open_call.get()
-    credential = None if call is None else call.credential.value
-    return credential.expires_ms if isinstance(credential, Token) else None
-
-
-class HasMetadata(Protocol):
-    """The part of a broker that authentication needs: its current metadata."""
-
-    def metadata(self) -> MetadataImage:
-        """Return the current metadata. Raises BrokerNotReady."""
+    return None if call is None else call.credential.expires_ms
 
 
 class Identity:
@@ -156,6 +154,7 @@ class Identity:
         self._broker = broker
         self._clock = clock
         self._is_required = is_required
+        self.jwts: Final = Jwts(broker, clock)
         self._token_waiters = 0
         """How many calls wait for their token to become known."""
         self._pending_checks: Counter[tuple[str, str]] = Counter()
@@ -186,6 +185,8 @@ class Identity:
         found: Caller | None = None
         if scheme.lower() == "bearer" and rest.strip().startswith(TOKEN_PREFIX):
             found = await self._caller_of_token(rest.strip(), shown.address)
+        elif scheme.lower() == "bearer":
+            found = await self._caller_of_jwt(rest.strip(), shown.address)
         elif scheme.lower() == "basic":
             found = await self._caller_of_password(rest.strip(), shown)
         elif scheme.lower() == "scram":
@@ -197,6 +198,8 @@ class Identity:
         if not self._is_required:
             return Caller(ANONYMOUS)
         self._check_feature_level()
+        if is_jwt(rest.strip()):
+            self._refuse("the token's issuer (claim 'iss') is not in `millpond issuer list`", shown.address)
         if shown.authorization:
             self._refuse("the authorization is neither a token nor a name with a password", shown.address)
         # No warning: this is how each gateway learns at its start that the cluster requires credentials.
@@ -245,7 +248,15 @@ class Identity:
             self._refuse("the token is unknown or was revoked", address)
         if self._has_expired(token):
             self._refuse("the token has expired", address, token_id)
-        return Caller(Principal(token.name, "token"), Credential(token_id, token))
+        return Caller(_principal_of(token), Credential(token_id, token))
+
+    async def _caller_of_jwt(self, text: str, address: str) -> Caller | None:
+        """Return the caller that an issuer vouches for; None if the token is meant for another service."""
+        try:
+            token = await self.jwts.verify(text)
+        except Unauthenticated as error:
+            self._refuse(error.reason, address)
+        return None if token is None else _caller_with(token)
 
     async def _wait_for_token(self, token_id: str) -> Mapping[str, Token]:
         """Wait briefly for a token that may not have reached this broker yet, and return the known tokens."""
@@ -374,10 +385,13 @@ class Identity:
         A ticket is no secret, and does not authenticate anybody. So only trusted gateways may use this.
         """
         kind, _, rest = ticket.partition(" ")
+        if kind == "jwt":
+            jwt = Jwt.from_ticket(rest)
+            return _caller_with(jwt) if jwt and self.jwts.is_valid(jwt) else None
         key = rest.partition(" ")[0]
         access = self._broker.metadata().access
         if kind == "token" and (token := access.tokens.get(key)) and not self._has_expired(token):
-            found = Principal(token.name, "token"), Credential(key, token)
+            found = _principal_of(token), Credential(key, token)
         elif kind == "password" and (user := access.users.get(key)):
             found = Principal(key, "password"), Credential(key, user)
         else:
@@ -417,6 +431,8 @@ class Identity:
             key, value = stay.credential
             if isinstance(value, Token):
                 is_valid = access.tokens.get(key) == value and not self._has_expired(value)
+            elif isinstance(value, Jwt):
+                is_valid = self.jwts.is_valid(value)
             else:
                 is_valid = access.users.get(key) == value
             if is_valid:
@@ -425,14 +441,38 @@ class Identity:
                 stay.ends_at = now
                 if stay.fail is not None:
                     stay.ends_at += GRACE_SECONDS
-                    stay.fail(invalid_credential_error(stay.credential))
+                    stay.fail(self.error_for(stay.credential))
             if now >= stay.ends_at:
                 stay.ends_at = math.inf
                 stay.end()
 
+    def error_for(self, credential: Credential) -> MillpondError:
+        """Return the error for a call whose credential has become invalid."""
+        key, value = credential
+        if isinstance(value, Token):
+            return Unauthenticated(reason="the token was revoked or has expired")
+        if isinstance(value, User):
+            return Unauthenticated(reason="the password was changed, or the user deleted")
+        if value.expires_ms <= self._clock.now_ms():
+            return Unauthenticated(reason="the token has expired")
+        with suppress(BrokerNotReady):
+            if key not in self._broker.metadata().access.issuers:
+                return Unauthenticated(reason=f"issuer {key!r} was removed")
+        # The token may be valid under the new settings too. The client finds that out by trying again.
+        return BrokerNotReady(reason=f"the settings or keys of issuer {key!r} have changed")
+
     def gauges(self) -> Iterator[Gauge]:
-        """Yield the number of refused calls."""
+        """Yield the numbers of refused calls and of checked signatures."""
         yield "callers_refused_total", {}, self.refused
+        yield "jwt_signatures_checked_total", {}, self.jwts.signatures_checked
+
+
+def _principal_of(token: Token) -> Principal:
+    return Principal(token.name, "token", is_local=not token.issuer, groups=frozenset(token.groups))
+
+
+def _caller_with(token: Jwt) -> Caller:
+    return Caller(token.principal, Credential(token.principal.name.partition(":")[0], token))
 
 
 def ticket_of(credential: Credential) -> str:
@@ -441,16 +481,11 @@ def ticket_of(credential: Credential) -> str:
     A gateway that has seen the secret keeps the ticket, and asks by it whether the login is still valid.
     """
     key, value = credential
+    if isinstance(value, Jwt):
+        return f"jwt {value.to_ticket()}"
     if isinstance(value, Token):
         return f"token {key} {hashlib.sha256(value.token_hash).hexdigest()[:16]}"
     return f"password {key} {hashlib.sha256(value.verifier.server_key).hexdigest()[:16]}"
-
-
-def invalid_credential_error(credential: Credential) -> Unauthenticated:
-    """Return the error for a call whose credential has become invalid."""
-    if isinstance(credential.value, Token):
-        return Unauthenticated(reason="the token was revoked or has expired")
-    return Unauthenticated(reason="the password was changed, or the user deleted")
 
 
 def address_key(peer: str) -> str:

@@ -228,6 +228,7 @@ _LOOKED_UP: Final = {
     "unanswered_bytes": "Bytes of batches that were received but not acknowledged yet",
     "unanswered_bytes_max": "Limit of unanswered_bytes: limits.produce_bytes_max",
     "clients": "Clients connected to this broker, by client_id",
+    "jwt_signatures_checked_total": "Checks of the signature of a token from an identity provider",
     "callers_refused_total": "Calls refused because the caller did not show who it is",
     "access_refused_total": "Requests, or topics in them, that callers had no right to",
     "quota_used": "How much of a limit a principal or tenant uses, on this broker or in the cluster",

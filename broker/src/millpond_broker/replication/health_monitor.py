@@ -55,6 +55,7 @@ _WARNINGS: Final = (
     HealthProblemKind.DEAD_LETTERS_EXPIRE,
     HealthProblemKind.GROUP_UNATTENDED,
     HealthProblemKind.TOKEN_EXPIRES,
+    HealthProblemKind.ISSUER_UNREACHABLE,
     HealthProblemKind.CLIENT_CERTIFICATE,
     HealthProblemKind.LIMIT_NEAR,
 )

@@ -1,16 +1,19 @@
-"""The gRPC handlers of AccessService: tokens and users. `rpc/server.py` registers the service."""
+"""The gRPC handlers of AccessService: tokens, users and issuers. `rpc/server.py` registers the service."""
 
 from __future__ import annotations
 
+from dataclasses import asdict, fields
 from typing import Any
 
 import grpc
 
 from millpond.v1 import access_pb2 as pb
 from millpond.wire.credentials import ScramKeys, Verifier
+from millpond_broker.access import issuers
 from millpond_broker.access.context import current
 from millpond_broker.access.identity import token_expiry_ms
 from millpond_broker.broker import Broker
+from millpond_broker.core.access.credentials import IssuerSettings
 from millpond_broker.core.access.rules import CLUSTER, Operation
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.gate import gate
@@ -18,7 +21,7 @@ from millpond_broker.rpc.logins import LoginChecker
 
 
 class AccessService:
-    """Creates, lists and removes tokens and users, and tells callers who they are."""
+    """Creates, lists and removes tokens, users and issuers, and tells callers who they are."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -33,6 +36,9 @@ class AccessService:
             "SetUser": unary(pb.SetUserRequest, self._set_user),
             "ListUsers": unary(pb.ListUsersRequest, self._list_users),
             "DeleteUser": unary(pb.DeleteUserRequest, self._delete_user),
+            "SetIssuer": unary(pb.SetIssuerRequest, self._set_issuer),
+            "ListIssuers": unary(pb.ListIssuersRequest, self._list_issuers),
+            "RemoveIssuer": unary(pb.RemoveIssuerRequest, self._remove_issuer),
             "CheckLogins": unary(pb.CheckLoginsRequest, LoginChecker(self._broker).check),
         }
 
@@ -51,6 +57,7 @@ class AccessService:
             name=name,
             kind=kind,
             roles=roles,
+            groups=sorted(caller.principal.groups),
             tenant=caller.tenant,
             secured=self._broker.access.is_required,
             rights=[
@@ -95,3 +102,23 @@ class AccessService:
 
     async def _delete_user(self, request: pb.DeleteUserRequest) -> pb.AccessChanged:
         return pb.AccessChanged(version=await self._broker.credentials().delete_user(request.name))
+
+    async def _set_issuer(self, request: pb.SetIssuerRequest) -> pb.AccessChanged:
+        settings = IssuerSettings(*(getattr(request.settings, each.name) for each in fields(IssuerSettings)))
+        version = await issuers.set_issuer(
+            self._broker, settings, self._broker.now_ms(), replace=request.replace, check=request.check
+        )
+        return pb.AccessChanged(version=version)
+
+    async def _list_issuers(self, _request: pb.ListIssuersRequest) -> pb.ListIssuersResponse:
+        image = self._broker.metadata()
+        response = pb.ListIssuersResponse(version=image.version)
+        for issuer in image.access.issuers.values():
+            listed = response.issuers.add(settings=asdict(issuer.settings), error=issuer.error)
+            if issuer.provider is not None:
+                listed.keys = len(issuer.provider.keys)
+                listed.fetched_ms = issuer.provider.fetched_ms
+        return response
+
+    async def _remove_issuer(self, request: pb.RemoveIssuerRequest) -> pb.AccessChanged:
+        return pb.AccessChanged(version=await issuers.remove_issuer(self._broker, request.name))

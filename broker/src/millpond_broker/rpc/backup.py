@@ -7,6 +7,7 @@ returned in the form of the requests that would create them again. `rpc/server.p
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import asdict
 from typing import Any, Final
 
 import grpc
@@ -80,7 +81,9 @@ class BackupService:
                     expires_ms=token.expires_ms,
                 )
                 for key, token in image.access.tokens.items()
+                if not token.issuer  # people sign in again
             ],
+            issuers=[asdict(issuer.settings) for issuer in image.access.issuers.values()],
             users=[
                 SetUserRequest(
                     name=name,

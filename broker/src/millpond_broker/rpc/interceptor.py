@@ -24,7 +24,6 @@ from millpond_broker.access.identity import (
     Credential,
     Identity,
     PresentedCredentials,
-    invalid_credential_error,
 )
 from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import Context, refuse
@@ -145,7 +144,7 @@ async def _while_credential_is_valid(
                 return await serve(request, context)
     except TimeoutError:
         if limit.expired():
-            await refuse(context, invalid_credential_error(credential))
+            await refuse(context, identity.error_for(credential))
         raise
 
 

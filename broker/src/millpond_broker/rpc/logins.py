@@ -17,7 +17,6 @@ from millpond.wire.mqtt_rights import MESSAGES, SESSIONS, TOPICS
 from millpond_broker.access.context import current
 from millpond_broker.access.identity import Caller, PresentedCredentials, ticket_of
 from millpond_broker.broker import Broker
-from millpond_broker.core.access.credentials import Token
 from millpond_broker.core.access.rules import GRANTED, Kind, Operation, Resource
 from millpond_broker.core.metadata.commands import DEVICES_LEVEL
 from millpond_broker.rpc.gate import gate
@@ -91,8 +90,8 @@ class LoginChecker:
         credential = identified.credential
         if credential is not None:
             login.ticket = ticket_of(credential)
-            if isinstance(credential.value, Token) and credential.value.expires_ms is not None:
-                login.expires_ms = credential.value.expires_ms
+            if credential.expires_ms is not None:
+                login.expires_ms = credential.expires_ms
         if call_gate is None:
             login.is_unrestricted = True
             return login

@@ -149,6 +149,9 @@ ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
         "AccessService/SetUser": _served(_ADMINISTRATOR),
         "AccessService/ListUsers": _served(_ADMINISTRATOR),
         "AccessService/DeleteUser": _served(_ADMINISTRATOR),
+        "AccessService/SetIssuer": _served(_ADMINISTRATOR),
+        "AccessService/ListIssuers": _served(_ADMINISTRATOR),
+        "AccessService/RemoveIssuer": _served(_ADMINISTRATOR),
         "AccessService/CheckLogins": _served(
             MethodRights(note="about others: write to the topic `mqtt.sessions`")
         ),

@@ -15,6 +15,7 @@ from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.access.authorizer import permission_for_name
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
+from millpond_broker.core.access.issuers import is_group, is_local
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import TENANT, Kind, Operation, Resource, Rule
 from millpond_broker.core.metadata.commands import (
@@ -66,6 +67,8 @@ class RightsService:
         )
 
     async def _change_quota(self, request: pb.ChangeQuotaRequest) -> pb.RightsChanged:
+        if request.set and is_group(request.subject, self._broker.metadata().access.issuers):
+            raise InvalidRequest(reason="a group has no quota; put it into a tenant, and give that one")
         limits = tuple(sorted(request.set.items()))
         return await self._propose_change(ChangeQuota(request.subject, limits, tuple(request.unset)))
 
@@ -102,7 +105,10 @@ class RightsService:
         resource = Resource(Kind(request.kind), request.name)
         if resource.kind is Kind.TOPIC:
             operation, resource = permission_for_name(image, operation, request.name)
-        caller = self._broker.access.caller(Principal(request.principal, "token"), image.access.rights)
+        principal = Principal(
+            request.principal, "token", is_local=is_local(request.principal, image.access.issuers)
+        )
+        caller = self._broker.access.caller(principal, image.access.rights)
         decision = caller.decide(operation, resource)
         return pb.TestAccessResponse(
             allowed=decision.allowed,

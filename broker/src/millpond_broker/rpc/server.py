@@ -30,6 +30,7 @@ from millpond.v1 import (
     schemas_pb2,
     transactions_pb2,
 )
+from millpond.wire.credentials import JWT_BYTES_MAX
 from millpond_broker.broker import Broker
 from millpond_broker.listening import bind
 from millpond_broker.rpc.access import AccessService
@@ -37,6 +38,7 @@ from millpond_broker.rpc.activity import ActivityService
 from millpond_broker.rpc.admin import AdminService
 from millpond_broker.rpc.backup import BackupService
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, bidi
+from millpond_broker.rpc.code_flow import CodeFlow
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.fetch import FetchService
@@ -84,6 +86,8 @@ tunnels.
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+    # By default, gRPC refuses some calls with more than 8 KiB of metadata.
+    ("grpc.max_metadata_size", 2 * JWT_BYTES_MAX),
     # By default, gRPC increases a stream's receive window with the measured bandwidth, without a limit: 20
     # senders filled 2.8 GB of a slower reader's memory. A fixed window prevents that.
     ("grpc.http2.bdp_probe", 0),
@@ -175,7 +179,8 @@ class RpcServer:
         self._names = (*served, SIGN_IN, HEALTH, reflection.SERVICE_NAME)
         open_to_all = {
             HEALTH: self._health.handlers(),
-            SIGN_IN: SignInService(broker.identity, broker.tunnel_ends).handlers(),
+            SIGN_IN: SignInService(broker.identity, broker.tunnel_ends).handlers()
+            | CodeFlow(broker).handlers(),
         }
         for name, handlers in (*served.items(), *open_to_all.items()):
             self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, handlers),))

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Envelope(_message.Message):
-    __slots__ = ("format", "proposer", "sequence", "controller_epoch", "role_since", "init_cluster", "register_broker", "claim_controller", "create_topic", "delete_topic", "add_partitions", "set_topic_config", "change_partitions", "allocate_producer_ids", "barrier", "add_voter", "remove_voter", "raise_feature_level", "fence_broker", "unfence_broker", "stop_broker", "alter_partitions", "give_up_partitions", "elect_leaders", "reassign_partitions", "finish_reassignments", "set_queue", "delete_queue", "set_queue_defaults", "set_token", "revoke_token", "set_user", "delete_user", "change_rules", "change_members", "change_quota", "set_leaving", "forget_broker", "set_agreed_time", "set_balancing", "set_role")
+    __slots__ = ("format", "proposer", "sequence", "controller_epoch", "role_since", "init_cluster", "register_broker", "claim_controller", "create_topic", "delete_topic", "add_partitions", "set_topic_config", "change_partitions", "allocate_producer_ids", "barrier", "add_voter", "remove_voter", "raise_feature_level", "fence_broker", "unfence_broker", "stop_broker", "alter_partitions", "give_up_partitions", "elect_leaders", "reassign_partitions", "finish_reassignments", "set_queue", "delete_queue", "set_queue_defaults", "set_token", "revoke_token", "set_user", "delete_user", "change_rules", "change_members", "change_quota", "set_leaving", "forget_broker", "set_agreed_time", "set_balancing", "set_role", "set_issuer", "remove_issuer", "request_keys", "store_keys", "add_session")
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     PROPOSER_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -49,6 +49,11 @@ class Envelope(_message.Message):
     SET_AGREED_TIME_FIELD_NUMBER: _ClassVar[int]
     SET_BALANCING_FIELD_NUMBER: _ClassVar[int]
     SET_ROLE_FIELD_NUMBER: _ClassVar[int]
+    SET_ISSUER_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_ISSUER_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_KEYS_FIELD_NUMBER: _ClassVar[int]
+    STORE_KEYS_FIELD_NUMBER: _ClassVar[int]
+    ADD_SESSION_FIELD_NUMBER: _ClassVar[int]
     format: int
     proposer: bytes
     sequence: int
@@ -90,7 +95,12 @@ class Envelope(_message.Message):
     set_agreed_time: SetAgreedTime
     set_balancing: SetBalancing
     set_role: SetRole
-    def __init__(self, format: _Optional[int] = ..., proposer: _Optional[bytes] = ..., sequence: _Optional[int] = ..., controller_epoch: _Optional[int] = ..., role_since: _Optional[int] = ..., init_cluster: _Optional[_Union[InitCluster, _Mapping]] = ..., register_broker: _Optional[_Union[RegisterBroker, _Mapping]] = ..., claim_controller: _Optional[_Union[ClaimController, _Mapping]] = ..., create_topic: _Optional[_Union[CreateTopic, _Mapping]] = ..., delete_topic: _Optional[_Union[DeleteTopic, _Mapping]] = ..., add_partitions: _Optional[_Union[AddPartitions, _Mapping]] = ..., set_topic_config: _Optional[_Union[SetTopicConfig, _Mapping]] = ..., change_partitions: _Optional[_Union[ChangePartitions, _Mapping]] = ..., allocate_producer_ids: _Optional[_Union[AllocateProducerIds, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., add_voter: _Optional[_Union[AddVoter, _Mapping]] = ..., remove_voter: _Optional[_Union[RemoveVoter, _Mapping]] = ..., raise_feature_level: _Optional[_Union[RaiseFeatureLevel, _Mapping]] = ..., fence_broker: _Optional[_Union[FenceBroker, _Mapping]] = ..., unfence_broker: _Optional[_Union[UnfenceBroker, _Mapping]] = ..., stop_broker: _Optional[_Union[StopBroker, _Mapping]] = ..., alter_partitions: _Optional[_Union[AlterPartitions, _Mapping]] = ..., give_up_partitions: _Optional[_Union[GiveUpPartitions, _Mapping]] = ..., elect_leaders: _Optional[_Union[ElectLeaders, _Mapping]] = ..., reassign_partitions: _Optional[_Union[ReassignPartitions, _Mapping]] = ..., finish_reassignments: _Optional[_Union[FinishReassignments, _Mapping]] = ..., set_queue: _Optional[_Union[SetQueue, _Mapping]] = ..., delete_queue: _Optional[_Union[DeleteQueue, _Mapping]] = ..., set_queue_defaults: _Optional[_Union[SetQueueDefaults, _Mapping]] = ..., set_token: _Optional[_Union[SetToken, _Mapping]] = ..., revoke_token: _Optional[_Union[RevokeToken, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., delete_user: _Optional[_Union[DeleteUser, _Mapping]] = ..., change_rules: _Optional[_Union[ChangeRules, _Mapping]] = ..., change_members: _Optional[_Union[ChangeMembers, _Mapping]] = ..., change_quota: _Optional[_Union[ChangeQuota, _Mapping]] = ..., set_leaving: _Optional[_Union[SetLeaving, _Mapping]] = ..., forget_broker: _Optional[_Union[ForgetBroker, _Mapping]] = ..., set_agreed_time: _Optional[_Union[SetAgreedTime, _Mapping]] = ..., set_balancing: _Optional[_Union[SetBalancing, _Mapping]] = ..., set_role: _Optional[_Union[SetRole, _Mapping]] = ...) -> None: ...
+    set_issuer: SetIssuer
+    remove_issuer: RemoveIssuer
+    request_keys: RequestKeys
+    store_keys: StoreKeys
+    add_session: AddSession
+    def __init__(self, format: _Optional[int] = ..., proposer: _Optional[bytes] = ..., sequence: _Optional[int] = ..., controller_epoch: _Optional[int] = ..., role_since: _Optional[int] = ..., init_cluster: _Optional[_Union[InitCluster, _Mapping]] = ..., register_broker: _Optional[_Union[RegisterBroker, _Mapping]] = ..., claim_controller: _Optional[_Union[ClaimController, _Mapping]] = ..., create_topic: _Optional[_Union[CreateTopic, _Mapping]] = ..., delete_topic: _Optional[_Union[DeleteTopic, _Mapping]] = ..., add_partitions: _Optional[_Union[AddPartitions, _Mapping]] = ..., set_topic_config: _Optional[_Union[SetTopicConfig, _Mapping]] = ..., change_partitions: _Optional[_Union[ChangePartitions, _Mapping]] = ..., allocate_producer_ids: _Optional[_Union[AllocateProducerIds, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., add_voter: _Optional[_Union[AddVoter, _Mapping]] = ..., remove_voter: _Optional[_Union[RemoveVoter, _Mapping]] = ..., raise_feature_level: _Optional[_Union[RaiseFeatureLevel, _Mapping]] = ..., fence_broker: _Optional[_Union[FenceBroker, _Mapping]] = ..., unfence_broker: _Optional[_Union[UnfenceBroker, _Mapping]] = ..., stop_broker: _Optional[_Union[StopBroker, _Mapping]] = ..., alter_partitions: _Optional[_Union[AlterPartitions, _Mapping]] = ..., give_up_partitions: _Optional[_Union[GiveUpPartitions, _Mapping]] = ..., elect_leaders: _Optional[_Union[ElectLeaders, _Mapping]] = ..., reassign_partitions: _Optional[_Union[ReassignPartitions, _Mapping]] = ..., finish_reassignments: _Optional[_Union[FinishReassignments, _Mapping]] = ..., set_queue: _Optional[_Union[SetQueue, _Mapping]] = ..., delete_queue: _Optional[_Union[DeleteQueue, _Mapping]] = ..., set_queue_defaults: _Optional[_Union[SetQueueDefaults, _Mapping]] = ..., set_token: _Optional[_Union[SetToken, _Mapping]] = ..., revoke_token: _Optional[_Union[RevokeToken, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., delete_user: _Optional[_Union[DeleteUser, _Mapping]] = ..., change_rules: _Optional[_Union[ChangeRules, _Mapping]] = ..., change_members: _Optional[_Union[ChangeMembers, _Mapping]] = ..., change_quota: _Optional[_Union[ChangeQuota, _Mapping]] = ..., set_leaving: _Optional[_Union[SetLeaving, _Mapping]] = ..., forget_broker: _Optional[_Union[ForgetBroker, _Mapping]] = ..., set_agreed_time: _Optional[_Union[SetAgreedTime, _Mapping]] = ..., set_balancing: _Optional[_Union[SetBalancing, _Mapping]] = ..., set_role: _Optional[_Union[SetRole, _Mapping]] = ..., set_issuer: _Optional[_Union[SetIssuer, _Mapping]] = ..., remove_issuer: _Optional[_Union[RemoveIssuer, _Mapping]] = ..., request_keys: _Optional[_Union[RequestKeys, _Mapping]] = ..., store_keys: _Optional[_Union[StoreKeys, _Mapping]] = ..., add_session: _Optional[_Union[AddSession, _Mapping]] = ...) -> None: ...
 
 class InitCluster(_message.Message):
     __slots__ = ("cluster_id", "voters", "feature_level")
@@ -599,3 +609,87 @@ class SetRole(_message.Message):
     other_address: str
     request_id: int
     def __init__(self, role: _Optional[str] = ..., replaces: _Optional[int] = ..., other_cluster_id: _Optional[bytes] = ..., other_address: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
+
+class IssuerSettings(_message.Message):
+    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    AUDIENCE_FIELD_NUMBER: _ClassVar[int]
+    NAME_CLAIM_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_CLAIM_FIELD_NUMBER: _ClassVar[int]
+    CA_FIELD_NUMBER: _ClassVar[int]
+    KUBERNETES_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    url: str
+    audience: str
+    name_claim: str
+    groups_claim: str
+    ca: str
+    kubernetes: bool
+    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ...) -> None: ...
+
+class Provider(_message.Message):
+    __slots__ = ("url", "keys", "fetched_ms", "authorization_endpoint", "token_endpoint", "scopes")
+    URL_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    FETCHED_MS_FIELD_NUMBER: _ClassVar[int]
+    AUTHORIZATION_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
+    SCOPES_FIELD_NUMBER: _ClassVar[int]
+    url: str
+    keys: _containers.RepeatedScalarFieldContainer[str]
+    fetched_ms: int
+    authorization_endpoint: str
+    token_endpoint: str
+    scopes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, url: _Optional[str] = ..., keys: _Optional[_Iterable[str]] = ..., fetched_ms: _Optional[int] = ..., authorization_endpoint: _Optional[str] = ..., token_endpoint: _Optional[str] = ..., scopes: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class SetIssuer(_message.Message):
+    __slots__ = ("settings", "provider")
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    PROVIDER_FIELD_NUMBER: _ClassVar[int]
+    settings: IssuerSettings
+    provider: Provider
+    def __init__(self, settings: _Optional[_Union[IssuerSettings, _Mapping]] = ..., provider: _Optional[_Union[Provider, _Mapping]] = ...) -> None: ...
+
+class RemoveIssuer(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class RequestKeys(_message.Message):
+    __slots__ = ("name", "now_ms")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    now_ms: int
+    def __init__(self, name: _Optional[str] = ..., now_ms: _Optional[int] = ...) -> None: ...
+
+class StoreKeys(_message.Message):
+    __slots__ = ("settings", "provider", "error")
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    PROVIDER_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    settings: IssuerSettings
+    provider: Provider
+    error: str
+    def __init__(self, settings: _Optional[_Union[IssuerSettings, _Mapping]] = ..., provider: _Optional[_Union[Provider, _Mapping]] = ..., error: _Optional[str] = ...) -> None: ...
+
+class AddSession(_message.Message):
+    __slots__ = ("settings", "token_id", "name", "token_hash", "created_ms", "expires_ms", "groups")
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_HASH_FIELD_NUMBER: _ClassVar[int]
+    CREATED_MS_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    settings: IssuerSettings
+    token_id: str
+    name: str
+    token_hash: bytes
+    created_ms: int
+    expires_ms: int
+    groups: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, settings: _Optional[_Union[IssuerSettings, _Mapping]] = ..., token_id: _Optional[str] = ..., name: _Optional[str] = ..., token_hash: _Optional[bytes] = ..., created_ms: _Optional[int] = ..., expires_ms: _Optional[int] = ..., groups: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -41,6 +41,7 @@ _MILD_HEALTH_PROBLEMS: Final = (
     "group_unattended",
     "election_in_doubt",
     "token_expires",
+    "issuer_unreachable",
     "client_certificate",
     "limit_near",
 )

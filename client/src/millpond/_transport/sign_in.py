@@ -8,14 +8,15 @@ async with millpond.connect("broker-1:7070", user=user) as client:
     …  # has the rights of that user
 ```
 
-Gateways get `ScramExchange` from `gateways.py`.
+`ProviderSignIn` does the same for people who sign in at an identity provider. Gateways get both classes from
+`gateways.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from typing import Any, Final, Self
+from contextlib import AsyncExitStack, suppress
+from typing import Any, Final, NamedTuple, Self
 
 import grpc.aio
 
@@ -26,11 +27,19 @@ from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.default_address import default_bootstrap
 from millpond._transport.tls import ClientTls
 from millpond.v1 import sign_in_pb2 as pb
-from millpond.wire.errors import BrokerNotReady, ClusterUnavailable, MillpondError, OperationTimeout
+from millpond.wire.errors import (
+    BrokerNotReady,
+    ClusterUnavailable,
+    MillpondError,
+    OperationTimeout,
+    UnsupportedFormat,
+)
 
 SIGN_IN: Final = pb.DESCRIPTOR.services_by_name["SignInService"]
 ANSWER_SECONDS: Final = 5.0
 """How long a broker may take for each of its two messages."""
+REDEEM_SECONDS: Final = 20.0
+"""How long it may take to redeem a code, for which it asks the provider."""
 
 
 class ScramExchange:
@@ -110,6 +119,82 @@ class ScramExchange:
             )
             raise link.error_of(ended, "signing in with SCRAM")
         found: pb.ScramMessage = answer
+        return found
+
+
+class Provider(NamedTuple):
+    """An issuer, as far as anybody may know it. `url` is the claim `iss` of its tokens."""
+
+    name: str
+    url: str
+    client_id: str
+    authorization_endpoint: str
+    """Empty if browsers cannot sign in there."""
+    scopes: tuple[str, ...]
+
+
+class ProviderSignIn:
+    """The calls about identity providers that need no credential. Each connects anew, and raises
+    ClusterUnavailable if no broker answers.
+    """
+
+    def __init__(self, bootstrap: str | None, client_id: str, tls: ClientTls | None) -> None:
+        self._bootstrap = bootstrap
+        self._client_id = client_id
+        self._tls = tls
+
+    async def list_providers(self) -> list[Provider]:
+        """List the cluster's issuers."""
+        async with AsyncExitStack() as links:
+            _, listed = await self._find_broker(links)
+        return [
+            Provider(each.name, each.url, each.client_id, each.authorization_endpoint, tuple(each.scopes))
+            for each in listed.providers
+        ]
+
+    async def redeem_code(
+        self, issuer: str, *, code: str, verifier: str, redirect_uri: str, nonce: str, client_secret: str = ""
+    ) -> str:
+        """Exchange an authorization code for a token of some hours. Raises Unauthenticated."""
+        request = pb.RedeemCodeRequest(
+            issuer=issuer,
+            code=code,
+            verifier=verifier,
+            redirect_uri=redirect_uri,
+            nonce=nonce,
+            client_secret=client_secret,
+        )
+        return str((await self._call_once("RedeemCode", request)).token)
+
+    async def sign_out(self, token: str) -> None:
+        """Revoke a token from `redeem_code`. Any other token stays valid."""
+        await self._call_once("SignOut", pb.SessionToken(token=token))
+
+    async def _call_once(self, method: str, request: Any) -> Any:
+        """Call only one broker, since a provider takes each code once."""
+        async with AsyncExitStack() as links:
+            link, _ = await self._find_broker(links)
+            return await link.call(SIGN_IN, method, request, REDEEM_SECONDS)
+
+    async def _find_broker(self, links: AsyncExitStack) -> tuple[Link, pb.ListProvidersResponse]:
+        bootstrap = self._bootstrap or await default_bootstrap(self._client_id, tls=self._tls)
+        tried: dict[str, str] = {}
+
+        async def attempt(address: str) -> tuple[Link, pb.ListProvidersResponse] | None:
+            link = Link(address, self._client_id, _check_nothing, self._tls)
+            links.push_async_callback(link.close)
+            try:
+                return link, await link.call(
+                    SIGN_IN, "ListProviders", pb.ListProvidersRequest(), ANSWER_SECONDS
+                )
+            except UnsupportedFormat:  # a broker from before issuers
+                return link, pb.ListProvidersResponse()
+            except (BrokerNotReady, ClusterUnavailable, OperationTimeout) as error:
+                tried[address] = str(error)
+                return None
+
+        if (found := await race(addresses_of(bootstrap), attempt)) is None:
+            raise ClusterUnavailable(tried=tried)
         return found
 
 

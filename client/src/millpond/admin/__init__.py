@@ -28,6 +28,7 @@ from millpond.admin.access import AccessAdmin
 from millpond.admin.activity import ActivityAdmin
 from millpond.admin.demand import DemandAdmin
 from millpond.admin.groups import GroupAdmin
+from millpond.admin.issuers import IssuerAdmin
 from millpond.admin.queue_contents import QueueContents
 from millpond.admin.queues import QueueAdmin
 from millpond.admin.rebalance import RebalanceAdmin
@@ -167,6 +168,7 @@ _GROWTH_LEVEL = 11
 
 class Admin(
     AccessAdmin,
+    IssuerAdmin,
     RightsAdmin,
     MessageTraces,
     ActivityAdmin,

@@ -35,7 +35,8 @@ class Identity(AsDict):
 
     `secured` says whether the cluster checks rights. `rights` has what the client may do, as pairs such as
     ("read", "topic:orders*") with its tenant's names. Both are None if the broker is too old to say.
-    `expires_in` has the seconds for which its token is still valid, if that expires.
+    `expires_in` has the seconds for which its token is still valid, if that expires. `groups` are those
+    that its identity provider has named.
     """
 
     name: str
@@ -45,10 +46,11 @@ class Identity(AsDict):
     secured: bool | None = field(default=None, compare=False)
     rights: tuple[tuple[str, str], ...] | None = field(default=None, compare=False)
     expires_in: float | None = field(default=None, compare=False)
+    groups: tuple[str, ...] = field(default=(), compare=False)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return dict_of(self, without=("secured", "rights", "expires_in"))
+        return dict_of(self, without=("secured", "rights", "expires_in", "groups"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,6 +90,7 @@ class AccessAdmin:
             kind=found.kind,
             roles=tuple(found.roles),
             tenant=found.tenant,
+            groups=tuple(found.groups),
             secured=found.secured if knows else None,
             rights=tuple((each.operation, each.resource) for each in found.rights) if knows else None,
             expires_in=found.expires_in_ms / 1000 if found.HasField("expires_in_ms") else None,

@@ -498,6 +498,10 @@ _HEALTH_PROBLEM_TEXTS: Final = {
         "warning of tokens that expire",
         "find them (millpond token list{b}), hand out new ones, and revoke the old ones",
     ),
+    "issuer_unreachable": (
+        "that cannot fetch the keys of an identity provider",
+        "see why (millpond issuer list{b}); the keys that were fetched earlier stay in use",
+    ),
     "client_certificate": (
         "warning of clients' certificates that expire",
         "find client_certificate_expires in their logs, and renew those (millpond cert --client NAME)",
@@ -518,6 +522,7 @@ _POSSIBLY_HARMLESS_KINDS: Final = (
     "dead_letters_expire",
     "group_unattended",
     "token_expires",
+    "issuer_unreachable",
     "client_certificate",
     "limit_near",
 )

@@ -11,7 +11,7 @@ class IdentifyRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class IdentifyResponse(_message.Message):
-    __slots__ = ("name", "kind", "roles", "tenant", "secured", "rights", "expires_in_ms")
+    __slots__ = ("name", "kind", "roles", "tenant", "secured", "rights", "expires_in_ms", "groups")
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +19,7 @@ class IdentifyResponse(_message.Message):
     SECURED_FIELD_NUMBER: _ClassVar[int]
     RIGHTS_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_IN_MS_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
     name: str
     kind: str
     roles: _containers.RepeatedScalarFieldContainer[str]
@@ -26,7 +27,8 @@ class IdentifyResponse(_message.Message):
     secured: bool
     rights: _containers.RepeatedCompositeFieldContainer[OwnRight]
     expires_in_ms: int
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., tenant: _Optional[str] = ..., secured: bool = ..., rights: _Optional[_Iterable[_Union[OwnRight, _Mapping]]] = ..., expires_in_ms: _Optional[int] = ...) -> None: ...
+    groups: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., tenant: _Optional[str] = ..., secured: bool = ..., rights: _Optional[_Iterable[_Union[OwnRight, _Mapping]]] = ..., expires_in_ms: _Optional[int] = ..., groups: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class OwnRight(_message.Message):
     __slots__ = ("operation", "resource")
@@ -131,6 +133,64 @@ class ListUsersResponse(_message.Message):
     def __init__(self, names: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ...) -> None: ...
 
 class DeleteUserRequest(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class IssuerSettings(_message.Message):
+    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    AUDIENCE_FIELD_NUMBER: _ClassVar[int]
+    NAME_CLAIM_FIELD_NUMBER: _ClassVar[int]
+    GROUPS_CLAIM_FIELD_NUMBER: _ClassVar[int]
+    CA_FIELD_NUMBER: _ClassVar[int]
+    KUBERNETES_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    url: str
+    audience: str
+    name_claim: str
+    groups_claim: str
+    ca: str
+    kubernetes: bool
+    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ...) -> None: ...
+
+class SetIssuerRequest(_message.Message):
+    __slots__ = ("settings", "replace", "check")
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    REPLACE_FIELD_NUMBER: _ClassVar[int]
+    CHECK_FIELD_NUMBER: _ClassVar[int]
+    settings: IssuerSettings
+    replace: bool
+    check: bool
+    def __init__(self, settings: _Optional[_Union[IssuerSettings, _Mapping]] = ..., replace: bool = ..., check: bool = ...) -> None: ...
+
+class ListIssuersRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListIssuersResponse(_message.Message):
+    __slots__ = ("issuers", "version")
+    ISSUERS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    issuers: _containers.RepeatedCompositeFieldContainer[Issuer]
+    version: int
+    def __init__(self, issuers: _Optional[_Iterable[_Union[Issuer, _Mapping]]] = ..., version: _Optional[int] = ...) -> None: ...
+
+class Issuer(_message.Message):
+    __slots__ = ("settings", "keys", "fetched_ms", "error")
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    FETCHED_MS_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    settings: IssuerSettings
+    keys: int
+    fetched_ms: int
+    error: str
+    def __init__(self, settings: _Optional[_Union[IssuerSettings, _Mapping]] = ..., keys: _Optional[int] = ..., fetched_ms: _Optional[int] = ..., error: _Optional[str] = ...) -> None: ...
+
+class RemoveIssuerRequest(_message.Message):
     __slots__ = ("name",)
     NAME_FIELD_NUMBER: _ClassVar[int]
     name: str

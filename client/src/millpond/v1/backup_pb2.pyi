@@ -15,7 +15,7 @@ class ReadMetadataRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StoredMetadata(_message.Message):
-    __slots__ = ("cluster_id", "version", "topics", "queues", "queue_defaults", "tokens", "users", "rules", "members", "quotas", "has_withdrawals")
+    __slots__ = ("cluster_id", "version", "topics", "queues", "queue_defaults", "tokens", "users", "rules", "members", "quotas", "has_withdrawals", "issuers")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TOPICS_FIELD_NUMBER: _ClassVar[int]
@@ -27,6 +27,7 @@ class StoredMetadata(_message.Message):
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     HAS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
+    ISSUERS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     version: int
     topics: _containers.RepeatedCompositeFieldContainer[StoredTopic]
@@ -38,7 +39,8 @@ class StoredMetadata(_message.Message):
     members: _containers.RepeatedCompositeFieldContainer[_rights_pb2.ChangeMembersRequest]
     quotas: _containers.RepeatedCompositeFieldContainer[_rights_pb2.ChangeQuotaRequest]
     has_withdrawals: bool
-    def __init__(self, cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[StoredTopic, _Mapping]]] = ..., queues: _Optional[_Iterable[_Union[_admin_pb2.AlterQueueRequest, _Mapping]]] = ..., queue_defaults: _Optional[_Iterable[_Union[_admin_pb2.QueueDefaults, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[StoredToken, _Mapping]]] = ..., users: _Optional[_Iterable[_Union[_access_pb2.SetUserRequest, _Mapping]]] = ..., rules: _Optional[_Iterable[_Union[_rights_pb2.AccessRule, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[_rights_pb2.ChangeMembersRequest, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_rights_pb2.ChangeQuotaRequest, _Mapping]]] = ..., has_withdrawals: bool = ...) -> None: ...
+    issuers: _containers.RepeatedCompositeFieldContainer[_access_pb2.IssuerSettings]
+    def __init__(self, cluster_id: _Optional[bytes] = ..., version: _Optional[int] = ..., topics: _Optional[_Iterable[_Union[StoredTopic, _Mapping]]] = ..., queues: _Optional[_Iterable[_Union[_admin_pb2.AlterQueueRequest, _Mapping]]] = ..., queue_defaults: _Optional[_Iterable[_Union[_admin_pb2.QueueDefaults, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[StoredToken, _Mapping]]] = ..., users: _Optional[_Iterable[_Union[_access_pb2.SetUserRequest, _Mapping]]] = ..., rules: _Optional[_Iterable[_Union[_rights_pb2.AccessRule, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[_rights_pb2.ChangeMembersRequest, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_rights_pb2.ChangeQuotaRequest, _Mapping]]] = ..., has_withdrawals: bool = ..., issuers: _Optional[_Iterable[_Union[_access_pb2.IssuerSettings, _Mapping]]] = ...) -> None: ...
 
 class StoredTopic(_message.Message):
     __slots__ = ("topic_id", "request")

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19millpond/v1/sign_in.proto\x12\x0bmillpond.v1\"0\n\x0cScramMessage\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x12\n\nclient_key\x18\x02 \x01(\x0c\x32R\n\rSignInService\x12\x41\n\x05Scram\x12\x19.millpond.v1.ScramMessage\x1a\x19.millpond.v1.ScramMessage(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19millpond/v1/sign_in.proto\x12\x0bmillpond.v1\"0\n\x0cScramMessage\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x12\n\nclient_key\x18\x02 \x01(\x0c\"\x16\n\x14ListProvidersRequest\"A\n\x15ListProvidersResponse\x12(\n\tproviders\x18\x01 \x03(\x0b\x32\x15.millpond.v1.Provider\"h\n\x08Provider\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x11\n\tclient_id\x18\x03 \x01(\t\x12\x1e\n\x16\x61uthorization_endpoint\x18\x04 \x01(\t\x12\x0e\n\x06scopes\x18\x05 \x03(\t\"\x7f\n\x11RedeemCodeRequest\x12\x0e\n\x06issuer\x18\x01 \x01(\t\x12\x0c\n\x04\x63ode\x18\x02 \x01(\t\x12\x10\n\x08verifier\x18\x03 \x01(\t\x12\x14\n\x0credirect_uri\x18\x04 \x01(\t\x12\r\n\x05nonce\x18\x05 \x01(\t\x12\x15\n\rclient_secret\x18\x06 \x01(\t\"\x1d\n\x0cSessionToken\x12\r\n\x05token\x18\x01 \x01(\t\"\x0b\n\tSignedOut2\xb1\x02\n\rSignInService\x12\x41\n\x05Scram\x12\x19.millpond.v1.ScramMessage\x1a\x19.millpond.v1.ScramMessage(\x01\x30\x01\x12V\n\rListProviders\x12!.millpond.v1.ListProvidersRequest\x1a\".millpond.v1.ListProvidersResponse\x12G\n\nRedeemCode\x12\x1e.millpond.v1.RedeemCodeRequest\x1a\x19.millpond.v1.SessionToken\x12<\n\x07SignOut\x12\x19.millpond.v1.SessionToken\x1a\x16.millpond.v1.SignedOutb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,6 +33,18 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SCRAMMESSAGE']._serialized_start=42
   _globals['_SCRAMMESSAGE']._serialized_end=90
-  _globals['_SIGNINSERVICE']._serialized_start=92
-  _globals['_SIGNINSERVICE']._serialized_end=174
+  _globals['_LISTPROVIDERSREQUEST']._serialized_start=92
+  _globals['_LISTPROVIDERSREQUEST']._serialized_end=114
+  _globals['_LISTPROVIDERSRESPONSE']._serialized_start=116
+  _globals['_LISTPROVIDERSRESPONSE']._serialized_end=181
+  _globals['_PROVIDER']._serialized_start=183
+  _globals['_PROVIDER']._serialized_end=287
+  _globals['_REDEEMCODEREQUEST']._serialized_start=289
+  _globals['_REDEEMCODEREQUEST']._serialized_end=416
+  _globals['_SESSIONTOKEN']._serialized_start=418
+  _globals['_SESSIONTOKEN']._serialized_end=447
+  _globals['_SIGNEDOUT']._serialized_start=449
+  _globals['_SIGNEDOUT']._serialized_end=460
+  _globals['_SIGNINSERVICE']._serialized_start=463
+  _globals['_SIGNINSERVICE']._serialized_end=768
 # @@protoc_insertion_point(module_scope)

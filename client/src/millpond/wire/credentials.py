@@ -9,8 +9,10 @@ For a password, brokers store the verifier of SCRAM-SHA-256 (RFC 5802 and 7677),
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import hmac
+import json
 import re
 import stringprep
 import unicodedata
@@ -33,9 +35,13 @@ KEY_BYTES: Final = 32
 HASHES: Final = {KEY_BYTES: "sha256", 64: "sha512"}
 """SCRAM's hash functions, by the length of their keys and proofs."""
 PASSWORD_CHARACTERS_MAX: Final = 1024
+JWT_BYTES_MAX: Final = 32_768
+"""The longest token of an identity provider. It has room for 500 groups that are named by UUIDs."""
 
 _TOKEN: Final = re.compile(rf"mpt_([a-z0-9-]{{1,40}})_[0-9a-f]{{{2 * SECRET_BYTES}}}", re.ASCII)
 _IN_TEXT: Final = re.compile(r"(mpt_[a-z0-9-]*_)[0-9a-f]{8,}", re.ASCII | re.IGNORECASE)
+_JWT: Final = re.compile(r"e[wy][\w-]+=*\.([\w-]+)=*\.[\w-]*=*", re.ASCII)
+_JWT_IN_TEXT: Final = re.compile(r"eyJ[\w-]{8,}(?:\.[\w-]*){0,2}", re.ASCII)
 _TOKEN_ID: Final = re.compile(r"[a-z0-9-]{1,40}", re.ASCII)
 _NAME: Final = re.compile(r"[a-zA-Z0-9@._+-]{1,100}", re.ASCII)
 
@@ -52,8 +58,31 @@ def token_id_of(token: str) -> str | None:
     return None if found is None else found[1]
 
 
+def is_jwt(text: str) -> bool:
+    """Whether the text has the shape of a JSON Web Token. Only brokers check one."""
+    return _JWT.fullmatch(text) is not None
+
+
+def unverified_claims(text: str) -> dict[str, object]:
+    """Return what a JWT claims, which anybody may have written. Any other text has no claims."""
+    found = _JWT.fullmatch(text)
+    try:
+        claims = found and json.loads(base64.urlsafe_b64decode(found[1] + "=="))
+    except (ValueError, RecursionError):
+        return {}
+    return claims if isinstance(claims, dict) else {}
+
+
+def issuer_of(text: str) -> str | None:
+    """Return the issuer that a JWT claims to have, or None."""
+    issuer = unverified_claims(text).get("iss")
+    return issuer if isinstance(issuer, str) else None
+
+
 def without_secrets(text: str) -> str:
     """Return the text with the secrets of tokens removed, for logs. A user might pass a token as a name."""
+    if "eyJ" in text:
+        text = _JWT_IN_TEXT.sub(lambda found: "eyJ..." if is_jwt(found[0]) else found[0], text)
     return _IN_TEXT.sub(r"\1...", text) if "mpt_" in text else text
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from millpond_broker.core.access.credentials import IssuerSettings, Provider
 from millpond_broker.core.metadata.commands import (
     AddPartitions,
+    AddSession,
     AddVoter,
     AllocateProducerIds,
     AlterPartitions,
@@ -36,10 +38,13 @@ from millpond_broker.core.metadata.commands import (
     Reassignment,
     ReassignPartitions,
     RegisterBroker,
+    RemoveIssuer,
     RemoveVoter,
+    RequestKeys,
     RevokeToken,
     SetAgreedTime,
     SetBalancing,
+    SetIssuer,
     SetLeaving,
     SetQueue,
     SetQueueDefaults,
@@ -48,6 +53,7 @@ from millpond_broker.core.metadata.commands import (
     SetTopicConfig,
     SetUser,
     StopBroker,
+    StoreKeys,
     UnfenceBroker,
     Voter,
 )
@@ -89,6 +95,13 @@ EXAMPLES: list[Command] = [
     RevokeToken("0a1b"),
     SetUser("anna", b"s" * 16, 15_000, b"k" * 32, b"v" * 32),
     DeleteUser("anna"),
+    SetIssuer(
+        IssuerSettings("corp", "https://a", "aud", "email", "groups", "PEM", True), Provider("u", ("{}",), 1)
+    ),
+    RemoveIssuer("corp"),
+    RequestKeys("corp", 7),
+    StoreKeys(IssuerSettings("corp"), Provider("u", ("{}",), 1, "a", "t", ("openid",)), "down"),
+    AddSession(IssuerSettings("corp"), "id", "corp:ann", b"h", 1, 2, ("corp:group:a",)),
     ChangeRules((("alice", "read", "topic", "a*"), ("", "", "", "")), (("*", "administer", "cluster", ""),)),
     ChangeMembers("role:billing", ("alice", "bob"), ("carol",)),
     ChangeQuota("tenant:acme", (("topics", 10), ("write_rate", 2**63)), ("groups",)),

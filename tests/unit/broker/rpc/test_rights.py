@@ -97,7 +97,9 @@ OTHERS = {
     "DeleteUserRequest": {"name"},
     "SchemaReference": {"name"},  # within the schema that uses it
     "GroupMember": {"pattern"},  # the client has looked up its topics
-    "IdentifyResponse": {"name"},
+    "IdentifyResponse": {"name", "groups"},
+    "IssuerSettings": {"name"},
+    "RemoveIssuerRequest": {"name"},
     "JoinGroup": {"pattern"},
     "Party": {"name"},
     "ScheduledHeader": {"name"},

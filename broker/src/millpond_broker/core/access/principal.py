@@ -11,11 +11,15 @@ Kind = Literal["anonymous", "certificate", "token", "password"]
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """A caller's identity. Its permissions come from the rules for its `name` and its `roles`."""
+    """A caller's identity. Its permissions come from the rules for its name, groups and roles."""
 
     name: str
     kind: Kind
     roles: tuple[str, ...] = ()
+    is_local: bool = True
+    """False if an issuer vouches for it. Its name then begins with the issuer's."""
+    groups: frozenset[str] = frozenset()
+    """Its groups at the issuer, such as `corp:group:support`."""
 
 
 ANONYMOUS: Final = Principal("anonymous", "anonymous")

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from millpond.wire import mqtt_rights
 
 EVERYBODY: Final = "*"
-"""As a rule's subject, all principals. At the end of a rule's name, a wildcard for any text."""
+"""As a rule's subject, all principals but those of issuers. At the end of a rule's name, any text."""
 ROLE: Final = "role:"
 TENANT: Final = "tenant:"
 """`ROLE` and `TENANT` prefix the subjects of rules and quotas that are not principals."""
@@ -151,15 +151,6 @@ def _rules_of(rights: Rights, subject: str) -> tuple[Rule, ...]:
     return rules[bisect_left(rules, subject, key=key) : bisect_right(rules, subject, key=key)]
 
 
-def roles_of(rights: Rights, name: str) -> tuple[str, ...]:
-    """Return the roles of a principal, without `role:`."""
-    return tuple(
-        role.removeprefix(ROLE)
-        for role, members in rights.members.items()
-        if role.startswith(ROLE) and _is_member(name, members)
-    )
-
-
 def tenant_of(rights: Rights, name: str) -> str:
     """Return the tenant that a principal belongs to, or "" if there is none."""
     return next(
@@ -185,15 +176,28 @@ def prefix_of(tenant: str) -> str:
 class Permissions:
     """What one principal may do, precomputed for repeated checks."""
 
-    def __init__(self, rights: Rights, name: str) -> None:
-        self.roles: Final = roles_of(rights, name)
-        self.tenant: Final = tenant_of(rights, name)
+    def __init__(
+        self, rights: Rights, name: str, groups: frozenset[str] = frozenset(), *, is_local: bool = True
+    ) -> None:
+        """`groups` and `is_local` are those of a `Principal`. If groups put it into several tenants, it has
+        no rights, since a role that is meant for one tenant would apply in the other.
+        """
+        parties = [
+            party
+            for party, members in rights.members.items()
+            if _is_member(name, members) or (groups and not groups.isdisjoint(members))
+        ]
+        self.roles: Final = tuple(party.removeprefix(ROLE) for party in parties if party.startswith(ROLE))
+        self.tenants: Final = [party.removeprefix(TENANT) for party in parties if party.startswith(TENANT)]
+        self.tenant: Final = self.tenants[0] if self.tenants else ""
         self._name = name
-        subjects = {ROLE + role for role in self.roles} | {EVERYBODY}
-        if self.tenant:
-            subjects.add(TENANT + self.tenant)
+        subjects = {*parties, *groups}
+        if is_local:
+            subjects.add(EVERYBODY)
         if is_principal_subject(name):
             subjects.add(name)
+        if len(self.tenants) > 1:
+            subjects.clear()
         self._rules = tuple(rule for subject in sorted(subjects) for rule in _rules_of(rights, subject))
         self.rules: Final = frozenset(self._rules)
         """The rules that apply to the principal."""

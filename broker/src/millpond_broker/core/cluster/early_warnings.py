@@ -59,6 +59,11 @@ def expiring_tokens(tokens: Iterable[Token], now_ms: int) -> str:
     return expiry_line("token", [left for left in left_ms if left is not None])
 
 
+def unreached_issuers(image: MetadataImage) -> str:
+    """Name the issuers whose latest fetch of keys has failed, or return ""."""
+    return ", ".join(name for name, issuer in image.access.issuers.items() if issuer.error)
+
+
 def expiry_line(what: str, left_ms: Sequence[int]) -> str:
     """Sum up credentials of one kind by the times that they have left. Return "" if there is none."""
     if not left_ms:

@@ -30,6 +30,7 @@ LASTING: Final = frozenset(
         HealthProblemKind.DEAD_LETTERS_EXPIRE,
         HealthProblemKind.GROUP_UNATTENDED,
         HealthProblemKind.TOKEN_EXPIRES,
+        HealthProblemKind.ISSUER_UNREACHABLE,
         HealthProblemKind.CLIENT_CERTIFICATE,
         HealthProblemKind.LIMIT_NEAR,
     }

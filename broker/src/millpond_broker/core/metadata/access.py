@@ -1,27 +1,27 @@
-"""The part of the metadata about access: tokens, users and their rights.
+"""The part of the metadata about access: tokens, users, issuers and rights.
 
 This part is empty by default. Snapshots leave out whatever is empty, and so equal those of versions from
 before feature level 5. That matters because brokers compare digests of their snapshots.
 
-The handlers in `credentials` and `rights` change this part.
+The handlers in `credentials`, `issuers` and `rights` change this part.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from types import MappingProxyType
 from typing import Any, Final
 
 from millpond.wire.credentials import ScramKeys, Verifier
 from millpond_broker.core.access import stored
-from millpond_broker.core.access.credentials import Token, User
+from millpond_broker.core.access.credentials import Issuer, IssuerSettings, Provider, Token, User
 from millpond_broker.core.access.rules import NO_RIGHTS, Rights
 
 
 @dataclass(frozen=True, slots=True)
 class AccessImage:
-    """Tokens, users and rights. All mappings are read-only, and sorted by key."""
+    """Tokens, users, issuers and rights. All mappings are read-only, and sorted by key."""
 
     tokens: Mapping[str, Token] = field(default_factory=lambda: MappingProxyType({}))
     """The tokens, by id."""
@@ -30,7 +30,9 @@ class AccessImage:
     rights: Rights = NO_RIGHTS
     """Stays the same object until a command changes the rights."""
     has_withdrawals: bool = False
-    """Whether a token, user, rule or member was ever removed. A restore must not undo such a removal."""
+    """Whether a token, user, issuer, rule or member was ever removed. A restore must not undo that."""
+    issuers: Mapping[str, Issuer] = field(default_factory=lambda: MappingProxyType({}))
+    """The issuers, by name. Stays the same object until a command changes one."""
 
 
 NO_ACCESS: Final = AccessImage()
@@ -43,6 +45,7 @@ def to_values(access: AccessImage) -> dict[str, Any]:
         "users": {name: _user_values(user) for name, user in access.users.items()},
         "rights": stored.to_values(access.rights),
         "withdrawals": access.has_withdrawals,
+        "issuers": {name: asdict(issuer) for name, issuer in access.issuers.items()},
     }
     non_empty = {name: part for name, part in parts.items() if part}
     return {"access": non_empty} if non_empty else {}
@@ -53,21 +56,23 @@ def from_values(values: Mapping[str, Any]) -> AccessImage:
     access = values.get("access", {})
     tokens = access.get("tokens", {})
     users = access.get("users", {})
+    issuers = access.get("issuers", {})
     return AccessImage(
         tokens=MappingProxyType({key: _to_token(tokens[key]) for key in sorted(tokens)}),
         users=MappingProxyType({name: _to_user(users[name]) for name in sorted(users)}),
         rights=stored.from_values(access.get("rights", {})),
         has_withdrawals=access.get("withdrawals", False),
+        issuers=MappingProxyType({name: _to_issuer(**issuers[name]) for name in sorted(issuers)}),
     )
 
 
 def _token_values(token: Token) -> list[Any]:
-    return [token.name, token.token_hash.hex(), token.created_ms, token.expires_ms]
+    return [token.name, token.token_hash.hex(), token.created_ms, token.expires_ms, *token.groups]
 
 
 def _to_token(values: list[Any]) -> Token:
-    name, token_hash, created_ms, expires_ms = values
-    return Token(name, bytes.fromhex(token_hash), created_ms, expires_ms)
+    name, token_hash, created_ms, expires_ms, *groups = values
+    return Token(name, bytes.fromhex(token_hash), created_ms, expires_ms, tuple(groups))
 
 
 def _user_values(user: User) -> list[Any]:
@@ -81,3 +86,10 @@ def _to_user(values: list[Any]) -> User:
     verifier = Verifier(bytes.fromhex(salt), iterations, bytes.fromhex(stored_key), bytes.fromhex(server_key))
     other_keys = tuple(ScramKeys(*map(bytes.fromhex, pair)) for pair in other_pairs)
     return User(verifier, other_keys)
+
+
+def _to_issuer(settings: dict[str, Any], provider: dict[str, Any] | None, **state: Any) -> Issuer:
+    if provider is None:
+        return Issuer(IssuerSettings(**settings), None, **state)
+    provider = provider | {name: tuple(provider[name]) for name in ("keys", "scopes")}
+    return Issuer(IssuerSettings(**settings), Provider(**provider), **state)

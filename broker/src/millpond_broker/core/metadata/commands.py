@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond.wire.credentials import ScramKeys
+from millpond_broker.core.access.credentials import IssuerSettings, Provider
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
@@ -63,7 +64,7 @@ next one. What each level adds:
 - 20: a topic's name may begin with `__debezium-heartbeat.`.
 - 21: the owners of jobs keep their output.
 - 22: a cluster has a role, and can be the standby of another.
-- 23: the owners of jobs keep values that are as large as their topic's records allow.
+- 23: the owners of jobs keep values that are as large as their topic's records allow; there are issuers.
 """
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
@@ -184,6 +185,8 @@ SAVED_WAITS_LEVEL: Final = 19
 """
 DEBEZIUM_LEVEL: Final = 20
 """The feature level from which the names of Debezium's heartbeat topics are not reserved (rule H1)."""
+ISSUERS_LEVEL: Final = 23
+"""The feature level from which brokers accept the JWTs of identity providers (rule A1)."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.
@@ -734,6 +737,54 @@ class Undecodable:
     reason: str
 
 
+# --- from feature level 23 ------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class SetIssuer:
+    """Adds an issuer, or replaces the one of this name. `provider` is given if it was fetched already."""
+
+    settings: IssuerSettings
+    provider: Provider | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveIssuer:
+    """Removes an issuer with its sessions."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class RequestKeys:
+    """Asks the controller to fetch an issuer's keys again."""
+
+    name: str
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class StoreKeys:
+    """Stores the result of a fetch for the issuer with these settings: a `provider`, or an `error`."""
+
+    settings: IssuerSettings
+    provider: Provider | None = None
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class AddSession:
+    """Adds a token for a person who has signed in at the issuer with these settings."""
+
+    settings: IssuerSettings
+    token_id: str
+    name: str
+    token_hash: bytes
+    created_ms: int
+    expires_ms: int
+    groups: tuple[str, ...] = ()
+
+
 Command = (
     InitCluster
     | RegisterBroker
@@ -771,6 +822,11 @@ Command = (
     | SetAgreedTime
     | SetBalancing
     | SetRole
+    | SetIssuer
+    | RemoveIssuer
+    | RequestKeys
+    | StoreKeys
+    | AddSession
 )
 """All commands that can be proposed."""
 

@@ -66,6 +66,8 @@ def revoke_token(image: MetadataImage, _index: int, command: RevokeToken) -> tup
     """Remove a token."""
     _require(command.token_id in image.access.tokens, f"there is no token {command.token_id!r}")
     remaining = {key: token for key, token in image.access.tokens.items() if key != command.token_id}
+    if image.access.tokens[command.token_id].issuer:  # no backup has a session, so none could bring it back
+        return _with_access(image, tokens=remaining), Applied()
     return with_withdrawal_recorded(_with_access(image, tokens=remaining)), Applied()
 
 

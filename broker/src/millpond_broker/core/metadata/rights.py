@@ -46,7 +46,8 @@ def change_members(
     leavers = set(command.removed) - set(command.added)
     ends_own_rights = command.party.startswith(TENANT) and image.feature_level >= OWN_RIGHTS_LEVEL
     if leavers and ends_own_rights:
-        with_credentials = leavers & {*access.users, *(token.name for token in access.tokens.values())}
+        with_tokens = (token.name for token in access.tokens.values() if not token.issuer)
+        with_credentials = leavers & {*access.users, *with_tokens}
         if with_credentials:
             changes.check_may_leave_tenant(access.rights, min(with_credentials))
         rights = changes.without_grants(rights, leavers)

@@ -1,4 +1,4 @@
-"""Calls that read and change who may use the cluster: tokens and users."""
+"""Calls that read and change who may use the cluster: tokens, users and issuers."""
 
 from __future__ import annotations
 
@@ -95,3 +95,21 @@ async def list_users(connection: Connection, deadline: Deadline) -> list[str]:
 async def delete_user(connection: Connection, name: str, deadline: Deadline) -> None:
     """Remove a user."""
     await _apply_change(connection, "DeleteUser", pb.DeleteUserRequest(name=name), deadline, ends=True)
+
+
+async def set_issuer(
+    connection: Connection, settings: dict[str, Any], deadline: Deadline, *, replace: bool, check: bool
+) -> None:
+    """Add or replace an issuer."""
+    request = pb.SetIssuerRequest(settings=settings, replace=replace, check=check)
+    await _apply_change(connection, "SetIssuer", request, deadline)
+
+
+async def list_issuers(connection: Connection, deadline: Deadline) -> list[pb.Issuer]:
+    """List all issuers by name."""
+    return list((await _call_read_only(connection, "ListIssuers", pb.ListIssuersRequest(), deadline)).issuers)
+
+
+async def remove_issuer(connection: Connection, name: str, deadline: Deadline) -> None:
+    """Remove an issuer."""
+    await _apply_change(connection, "RemoveIssuer", pb.RemoveIssuerRequest(name=name), deadline, ends=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond.wire.errors import ErrorCode
-from millpond_broker.core.access.rules import Kind, Operation, Resource, decide_access, roles_of, tenant_of
+from millpond_broker.core.access.rules import Kind, Operation, Permissions, Resource, decide_access, tenant_of
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
@@ -86,7 +86,7 @@ def test_a_principal_has_any_number_of_roles_and_one_tenant(c: Cluster) -> None:
     for party in ("role:billing", "role:ops", "tenant:acme"):
         c.must(ChangeMembers(party, ("alice", "bob")))
     rights = c.image.access.rights
-    assert (roles_of(rights, "alice"), tenant_of(rights, "alice")) == (("billing", "ops"), "acme")
+    assert (Permissions(rights, "alice").roles, tenant_of(rights, "alice")) == (("billing", "ops"), "acme")
     assert "belongs to tenant:acme" in str(c.refused(ChangeMembers("tenant:other", ("bob",))).facts)
     assert "'carol' is not in role:ops" in str(c.refused(ChangeMembers("role:ops", (), ("carol",))).facts)
     c.must(ChangeMembers("tenant:acme", (), ("alice", "bob")))

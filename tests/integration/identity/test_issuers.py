@@ -1,0 +1,191 @@
+"""A broker accepts the JWTs of its issuers, and nothing else (rule A1)."""
+
+import time
+import uuid
+
+import grpc
+import jwt
+import pytest
+
+import millpond
+from millpond.errors import Forbidden, InvalidRequest, Unauthenticated
+from millpond.gateways import ProviderSignIn
+from millpond.v1 import access_pb2
+from millpond_broker.access import jwts, providers
+from millpond_broker.core.access import issuers
+from millpond_broker.core.metadata import issuers as handlers
+from millpond_broker.metadata.command_codec import decode_snapshot, encode_snapshot
+from tests.integration.security.secured import secured
+from tests.support.provider import Provider, challenge_of
+
+ANN = {"email": "ann@example.com", "email_verified": True, "groups": ["support", "choir"]}
+
+
+@pytest.fixture
+def provider():
+    with Provider() as made:
+        made.person = ANN
+        yield made
+
+
+@pytest.fixture
+async def corp(tmp_path, provider):
+    async with secured(tmp_path) as made:
+        admin = made.admin.admin
+        await admin.add_issuer(
+            "corp", provider.url, audience="millpond", name_claim="email", groups_claim="groups"
+        )
+        await admin.add_rule("role:support", "administer", "topic:*")
+        await admin.add_members("role:support", "corp:group:support")
+        yield made
+
+
+async def identify(corp, token):
+    """The broker's answer, or the text of its refusal. The SDK would refuse some tokens by itself."""
+    call = corp.channel.unary_unary("/millpond.v1.AccessService/Identify")
+    try:
+        answer = await call(b"", metadata=[("authorization", f"Bearer {token}")])
+    except grpc.aio.AioRpcError as error:
+        return f"{error.code().name}: {error.details()}"
+    return access_pb2.IdentifyResponse.FromString(answer)
+
+
+@pytest.mark.everyday
+async def test_a_token_with_500_groups_has_their_rights_and_is_checked_once(corp, provider):
+    groups = ["support", *(str(uuid.UUID(int=number)) for number in range(499))]
+    async with millpond.connect(
+        corp.served.address, token=provider.token(**ANN | {"groups": groups})
+    ) as client:
+        await client.admin.create_topic("tickets")
+        for _ in range(100):
+            me = await client.admin.identify()
+    assert (me.name, me.roles, len(me.groups)) == ("corp:ann@example.com", ("support",), 500)
+    assert corp.served.broker.identity.jwts.signatures_checked == 1
+
+
+@pytest.mark.everyday
+async def test_each_wrong_token_is_refused_with_its_reason(corp, provider):
+    def token(**changes):
+        return provider.token(**ANN | changes)
+
+    forged = token(groups=["admins"]).rpartition(".")[0] + "." + token().rpartition(".")[2]
+    refused = [
+        (token(aud="other"), "not for the audience 'millpond'"),
+        (token(aud=None), "not for the audience 'millpond'"),
+        (token(iss=provider.url + "/"), "is not in `millpond issuer list`"),
+        (jwt.encode(provider.claims(**ANN), None, "none"), "not signed with an asymmetric algorithm"),
+        (jwt.encode(provider.claims(**ANN), "k" * 32, "HS256"), "not signed with an asymmetric algorithm"),
+        (forged, "not signed by any key"),
+        (token(lifetime=-1), "has expired"),
+        (token(exp=None), "has no expiry"),
+        (token(exp=float("inf")), "has no expiry"),
+        (token(nbf=time.time() + 120), "not yet valid"),
+        (token(email_verified=False), "not verified"),
+        (token(email_verified=None), "not verified"),
+        (token(email=None), "no name in its claim 'email'"),
+        (token(email="group:support"), "not a valid name"),
+        (token(padding="x" * 25_000), "more than 32768 bytes"),
+    ]
+    for text, reason in refused:
+        answer = await identify(corp, text)
+        assert answer.startswith("UNAUTHENTICATED")
+        assert reason in answer
+
+
+async def test_signing_in_gives_no_rights(corp, provider):
+    await corp.admin.admin.add_rule("*", "administer", "cluster")
+    me = await identify(corp, provider.token(email="admin", email_verified=True))
+    assert (me.name, list(me.rights)) == ("corp:admin", [])
+    assert not (await corp.admin.admin.test_access("corp:admin", "read", "topic:x")).allowed
+
+
+async def test_a_group_puts_its_members_into_one_tenant(corp, provider):
+    admin = corp.admin.admin
+    await admin.add_members("tenant:acme", "corp:group:support")
+    async with millpond.connect(corp.served.address, token=provider.token(**ANN)) as client:
+        await client.admin.create_topic("tickets")
+        await admin.describe_topic("acme.tickets")
+        await admin.add_members("tenant:other", "corp:group:choir")
+        with pytest.raises(Forbidden):
+            await client.admin.create_topic("more")
+    with pytest.raises(InvalidRequest, match="a group has no quota"):
+        await admin.set_quota("corp:group:support", connections=1)
+
+
+async def test_each_audience_of_a_provider_is_an_issuer_and_claims_can_be_nested(corp, provider):
+    await corp.admin.admin.add_issuer("apps", provider.url, audience="api", groups_claim="realm.roles")
+    me = await identify(corp, provider.token("shop", aud=["account", "api"], realm={"roles": ["a b"]}))
+    assert (me.name, list(me.groups)) == ("apps:shop", ["apps:group:a b"])
+
+
+async def test_only_so_many_tokens_are_remembered(corp, provider, monkeypatch):
+    first, second = (provider.token(**ANN, jti=jti) for jti in "ab")
+    monkeypatch.setattr(jwts, "CACHED_BYTES_MAX", len(first) + 100)
+    for token in first, second, second, first:
+        await identify(corp, token)
+    assert corp.served.broker.identity.jwts.signatures_checked == 3
+
+
+async def test_a_wrong_issuer_is_refused_when_it_is_added(corp, provider, monkeypatch):
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+
+    async def refused(reason, **changes):
+        with pytest.raises(InvalidRequest, match=reason):
+            await corp.admin.admin.add_issuer(
+                **{"name": "new", "url": provider.url, "audience": "a"} | changes
+            )
+
+    await refused("no issuer can be named", name="role")
+    await refused("no issuer can be named", name="tenant")
+    await refused("characters a-z", name="a:b")
+    await refused("give --replace", name="corp")
+    await refused("needs an audience", audience="")
+    await refused("already has this provider", audience="millpond")
+    await refused("begins with https", url="http://login.invalid")
+    await refused("calls itself", url=provider.url + "/")
+    await refused("certificates in PEM", ca="ca.crt")
+    await refused("not in a pod", url="", kubernetes=True)
+    monkeypatch.setattr(providers, "KEYS_BYTES_MAX", 10)
+    await refused("keys have more than")
+    monkeypatch.setattr(providers, "ANSWER_BYTES_MAX", 10)
+    await refused("too large")
+    monkeypatch.setattr(issuers, "ISSUERS_MAX", 1)
+    await refused("can have 1 issuers")
+
+
+async def sign_in(corp, provider, **changes):
+    code = provider.approve({"code_challenge": challenge_of("v"), "redirect_uri": "r", "nonce": "n"})
+    sent = {"code": code, "verifier": "v", "redirect_uri": "r", "nonce": "n"} | changes
+    return await ProviderSignIn(corp.served.address, "test", None).redeem_code("corp", **sent)
+
+
+async def test_a_session_has_the_rights_of_its_groups_until_its_issuer_goes(corp, provider):
+    session = await sign_in(corp, provider)
+    token = provider.token(**ANN)
+    assert [list((await identify(corp, each)).roles) for each in (session, token)] == [["support"]] * 2
+    image = corp.served.broker.metadata()
+    assert decode_snapshot(encode_snapshot(image)) == image
+    await corp.admin.admin.remove_issuer("corp")
+    assert "revoked" in await identify(corp, session)
+    assert "issuer list" in await identify(corp, token)
+
+
+async def test_a_session_takes_the_verifier_the_nonce_and_some_right(corp, provider):
+    with pytest.raises(Unauthenticated, match="invalid_grant"):
+        await sign_in(corp, provider, verifier="other")
+    with pytest.raises(Unauthenticated, match="another sign-in"):
+        await sign_in(corp, provider, nonce="other")
+    provider.person = ANN | {"groups": ["choir"]}
+    with pytest.raises(Unauthenticated, match=r"has no rights here.*corp:group:choir"):
+        await sign_in(corp, provider)
+
+
+async def test_sessions_are_bounded_and_signing_out_ends_no_other_token(corp, provider, monkeypatch):
+    monkeypatch.setattr(handlers, "SESSIONS_OF_PERSON_MAX", 2)
+    monkeypatch.setattr(handlers, "SESSIONS_MAX", 4)
+    for name in "abbbcd":
+        provider.person = ANN | {"email": name}
+        last = await sign_in(corp, provider)
+    for token in last, corp.tokens["admin"]:
+        await ProviderSignIn(corp.served.address, "test", None).sign_out(token)
+    assert [it.name for it in await corp.admin.admin.list_tokens()] == ["admin", "corp:b", "corp:b", "corp:c"]
