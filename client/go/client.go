@@ -265,10 +265,11 @@ type signature struct {
 
 type signatureKey struct{}
 
-// hasOutdatedToken says whether the token was renewed since this context was signed.
+// hasOutdatedToken says whether the token was renewed since this context was signed, or is about to be.
 func hasOutdatedToken(ctx context.Context) bool {
 	shown, isSigned := ctx.Value(signatureKey{}).(signature)
-	return isSigned && shown.credential.hasReplaced(shown.header)
+	return isSigned &&
+		(shown.credential.hasReplaced(shown.header) || shown.credential.awaitsRenewal(shown.header))
 }
 
 // limited gives a context the client's timeout, unless it has a deadline.

@@ -2,6 +2,7 @@ package millpond
 
 import (
 	"encoding/base64"
+	"encoding/json"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -13,8 +14,15 @@ import (
 // tokenReadInterval is how often a token's file is read again, at most, while the token is accepted.
 const tokenReadInterval = time.Second
 
+// For tokenLateness after the JWT in a file has expired, refused calls are repeated, since its successor may
+// be late. The clock of a broker may be ahead by tokenSkew.
+const (
+	tokenLateness = time.Minute
+	tokenSkew     = 5 * time.Second
+)
+
 var (
-	wholeToken  = regexp.MustCompile(`^mpt_[a-z0-9-]{1,40}_[0-9a-f]{48}$`)
+	wholeToken  = regexp.MustCompile(`^(mpt_[a-z0-9-]{1,40}_[0-9a-f]{48}|e[wy][\w-]+=*\.[\w-]+=*\.[\w-]*=*)$`)
 	tokenSecret = regexp.MustCompile(`(?i)(mpt_[a-z0-9-]*_)[0-9a-f]{8,}`)
 )
 
@@ -101,6 +109,21 @@ func (c *credential) current() string { return c.noOlderThan(tokenReadInterval) 
 
 // hasReplaced says whether the token was renewed since a call has shown this header.
 func (c *credential) hasReplaced(shown string) bool { return c.noOlderThan(0) != shown }
+
+// awaitsRenewal says whether a header has the file's JWT, and that has only just expired.
+func (c *credential) awaitsRenewal(shown string) bool {
+	parts := strings.Split(shown, ".")
+	if c.path == "" || len(parts) != 3 {
+		return false
+	}
+	var claims struct{ Exp float64 }
+	text, err := base64.RawURLEncoding.DecodeString(strings.TrimRight(parts[1], "="))
+	if err != nil || json.Unmarshal(text, &claims) != nil {
+		return false
+	}
+	late := time.Since(time.Unix(int64(claims.Exp), 0))
+	return -tokenSkew <= late && late < tokenLateness
+}
 
 func (c *credential) noOlderThan(age time.Duration) string {
 	c.mu.Lock()

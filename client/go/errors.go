@@ -154,7 +154,8 @@ func errorOfCall(ctx context.Context, err error, trailer metadata.MD) *Error {
 		}
 		refusal := errorOf(detail)
 		if refusal.Code == ErrUnauthenticated && hasOutdatedToken(ctx) {
-			return errorf(ErrBrokerNotReady, "the token of this client was renewed") // so the call is repeated
+			// With this code, the call is repeated.
+			return errorf(ErrBrokerNotReady, "the token of this client is being renewed: %s", refusal.Message)
 		}
 		return refusal
 	}

@@ -78,7 +78,7 @@ async def server(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(module, "BACKLOG_BYTES_MAX", 1000)
     clusters = SimpleNamespace(use=lambda _: nullcontext(SimpleNamespace()), refuses_anonymous=False)
     async with Background() as background:
-        server = SimpleNamespace(gateway=Gateway(Options(), clusters, None, background), links=set())
+        server = SimpleNamespace(gateway=Gateway(Options(), clusters, None, background, None), links=set())
         yield server
         for link in list(server.links):
             link.connection_lost(None)

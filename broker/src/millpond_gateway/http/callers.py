@@ -111,6 +111,19 @@ class Callers:
         return ANONYMOUS
 
 
+def jwt_of(request: Request) -> str | None:
+    """Return a request's bearer token or password, if that may be a JWT."""
+    kind, _, text = (header_of(request, b"authorization") or "").partition(" ")
+    secret = ""
+    if kind.lower() == "bearer":
+        secret = text.strip()
+    elif kind.lower() == "basic":
+        with suppress(ValueError):
+            name, _, password = b64decode(text.strip(), validate=True).decode().partition(":")
+            secret = password or name
+    return secret if secret.count(".") == 2 else None
+
+
 def add_challenges(response: Response, request: Request) -> None:
     """Add the headers to a 401 that say how to authenticate.
 

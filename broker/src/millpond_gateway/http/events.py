@@ -11,6 +11,7 @@ and `app` answers the errors that come before one.
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import AsyncExitStack
 from typing import Any, Final, Protocol
 
@@ -18,7 +19,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from millpond.errors import ClientClosed, MillpondError
+from millpond.errors import ClientClosed, MillpondError, Unauthenticated
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, error_object, status_of
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.stream_budget import StreamBudget, Turn
@@ -33,6 +34,8 @@ PATIENCE_SECONDS: Final = 0.1
 """How long a stream that has to wait keeps what it has read ahead, unless the budget has room for that."""
 ADMISSION_SECONDS: Final = 20.0
 """How long a new stream waits for its first turn."""
+LIFETIME_KEY: Final = "millpond.ends_at"
+"""In a request's scope: when the caller's JWT expires, by the event loop's clock."""
 _HEADERS: Final = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 """They ask proxies to pass each event on at once."""
 
@@ -54,8 +57,8 @@ class Source(Protocol):
 class EventStream(Response):
     """Sends a source's events as fast as the caller takes them, within the gateway's budget.
 
-    It ends with the source, at an error, when the gateway stops, or when the caller leaves. Then it closes
-    `stack`.
+    It ends with the source, at an error, when the gateway stops, or when the caller leaves or its JWT
+    expires. Then it closes `stack`.
     """
 
     media_type = MEDIA_TYPE
@@ -70,10 +73,12 @@ class EventStream(Response):
         self._turn = turn
         self._stopping = stopping
         self._stack = stack
+        self._ends_at = math.inf
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    async def __call__(self, _scope: Scope, receive: Receive, send: Send) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        self._ends_at = scope.get(LIFETIME_KEY, math.inf)
         async with self._stack, self._group:
             sides = self._start(self._respond(send)), self._start(_disconnection(receive))
             await asyncio.wait(sides, return_when=asyncio.FIRST_COMPLETED)
@@ -123,12 +128,25 @@ class EventStream(Response):
                 await self._source.drop()
                 await taking
         try:
-            self._unsent += await self._source.read()
+            self._unsent += await self._read_until_expiry()
         except MillpondError as error:
             self._source.has_ended = True
             self._unsent += failure_event(error)
         if not self._source.is_behind:
             self._turn.give_back()
+
+    async def _read_until_expiry(self) -> bytes:
+        if self._ends_at == math.inf:
+            return await self._source.read()
+        if asyncio.get_running_loop().time() < self._ends_at:
+            lifetime = asyncio.timeout_at(self._ends_at)
+            try:
+                async with lifetime:
+                    return await self._source.read()
+            except TimeoutError:
+                if not lifetime.expired():
+                    raise
+        raise Unauthenticated(reason="the token has expired")
 
     async def _send_unsent(self, send: Send) -> bool:
         """Send the piece. Returns False if the budget has taken it away, so that the stream has to end."""

@@ -8,6 +8,7 @@ argument.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
@@ -16,13 +17,15 @@ from starlette.requests import Request
 from millpond.admin import Admin
 from millpond.converter import JsonConverter
 from millpond.errors import BrokerNotReady, Unauthenticated
-from millpond_gateway.http.callers import Callers
+from millpond_gateway.http.callers import Callers, jwt_of
 from millpond_gateway.http.errors import Refusal
+from millpond_gateway.http.events import LIFETIME_KEY
 from millpond_gateway.http.members import Members
 from millpond_gateway.http.readers import OPEN_MAX, Readers
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS, Credential
-from millpond_gateway.shared.pool import Admit, Pool
+from millpond_gateway.shared.jwts import Jwts
+from millpond_gateway.shared.pool import PROVEN_MAX, Admit, Pool
 
 
 class Gateway:
@@ -65,6 +68,10 @@ class Gateway:
 class Gateways(Pool[Gateway]):
     """The pool of an HTTP port: one `Gateway` for each credential."""
 
+    def __init__(self, connect: Callable[[Credential], Gateway], proven_max: int = PROVEN_MAX) -> None:
+        super().__init__(connect, proven_max)
+        self._jwts = Jwts(connect(ANONYMOUS).cluster.bootstrap)
+
     def of(self, credential: Credential) -> AbstractContextManager[Gateway]:
         """Return a credential's gateway, to be entered for one request. Raises Refusal and the errors of
         `Pool.use`.
@@ -80,6 +87,9 @@ class Gateways(Pool[Gateway]):
         A name and password that the cluster refuses may be meant for a proxy. Such a caller is anonymous, if
         the cluster allows that and the gateway has no rights of its own.
         """
+        if (jwt := jwt_of(request)) is not None and (accepted := await self._jwts.accept(jwt)) is not None:
+            request.scope[LIFETIME_KEY] = asyncio.get_running_loop().time() + accepted.left_s
+            return self.of(accepted.credential)
         credential = callers.credential_of(request)
         if credential.user is not None and not callers.has_rights and not self.refuses_anonymous:
             try:

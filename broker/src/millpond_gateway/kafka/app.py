@@ -12,6 +12,7 @@ from millpond_gateway.kafka.gateway import Gateway, Options
 from millpond_gateway.kafka.heartbeats import Heartbeats
 from millpond_gateway.kafka.peers import Peers, peer_at
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.jwts import Jwts
 from millpond_gateway.shared.listener import Listener
 from millpond_gateway.shared.pool import Pool
 
@@ -39,7 +40,9 @@ class KafkaGateway:
         self._options = options
         self._clusters: Final = Pool(partial(Cluster, bootstrap, options.delivery_s), options.credentials_max)
         self._peers: Final = Peers(peer_at(*address, options.rack), is_advertised=is_advertised)
-        self.gateway: Final = Gateway(options, self._clusters, self._peers, self._clusters.background)
+        self.gateway: Final = Gateway(
+            options, self._clusters, self._peers, self._clusters.background, Jwts(bootstrap)
+        )
         self._listener: Final = Listener(
             partial(KafkaLink, self.gateway), certificate, key, "--kafka-certificate"
         )

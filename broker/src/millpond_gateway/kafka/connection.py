@@ -240,6 +240,8 @@ class Connection:
             raise Malformed("the client has not finished signing in")
         if self._loop.time() >= self._caller.session_ends_at and not api.before_login:
             raise Unauthenticated(reason="its token has expired")
+        if self._caller.credential.shared and self._caller.cluster.is_refused and not api.before_login:
+            raise Unauthenticated(reason="its credential has ended")
         types = types_of(header.key, header.version)
         request = await self._decode(pending, partial(types.read, frame, header.end))
         call = KafkaCall(self._caller, request, header.version, types, self._loop.time())

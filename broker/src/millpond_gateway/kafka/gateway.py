@@ -14,6 +14,7 @@ from millpond_gateway.kafka.large import LargeWork
 from millpond_gateway.kafka.peers import Peers
 from millpond_gateway.kafka.refusals import RefusalLog
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.jwts import Jwts
 from millpond_gateway.shared.pool import PROVEN_MAX, Pool
 from millpond_gateway.shared.tasks import Background
 
@@ -97,10 +98,11 @@ class Gateway:
     """The state that all request handlers of a Kafka gateway share."""
 
     def __init__(
-        self, options: Options, clusters: Pool[Cluster], peers: Peers, background: Background
+        self, options: Options, clusters: Pool[Cluster], peers: Peers, background: Background, jwts: Jwts
     ) -> None:
         self.options: Final = options
         self.clusters: Final = clusters
+        self.jwts: Final = jwts
         self.peers: Final = peers
         self.background: Final = background
         """Runs work that outlives a request, and ends when the gateway stops."""

@@ -72,6 +72,8 @@ LEAVE_SECONDS: Final = 5.0
 """How long an ending connection may take to handle its last packets. Then its session is closed and its will
 is published regardless.
 """
+PARTING_SECONDS: Final = 1.0
+"""A client is disconnected this long before its JWT expires, if that has to store its session and will."""
 STORING_BYTES_MAX: Final = 4 << 20
 """Reading also pauses while more than this many bytes of messages are being stored, or wait."""
 PUBACK: Final = b"\x40\x02"
@@ -110,7 +112,7 @@ class Connection:
         self._connect: Connect | None = None
         self.login = UNRESTRICTED
         """The client's rights, which the gateway checks. UNRESTRICTED if the session pool has the client's
-        own credential, so that the cluster checks them.
+        own credential, so that the cluster checks them; with a JWT, that has an expiry.
         """
         self.will: Message | None = None
         self.heard_at = self._loop.time()
@@ -163,7 +165,7 @@ class Connection:
         self._room: list[asyncio.Future[None]] = []
         """One future for each task that waits for room to send a message."""
         self._late = self._loop.call_later(CONNECT_SECONDS, self._on_connect_timeout)
-        """The timer that closes the connection unless the client is accepted in time."""
+        """The timer that closes the connection if the client is not accepted in time, or its JWT ends."""
 
     # --- what others see ----------------------------------------------------------------------------------
 
@@ -487,6 +489,10 @@ class Connection:
         if self.is_ended:  # the client left while its session was opened
             pool.on_client_left(self, is_clean=False)
             return
+        if login.expires_ms is not None and not login.ticket:  # brokers are asked about those with a ticket
+            expired = Answer(ReasonCode.NOT_AUTHORIZED, "the token has expired")
+            left_s = (login.expires_ms - now_ms()) / 1000 - PARTING_SECONDS
+            self._late = self._loop.call_later(left_s, self.end, expired)
         self.send(Connack(ReasonCode.SUCCESS, is_present, self._connack_properties(connect, client_id)))
         for data in self.session.pubrels_to_resend():
             self._write(data)

@@ -519,9 +519,9 @@ class SessionPool:
         That is Forbidden if the client may not publish its will, or if the session belongs to another
         principal.
         """
-        login = self._login if client.login is UNRESTRICTED else client.login
+        login = client.login if client.login.principal else self._login
         if (will := connect.will) is not None:
-            is_for_cluster_to_check = client.login is UNRESTRICTED and self.queues.owns(will.topic)
+            is_for_cluster_to_check = not client.login.principal and self.queues.owns(will.topic)
             refusal = self._refusal_to_publish(login, will.topic, will.payload)
             if refusal is not None and not is_for_cluster_to_check:
                 raise refusal

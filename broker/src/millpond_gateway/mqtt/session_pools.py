@@ -22,9 +22,10 @@ from millpond_gateway.mqtt.packets import Connect
 from millpond_gateway.mqtt.queue_port import Queues
 from millpond_gateway.mqtt.rights import UNRESTRICTED, may, may_connect
 from millpond_gateway.mqtt.session_pool import SessionPool
-from millpond_gateway.mqtt.sessions.table import SESSIONS
+from millpond_gateway.mqtt.sessions.table import SESSIONS, now_ms
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.credential import ANONYMOUS, Credential, credential_of
+from millpond_gateway.shared.jwts import Jwts
 from millpond_gateway.shared.pool import PROVEN_MAX, Admit, Pool
 
 WARM_UP_SECONDS: Final = 5.0
@@ -161,6 +162,7 @@ class SessionPools(Pool[SessionPoolRunner]):
         """`connect` creates a connection to the cluster, and `queues` the service for work queues on it."""
         super().__init__(lambda credential: SessionPoolRunner(self, credential), options.credentials_max)
         self.connect: Final = connect
+        self._jwts = Jwts(connect(ANONYMOUS).bootstrap)
         self.queues: Final = queues
         self.options: Final = options
         self.unannounced: Final[set[SessionPool]] = set()
@@ -186,6 +188,11 @@ class SessionPools(Pool[SessionPoolRunner]):
         elif (found := await self._admit_to_own_pool(credential)) is not None:
             yield found
             return
+        elif (accepted := await self._jwts.accept(credential.secret)) is not None:
+            login = UNRESTRICTED._replace(expires_ms=now_ms() + int(1000 * accepted.left_s))
+            with self.use(accepted.credential) as runner:
+                yield await runner.wait_for_pool(), login
+            return
         async with self.use_pool(connect) as pool:
             yield pool, UNRESTRICTED
 
@@ -200,6 +207,8 @@ class SessionPools(Pool[SessionPoolRunner]):
                 pool = await runner.wait_for_pool()
         except (Unauthenticated, Forbidden):
             return None
+        if await self._jwts.is_for_cluster(credential.secret):
+            credential = Credential(token=credential.secret)
         login = await pool.logins.check(credential) if pool.has_all_rights else None
         if login is None or login.is_foreign:
             return None

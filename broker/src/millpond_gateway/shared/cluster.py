@@ -10,11 +10,11 @@ import asyncio
 import copy
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import Final
+from typing import Any, Final
 
 import millpond
 from millpond.errors import ClientClosed, ClusterUnavailable, MillpondError, Unauthenticated
-from millpond.gateways import ScramExchange, scram
+from millpond.gateways import ScramExchange, SharedToken, scram, view_of
 from millpond_gateway.shared.credential import Credential
 from millpond_gateway.shared.pool import Admit, pool_full_error
 
@@ -24,6 +24,8 @@ OPEN_SECONDS: Final = 2.0
 """How long a request waits for the first connection."""
 RETRY_SECONDS: Final = 0.5
 """The pause after a failed attempt to connect."""
+POLL_SECONDS: Final = 0.25
+"""How often a connection with JWTs looks whether they have ended. That needs no call to a broker."""
 
 
 class Cluster:
@@ -37,7 +39,7 @@ class Cluster:
     def __init__(self, bootstrap: str | None, delivery_s: float, credential: Credential) -> None:
         """Raises InvalidConfig for a malformed credential."""
         millpond.connect(bootstrap, token=credential.token, user=credential.user)  # only checks the arguments
-        self._bootstrap = bootstrap
+        self.bootstrap: Final = bootstrap
         self._credential = credential
         self._delivery_s = delivery_s
         self._client: millpond.Client | None = None
@@ -45,7 +47,7 @@ class Cluster:
         self._error: MillpondError = ClusterUnavailable(tried={bootstrap or "": "not yet connected"})
         """The reason why there is no client. Calls that need the client raise this error."""
         self.is_refused = False
-        """Whether the cluster or the pool has refused the credential. A refused connection never opens."""
+        """Whether the cluster or the pool has refused the credential. That is final."""
         self._decided = asyncio.Event()
         """Set when the connection is open, refused or closed."""
         self._ended = asyncio.Event()
@@ -55,10 +57,13 @@ class Cluster:
 
     async def run(self, admit: Admit, before_close: Callable[[], Awaitable[None]] | None = None) -> None:
         """Stay connected until `stop`, or until the credential is refused."""
-        async with self.running(admit):
-            await self._ended.wait()
-            if before_close is not None:
-                await before_close()
+        try:
+            async with self.running(admit):
+                await self._ended.wait()
+                if before_close is not None:
+                    await before_close()
+        except* Unauthenticated:
+            self.stop()
 
     def stop(self) -> None:
         """Make `run` close the connection and return."""
@@ -67,7 +72,9 @@ class Cluster:
 
     @asynccontextmanager
     async def running(self, admit: Admit) -> AsyncIterator[None]:
-        """Connect in the background, and close the connection on exit."""
+        """Connect in the background, and close the connection on exit. When the JWTs of an open connection
+        have ended, the block is cancelled, and Unauthenticated is raised in a group.
+        """
         try:
             async with asyncio.TaskGroup() as tasks:
                 connecting = tasks.create_task(self._connect(admit), name="gateway-connect")
@@ -89,18 +96,26 @@ class Cluster:
             except MillpondError as error:
                 self._error = error
                 await asyncio.sleep(RETRY_SECONDS)
+        if self._client is not None and self._credential.shared is not None:
+            self._error = await _wait_for_refusal(self._client, self._credential.shared)
+            self.is_refused = True
+            raise self._error
 
     async def _connect_once(self, admit: Admit) -> None:
+        shared = self._credential.shared
+        token: Any = shared or self._credential.token  # only gateways may pass a SharedToken
         client = millpond.connect(
-            self._bootstrap,
+            self.bootstrap,
             client_id="millpond-gateway",
             timeout=CONNECT_SECONDS,
-            token=self._credential.token,
+            token=token,
             user=self._credential.user,
         )
         async with AsyncExitStack() as unless_admitted:
             unless_admitted.push_async_callback(client.close)
             await client
+            if shared is not None:
+                await _check_principal(client, shared)
             producer = await client.producer(delivery_timeout=self._delivery_s)
             if admit():
                 unless_admitted.pop_all()
@@ -118,20 +133,20 @@ class Cluster:
 
     def start_scram(self) -> ScramExchange:
         """Start a SCRAM exchange between a client and a broker. It works without an open connection."""
-        return scram(self._bootstrap)
+        return scram(self.bootstrap)
 
     async def client(self) -> millpond.Client:
         """Return the client. If the connection is not open yet, wait up to OPEN_SECONDS, and then raise the
         MillpondError that has kept it from opening.
         """
-        if self._client is None:
+        if self._client is None or self.is_refused:
             await self._wait_until_open()
         assert self._client is not None, "the connection is open"
         return self._client
 
     async def producer(self) -> millpond.Producer[bytes, bytes]:
         """Return the producer that all requests share. Waits and raises as `client` does."""
-        if self._producer is None:
+        if self._producer is None or self.is_refused:
             await self._wait_until_open()
         assert self._producer is not None, "the connection is open"
         return self._producer
@@ -143,7 +158,27 @@ class Cluster:
                     await self._decided.wait()
             except TimeoutError:
                 raise self._error from None
-        if self._client is None:
-            if not self.is_refused:
-                raise ClientClosed(what="gateway")
+        if self.is_refused:
             raise copy.copy(self._error)
+        if self._client is None:
+            raise ClientClosed(what="gateway")
+
+
+async def _check_principal(client: millpond.Client, shared: SharedToken) -> None:
+    """Raise Unauthenticated if brokers ignore the JWT, as they do once its issuer is removed."""
+    identity = await client.admin.identify()
+    if (identity.kind, identity.name) != ("token", shared.principal):
+        shared.refusal = Unauthenticated(reason="the token's issuer was removed or changed")
+        raise copy.copy(shared.refusal)
+
+
+async def _wait_for_refusal(client: millpond.Client, shared: SharedToken) -> Unauthenticated:
+    """Return why a connection's JWTs have ended. Brokers are asked only when the metadata have changed."""
+    checked_version = -1
+    while shared.refusal is None:
+        await asyncio.sleep(POLL_SECONDS)
+        if (version := view_of(client).version) != checked_version:
+            with suppress(MillpondError):  # a final one sets `refusal`
+                await _check_principal(client, shared)
+                checked_version = version
+    return copy.copy(shared.refusal)

@@ -4,15 +4,23 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from millpond.gateways import SharedToken
+
 TOKEN_PREFIX: Final = "mpt_"  # noqa: S105 - not a secret
 """The prefix of every access token."""
 
 
 class Credential(NamedTuple):
-    """A token, or a user's name and password."""
+    """A token, a user's name and password, or what `jwts` has made of a JWT."""
 
     token: str | None = None
     user: tuple[str, str] | None = None
+    shared: SharedToken | None = None
+
+    @property
+    def secret(self) -> str:
+        """The token or password as the client has sent it."""
+        return (self.token or "") if self.user is None else self.user[1]
 
 
 ANONYMOUS: Final = Credential()

@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from millpond.wire.credentials import token_id_of
-from millpond.wire.errors import InvalidConfig, Unauthenticated
+from millpond.wire.credentials import JWT_BYTES_MAX, TOKEN_PREFIX, is_jwt, token_id_of, unverified_claims
+from millpond.wire.errors import BrokerNotReady, InvalidConfig, MillpondError, Unauthenticated
 from millpond.wire.text_files import text_of
 
 TOKEN_VARIABLE: Final = "MILLPOND_TOKEN"  # noqa: S105 - the name of a variable
@@ -21,12 +21,16 @@ USER_VARIABLE: Final = "MILLPOND_USER"
 PASSWORD_VARIABLE: Final = "MILLPOND_PASSWORD"  # noqa: S105 - the name of a variable
 AUTHORIZATION_KEY: Final = "authorization"
 """Key in the metadata of every call. The value is that of the HTTP header of this name."""
-TOKEN_BYTES_MAX: Final = 4096
+TOKEN_BYTES_MAX: Final = 4 * JWT_BYTES_MAX
 """The most bytes that are read from a token file."""
 READ_SECONDS: Final = 1.0
 """How often a token's file is read again, at most, while the token is accepted."""
 OUTDATED_SECONDS: Final = 2.0
 """For this long after a call with an earlier token has ended, a refusal may be about that token."""
+LATE_SECONDS: Final = 60.0
+"""For this long after a JWT has expired, refused calls are repeated, since its successor may be late."""
+SKEW_SECONDS: Final = 5.0
+"""By this much the clock of a broker may be ahead, when it finds that a JWT has expired."""
 
 
 class UserKey(NamedTuple):
@@ -41,25 +45,16 @@ class UserKey(NamedTuple):
         return f"UserKey({self.name!r})"
 
 
-class TokenFile:
-    """A token in a file, which is read again so that the token can be renewed while the program runs.
+class RenewableToken:
+    """A token that is replaced while its client runs. A stream keeps the token with which it began."""
 
-    Raises InvalidConfig if the file has no token at first; `key` is the option that the error names. If the
-    file becomes invalid later, the last valid token stays in use.
-    """
-
-    def __init__(self, path: str | os.PathLike[str], key: str) -> None:
-        self._path = Path(path).absolute()
-        self._key = key
-        self._value = self._read()
-        self._read_at = time.monotonic()
+    def __init__(self, header: str) -> None:
+        self._value = header
         self._outdated_at = -math.inf
         """When the latest call ended that had sent an earlier token."""
 
     def current(self) -> str:
-        """Return the authorization header, re-reading the file at most once in READ_SECONDS."""
-        if time.monotonic() - self._read_at >= READ_SECONDS:
-            self._refresh()
+        """Return the authorization header."""
         return self._value
 
     def ended(self, shown: str) -> None:
@@ -69,18 +64,83 @@ class TokenFile:
         if shown != self._value:
             self._outdated_at = time.monotonic()
 
-    def is_renewed(self) -> bool:
-        """Whether a call that was just refused may have had an earlier token, and is worth repeating."""
-        before = self._value
+    def refused(self, refusal: Unauthenticated) -> MillpondError:
+        """Return the error for a call that was just refused: a retriable one if another token may help."""
+        if time.monotonic() - self._outdated_at < OUTDATED_SECONDS:
+            return BrokerNotReady(reason="the token of this client was renewed")
+        return refusal
+
+
+class SharedToken(RenewableToken):
+    """The longest-lived of the JWTs that a gateway's clients have shown for one principal with the same
+    groups. Its times are those of `time.monotonic`.
+    """
+
+    def __init__(self, principal: str, token: str, ends_at: float) -> None:
+        super().__init__(f"Bearer {token}")
+        self.principal: Final = principal
+        self._ends_at = ends_at
+        self.refusal: Unauthenticated | None = None
+        """Why it has ended for good."""
+
+    def renew(self, token: str, ends_at: float) -> None:
+        """Use this token from now on, if it lasts longer."""
+        if ends_at > self._ends_at:
+            before, self._value = self._value, f"Bearer {token}"
+            if time.monotonic() >= self._ends_at:
+                self.ended(before)  # a refusal of it may be on its way to `refused`
+            self._ends_at = ends_at
+
+    def current(self) -> str:
+        """Return the authorization header. After the end it is one that all brokers refuse: they would ignore
+        the JWT of a removed issuer, and go by the gateway's certificate.
+        """
+        return self._value if self.refusal is None else f"Bearer {TOKEN_PREFIX}"
+
+    def refused(self, refusal: Unauthenticated) -> MillpondError:
+        """Return the error for a refused call, and end for good unless another token may help."""
+        if self.refusal is None:
+            if 0 <= time.monotonic() - self._ends_at < LATE_SECONDS:
+                return BrokerNotReady(reason="the token has expired, and was not renewed yet")
+            if (error := super().refused(refusal)) is not refusal:
+                return error
+            self.refusal = refusal
+        return Unauthenticated(reason=self.refusal.reason)
+
+
+class TokenFile(RenewableToken):
+    """A token in a file, which is read again so that the token can be renewed while the program runs.
+
+    Raises InvalidConfig if the file has no token at first; `key` is the option that the error names. If the
+    file becomes invalid later, the last valid token stays in use.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], key: str) -> None:
+        self._path = Path(path).absolute()
+        self._key = key
+        super().__init__(self._read())
+        self._read_at = time.monotonic()
+
+    def current(self) -> str:
+        """Return the authorization header, re-reading the file at most once in READ_SECONDS."""
+        if time.monotonic() - self._read_at >= READ_SECONDS:
+            self._refresh()
+        return self._value
+
+    def refused(self, refusal: Unauthenticated) -> MillpondError:
+        """Return the error for a refused call: a retriable one if the file was renewed, or is about to be."""
         self._refresh()
-        self.ended(before)
-        return time.monotonic() - self._outdated_at < OUTDATED_SECONDS
+        now = time.time()
+        if now - LATE_SECONDS < _expiry_of(self._value) <= now + SKEW_SECONDS:
+            return BrokerNotReady(reason=f"{refusal.reason}; waiting for a new token in {self._path}")
+        return super().refused(refusal)
 
     def _refresh(self) -> None:
         self._read_at = time.monotonic()
         if os.path.isfile(self._path):  # noqa: PTH113 - it raises nothing; a pipe can be read only once
             with suppress(InvalidConfig):  # the file may be half written
-                self._value = self._read()
+                before, self._value = self._value, self._read()
+                self.ended(before)  # a refusal of it may be on its way to `refused`
 
     def _read(self) -> str:
         try:
@@ -92,13 +152,19 @@ class TokenFile:
         return _bearer_header(self._key, text, f"the text in {self._path} is not a token")
 
 
-Authorization = str | TokenFile | None
+def _expiry_of(header: str) -> float:
+    """Return the Unix time at which the JWT in a header says that it expires; infinity for other tokens."""
+    expiry = unverified_claims(header.removeprefix("Bearer ")).get("exp")
+    return expiry if isinstance(expiry, int | float) else math.inf
+
+
+Authorization = str | RenewableToken | None
 """The value to send with every call, or where to get it. None: the client has no credential."""
 
 
 def authorization_of(
     environ: Mapping[str, str],
-    token: str | None = None,
+    token: str | SharedToken | None = None,
     user: tuple[str, str] | None = None,
     token_file: str | os.PathLike[str] | None = None,
 ) -> Authorization:
@@ -116,6 +182,8 @@ def authorization_of(
         if isinstance(user, UserKey):
             return f"Scram {_encode_credentials(*user)}"
         return _basic_header(*user)
+    if isinstance(token, SharedToken):
+        return token
     if token is not None and not isinstance(token, str):
         raise TypeError(f"token must be a str, not {type(token).__name__}")
     if token is not None:
@@ -132,7 +200,7 @@ def authorization_of(
 
 
 def _bearer_header(key: str, text: str, flaw: str) -> str:
-    if token_id_of(text) is None:
+    if token_id_of(text) is None and not is_jwt(text):
         raise InvalidConfig(key=key, reason=f"{flaw}: give all of it, as `millpond token create` printed it")
     return f"Bearer {text}"
 

@@ -29,7 +29,7 @@ from millpond._runner import forks  # noqa: F401 - it takes the sockets of links
 from millpond._runtime import process
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.notices import SIGNS_KEY, TICKET_BYTES, WISH_KEY, Offer, wish
-from millpond._transport.authorization import Authorization, TokenFile
+from millpond._transport.authorization import Authorization, RenewableToken
 from millpond._transport.convert import call_metadata, error_in
 from millpond._transport.core_channels import CoreChannels
 from millpond._transport.proxies import BROKEN, ProxySigns
@@ -37,7 +37,6 @@ from millpond._transport.tls import ClientTls, why_unreached
 from millpond.v1 import metadata_pb2
 from millpond.wire.cluster_id import BROKER_ID_KEY, CLUSTER_ID_KEY, OTHER_BROKER_KEY, OTHER_CLUSTER_KEY
 from millpond.wire.errors import (
-    BrokerNotReady,
     ClusterUnavailable,
     InternalError,
     MillpondError,
@@ -157,9 +156,9 @@ class Link:
         """Raises ClientClosed or ForkedClient if the connection cannot be used."""
         self._client_id = client_id
         self.proxy = ProxySigns(address)
-        self._token_file = authorization if isinstance(authorization, TokenFile) else None
+        self._token = authorization if isinstance(authorization, RenewableToken) else None
         self._metadata = call_metadata(
-            client_id, None if isinstance(authorization, TokenFile) else authorization
+            client_id, None if isinstance(authorization, RenewableToken) else authorization
         )
         self._channel = self._open()
         self._callables: dict[tuple[Any, str, str, bool], Any] = {}
@@ -175,6 +174,10 @@ class Link:
         """The streams in the tunnel that can be reopened without harm. They are broken off once the broker
         can be reached directly.
         """
+
+    def renewable_token(self) -> str | None:
+        """Return the header that a new call would send, if the client's token can be renewed."""
+        return None if self._token is None else self._token.current()
 
     def go_through(self, dial: Dial | None) -> None:
         """Make new calls through the tunnel that `dial` opens. With None, make them directly again."""
@@ -308,8 +311,8 @@ class Link:
                 request_serializer=GetMessageClass(descriptor.input_type).SerializeToString,
                 response_deserializer=GetMessageClass(descriptor.output_type).FromString,
             )
-            file = self._token_file
-            metadata = self._metadata if file is None else call_metadata(self._client_id, file.current())
+            token = self._token
+            metadata = self._metadata if token is None else call_metadata(self._client_id, token.current())
             try:
                 return call(
                     request, timeout=_on_grpc_clock(timeout), metadata=(*metadata, *self._meant_for())
@@ -392,13 +395,13 @@ class Link:
         """
         if is_pinned:
             more += self._meant_for()
-        if (file := self._token_file) is None:
+        if (token := self._token) is None:
             return multicallable(*request, timeout=timeout, metadata=(*self._metadata, *more))
-        shown = file.current()
+        shown = token.current()
         call = multicallable(
             *request, timeout=timeout, metadata=(*call_metadata(self._client_id, shown), *more)
         )
-        call.add_done_callback(lambda _call: file.ended(shown))
+        call.add_done_callback(lambda _call: token.ended(shown))
         return call
 
     def error_of(self, error: grpc.aio.AioRpcError, what: str, timeout: float = 0.0) -> MillpondError:
@@ -416,8 +419,8 @@ class Link:
             self.on_unreached(self)
             return ClusterUnavailable(tried={self.address: Unreached.OTHER_BROKER})
         if (told := error_in(error.trailing_metadata())) is not None:
-            if isinstance(told, Unauthenticated) and self._token_file and self._token_file.is_renewed():
-                return BrokerNotReady(reason="the token of this client was renewed")
+            if isinstance(told, Unauthenticated) and self._token is not None:
+                return self._token.refused(told)
             return told
         code = error.code()
         details = error.details() or ""

@@ -106,7 +106,7 @@ ENCRYPTION: Final[Mapping[str, str]] = {
 }
 """The options that encrypt connections or say who calls, and the environment variables that the SDK reads
 them from."""
-TOKEN_BYTES_MAX: Final = 4096
+TOKEN_BYTES_MAX: Final = 128 << 10
 """The most bytes that are read of a token file that is not a regular file, such as a pipe."""
 
 

@@ -16,15 +16,16 @@ from typing import Any, Final, NamedTuple
 from kio.schema.errors import ErrorCode
 
 from millpond.errors import InvalidRequest, MillpondError, Unauthenticated
-from millpond.gateways import ScramExchange
+from millpond.gateways import JWT_BYTES_MAX, ScramExchange
 from millpond_gateway.kafka.calls import Caller, KafkaCall
 from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.shared.credential import TOKEN_PREFIX, Credential, credential_of
 
-MESSAGE_BYTES_MAX: Final = 8192
+MESSAGE_BYTES_MAX: Final = JWT_BYTES_MAX + 8192
 ANSWER_SECONDS: Final = 5.0
 """How long the cluster may take to say whether it knows a client."""
+FOREIGN_TOKEN: Final = "that is not a token of this cluster"  # noqa: S105 - a reason
 SHA_512: Final = "SCRAM-SHA-512"
 SET_AGAIN: Final = (
     "; if the password is right, set it again: SCRAM-SHA-512 needs one that was set with a current client"
@@ -110,18 +111,32 @@ async def handle_sasl_message(caller: Caller, sign_in: SignIn, data: bytes) -> b
             raise Unauthenticated(reason=f"a message has more than {MESSAGE_BYTES_MAX} bytes")
         step = await sign_in.take(caller, sign_in, data)
         if step.credential is not None:
-            caller.use_credential(step.credential)
-            client = await caller.cluster.client()
-            # Ask a broker, since the pooled connection may have been opened before the credential was
-            # revoked.
-            asked_at = asyncio.get_running_loop().time()
-            expires_in = (await client.admin.identify(timeout=ANSWER_SECONDS)).expires_in
-            caller.session_ends_at = math.inf if expires_in is None else asked_at + expires_in
+            await _begin_session(caller, step.credential)
             caller.sign_in = None
     except MillpondError:
         caller.is_refused = True
         raise
     return step.answer
+
+
+async def _begin_session(caller: Caller, shown: Credential) -> None:
+    """Give a client the rights of a credential, until that expires. Raises MillpondError."""
+    accepted = await caller.gateway.jwts.accept(shown.secret)
+    if accepted is None:
+        if shown.token is not None and not shown.token.startswith(TOKEN_PREFIX):
+            raise Unauthenticated(reason=FOREIGN_TOKEN)
+        caller.use_credential(shown)
+    elif accepted.credential != caller.credential:  # with a renewed JWT, the client keeps all that it has
+        caller.use_credential(accepted.credential)
+    client = await caller.cluster.client()
+    # Ask a broker, since the pooled connection may have been opened before the credential was revoked.
+    loop = asyncio.get_running_loop()
+    asked_at = loop.time()
+    expires_in = (await client.admin.identify(timeout=ANSWER_SECONDS)).expires_in
+    if accepted is not None:
+        caller.session_ends_at = loop.time() + accepted.left_s
+    else:
+        caller.session_ends_at = math.inf if expires_in is None else asked_at + expires_in
 
 
 def _decode_utf8(data: bytes) -> str:
@@ -140,13 +155,13 @@ async def _plain_step(_: Caller, _sign_in: SignIn, data: bytes) -> SaslStep:
 
 
 async def _bearer_step(_: Caller, _sign_in: SignIn, data: bytes) -> SaslStep:
-    """Handle the message of SASL OAUTHBEARER (RFC 7628). The token must be one of the cluster's own."""
+    """Handle the message of SASL OAUTHBEARER (RFC 7628)."""
     for pair in _decode_utf8(data).split("\x01"):
         key, _equals, value = pair.partition("=")
         kind, _space, token = value.partition(" ")
-        if key == "auth" and kind.lower() == "bearer" and token.startswith(TOKEN_PREFIX):
+        if key == "auth" and kind.lower() == "bearer":
             return SaslStep(b"", Credential(token=token))
-    raise Unauthenticated(reason="that is not a token of this cluster")
+    raise Unauthenticated(reason=FOREIGN_TOKEN)
 
 
 async def _scram_step(caller: Caller, sign_in: SignIn, data: bytes) -> SaslStep:

@@ -67,7 +67,10 @@ class _PendingWrite(NamedTuple):
 class _Stream:
     """The batches on their way to one broker."""
 
-    def __init__(self) -> None:
+    def __init__(self, link: Link) -> None:
+        self.link: Final = link
+        self.token = link.renewable_token()
+        self.has_begun = False
         self.waiting: deque[_PendingWrite] = deque()
         """The batches that are not sent yet, in order."""
         self.waiting_bytes = 0
@@ -151,8 +154,14 @@ class BatchWriter:
         stream = self._streams.get(leader.id)
         if stream is None:
             link = self._connection.link(leader.id)
-            stream = self._streams[leader.id] = _Stream()
+            stream = self._streams[leader.id] = _Stream(link)
             self._tasks.start(self._run(leader.id, link, stream), f"write-{leader.id}")
+        elif stream.has_begun and stream.token != stream.link.renewable_token():
+            # The broker would end the stream when its token expires, and fail the batches on their way.
+            stream.is_closing = True
+            stream.close_seconds = UNREAD_SECONDS
+            stream.writer.wake()
+            stream = self._streams[leader.id] = _Stream(stream.link)
         if stream.waiting_bytes >= WAITING_BYTES_MAX:
             raise BrokerNotReady(reason=f"broker {leader.id} has not taken what was sent before")
         stream.waiting_bytes += len(batch)
@@ -185,18 +194,25 @@ class BatchWriter:
         await self._tasks.stop()
 
     async def _run(self, broker: int, link: Link, stream: _Stream) -> None:
-        """Run the stream to one broker until it ends, and then fail the batches that are left."""
+        """Run the stream to one broker until it ends, and then fail the batches that are left. A successor
+        with a renewed token begins only when all earlier batches are answered.
+        """
         error: MillpondError = BrokerNotReady(reason="the stream has ended", outcome=Outcome.UNKNOWN)
         try:
             if link not in self._used:
                 self._used.add(link)
                 await self._find_way(broker, link, stream)
-            error = await self._pump_stream(broker, link, stream) or error
+            while True:
+                stream.has_begun = True
+                error = await self._pump_stream(broker, link, stream) or error
+                if self._streams[broker] is stream or stream.unanswered or stream.waiting:
+                    break
+                stream = self._streams[broker]
         except MillpondError as failed:
             error = failed
         finally:
-            del self._streams[broker]
             stream.fail(error)
+            self._streams.pop(broker).fail(error)
             self._ended.set()
 
     async def _find_way(self, broker: int, link: Link, stream: _Stream) -> None:

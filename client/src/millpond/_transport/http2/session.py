@@ -12,6 +12,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any, Final
 
 from h2 import events
@@ -124,6 +125,9 @@ class Http2Session:
         self._forks = process.forks
         """The count of forks when the session was made. After another fork, the child must not use it."""
         self._h2 = _Draining(H2Configuration(header_encoding="latin-1"))
+        # Huffman coding takes quadratic time there: 0.2 s for each call with the largest JWT.
+        encoder: Any = self._h2.encoder
+        encoder.encode = partial(encoder.encode, huffman=False)
         self._socket: FrameSocket | None = None
         self._opened = ExitStack()
         self.is_ready = False
