@@ -13,11 +13,12 @@ import millpond.sync
 from millpond.admin.queues import new_webhook_secret
 from millpond.testing import LocalCluster
 from tests.support.cli import Cli
+from tests.support.provider import Provider
 from tests.support.recipes import recipe
 
 EXAMPLE = recipe("definitions.md", "queue_defaults:")
 WITH_WEBHOOK = recipe("definitions.md", "webhook_secret:")
-EMPTY = "{topics: {}, queue_defaults: {}, members: {}, rules: {}, quotas: {}}"
+EMPTY = "{topics: {}, queue_defaults: {}, issuers: {}, members: {}, rules: {}, quotas: {}}"
 ALL = ("--prune", "--delete")
 
 
@@ -251,4 +252,55 @@ def test_it_takes_an_administrator_who_cannot_lock_itself_out(
         it.client.admin.add_rule("deploy", "administer", "cluster")
         assert "would lose the right" in it.apply(EMPTY, "--prune", status=1)
         it.apply("members: {'role:ops': [deploy]}\nrules: {'role:ops': [administer cluster]}", "--prune")
+    assert [rule.subject for rule in it.client.admin.list_rules()] == ["role:ops"]
+
+
+@pytest.fixture
+def provider() -> Iterator[Provider]:
+    with Provider() as started:
+        yield started
+
+
+def issuers_of(provider: Provider) -> str:
+    return f"issuers:\n  corp:\n    url: {provider.url}\n    audience: millpond\n    groups_claim: groups\n"
+
+
+def test_issuers_are_exported_changed_and_pruned(it: Setup, provider: Provider) -> None:
+    text = issuers_of(provider)
+    assert "issuers" not in it.export()
+    assert "create issuer corp" in it.apply(text)
+    assert text in it.export()
+    assert it.apply(it.export("-o", "json"), *ALL) == "nothing to change\n"
+    assert "name_claim: default -> email" in it.apply(f"{text}    name_claim: email")
+    assert [issuer.name_claim for issuer in it.client.admin.list_issuers()] == ["email"]
+    assert it.apply("rules: {}", *ALL) == "nothing to change\n"
+    assert "keep issuer corp" in it.apply("issuers: {}")
+    renamed = text.replace("corp", "firm")
+    assert "nothing was changed" in it.apply(renamed, status=1)
+    it.apply(renamed, "--prune")
+    assert [issuer.name for issuer in it.client.admin.list_issuers()] == ["firm"]
+
+
+def test_only_a_new_or_changed_issuer_needs_its_provider(it: Setup, provider: Provider) -> None:
+    text = issuers_of(provider)
+    it.apply(text)
+    provider.is_down = True
+    assert it.apply(text) == "nothing to change\n"
+    assert ":2: issuers > corp: " in it.apply(text.replace("millpond", "other"), status=1)
+    assert text in it.export()
+
+
+def test_an_administrator_by_a_group_cannot_lock_itself_out(
+    it: Setup, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = issuers_of(provider)
+    it.apply(text + "rules: {'corp:group:ops': [administer cluster]}")
+    with monkeypatch.context() as patch:
+        patch.setenv("MILLPOND_TOKEN", provider.token(groups=["ops"]))
+        for rules in ("rules: {}", "rules: {'*': [administer cluster]}"):
+            assert "would lose the right" in it.apply(rules, "--prune", status=1)
+        for issuers in ("issuers: {}", text.replace(": groups", ": teams")):
+            assert "has signed in with corp" in it.apply(issuers, "--prune", status=1)
+        by_role = "members: {'role:ops': ['corp:group:ops']}\nrules: {'role:ops': [administer cluster]}"
+        it.apply(text + by_role, "--prune")
     assert [rule.subject for rule in it.client.admin.list_rules()] == ["role:ops"]

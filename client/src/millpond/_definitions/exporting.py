@@ -10,7 +10,13 @@ import yaml
 
 from millpond._definitions import units
 from millpond._definitions.reading import DEFAULT, SECRET_SETTINGS
-from millpond._definitions.state import State, dead_letter_settings, queue_settings, topic_settings
+from millpond._definitions.state import (
+    State,
+    dead_letter_settings,
+    issuer_settings,
+    queue_settings,
+    topic_settings,
+)
 from millpond_broker.core.access.rules import Resource
 from millpond_broker.core.cluster.admin_requests import REPLICAS_DEFAULT_MAX
 from millpond_broker.core.metadata.image import TopicImage
@@ -34,6 +40,7 @@ class Exporter:
         rules: dict[str, list[str]] = {}
         for subject, operation, kind, name in rights.rules:
             rules.setdefault(subject, []).append(f"{operation} {Resource(kind, name)}")
+        issuers = {name: issuer_settings(it.settings) for name, it in sorted(image.access.issuers.items())}
         return {
             "topics": {
                 name: self._topic(image.topics[topic_id])
@@ -44,6 +51,8 @@ class Exporter:
                 pattern: self._queue(f"defaults {pattern}", image.queue_defaults[pattern], DEFAULTS)
                 for pattern in sorted(image.queue_defaults)
             },
+            # Earlier versions of `apply` refuse this section, and the chart has it in its values.
+            **({"issuers": issuers} if issuers else {}),
             "members": {party: [*names] for party, names in sorted(rights.members.items())},
             "rules": rules,
             "quotas": {
@@ -127,6 +136,8 @@ class _Dumper(yaml.SafeDumper):
             for key, value in node.value:
                 if key.value == "retries" and isinstance(value, yaml.SequenceNode):
                     value.flow_style = True
+                elif key.value == "ca" and isinstance(value, yaml.ScalarNode) and value.value.isascii():
+                    value.style = "|"
         return node
 
 

@@ -1,4 +1,4 @@
-"""Makes the whole plan, in the order in which it is carried out. Deletions of data and of rules come last."""
+"""Makes the whole plan, in the order in which it is carried out. Deletions and issuers come last."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ from collections.abc import Collection
 
 from millpond._definitions.nodes import Mistake, Place
 from millpond._definitions.plan import Allowed, Change, Plan
+from millpond._definitions.planning_issuers import plan_issuers
 from millpond._definitions.planning_queues import plan_defaults, plan_queue, set_defaults
 from millpond._definitions.planning_rights import plan_grants, plan_withdrawals
 from millpond._definitions.planning_topics import plan_dead_letters, plan_topic
 from millpond._definitions.reading import Definitions, Topic
 from millpond._definitions.state import fetch
 from millpond.client import Client
-from millpond_broker.core.access.rules import CLUSTER, Operation, decide_access
+from millpond_broker.core.access.issuers import is_local
+from millpond_broker.core.access.rules import CLUSTER, Operation, Permissions
 
 
 async def make_plan(client: Client, file: Definitions, allowed: Allowed) -> Plan:
@@ -27,7 +29,8 @@ async def make_plan(client: Client, file: Definitions, allowed: Allowed) -> Plan
     if place := file.sections.get("topics"):
         _plan_deletions(plan, file, place)
     plan_withdrawals(plan, file)
-    if plan.image.access.rights != plan.before.image.access.rights:
+    plan_issuers(plan, file)
+    if plan.image.access != plan.before.image.access:
         await _check_own_right(client, plan, file)
     return plan
 
@@ -84,8 +87,18 @@ async def _check_own_right(client: Client, plan: Plan, file: Definitions) -> Non
     caller = await client.admin.identify()
     if not caller.secured:
         return
-    if decide_access(plan.image.access.rights, caller.name, Operation.ADMINISTER, CLUSTER).allowed:
+    issuers = plan.before.image.access.issuers
+    issuer = caller.name.partition(":")[0]
+    is_of_issuer = caller.kind == "token" and not is_local(caller.name, issuers)
+    if is_of_issuer and plan.image.access.issuers.get(issuer) != issuers[issuer]:
+        reason = f"{caller.name}, who applies this, has signed in with {issuer}; use a local token for this"
+        plan.mistakes.append(Mistake(file.sections["issuers"], reason))
+    rights = plan.image.access.rights
+    permissions = Permissions(rights, caller.name, frozenset(caller.groups), is_local=not is_of_issuer)
+    if rights == plan.before.image.access.rights or permissions.decide(Operation.ADMINISTER, CLUSTER).allowed:
         return
-    if (await client.admin.test_access(caller.name, "administer", "cluster")).rule is not None:
+    access = await client.admin.test_access(caller.name, "administer", "cluster")
+    is_named_in_settings = access.allowed and access.rule is None
+    if not is_named_in_settings:
         reason = f"{caller.name}, who applies this, would lose the right to administer the cluster"
         plan.mistakes.append(Mistake(file.sections.get("rules") or file.sections["members"], reason))

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import yaml
 
@@ -17,16 +17,19 @@ from millpond._definitions.nodes import Mistake, Place, Unreadable, Value, Walke
 from millpond._transport.admin.rights import rule_of
 from millpond.wire.names import check_group_name, check_topic_name
 from millpond_broker.core.access import changes
+from millpond_broker.core.access.credentials import IssuerSettings
+from millpond_broker.core.access.issuers import check_settings
 from millpond_broker.core.access.limits import LIMITS
 from millpond_broker.core.access.rules import GRANTED, NO_RIGHTS, Rule
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig
 from millpond_broker.core.queues.settings import DEFAULTS, changed
 
-SECTIONS: Final = ("topics", "queue_defaults", "members", "rules", "quotas")
+SECTIONS: Final = ("topics", "queue_defaults", "issuers", "members", "rules", "quotas")
 NUMBERS: Final = ("partitions", "replicas", "min_insync")
 DEAD_LETTER_SETTINGS: Final = ("retention_ms", "retention_bytes")
 SECRET_SETTINGS: Final = ("webhook", "webhook_secret")
 """The address of a webhook counts as a secret, because often nothing else is needed to call the webhook."""
+ISSUER_DEFAULTS: Final = {each.name: each.default for each in fields(IssuerSettings) if each.name != "name"}
 DEFAULT: Final = "default"
 """The value that resets a setting."""
 
@@ -63,6 +66,13 @@ class Topic(NamedTuple):
     queues: Mapping[str, Settings]
 
 
+class Issuer(NamedTuple):
+    """An issuer's entry in the file."""
+
+    place: Place
+    settings: IssuerSettings
+
+
 @dataclass
 class Definitions:
     """What a file says. `sections` has the place of each section that is present, even if it is empty."""
@@ -70,6 +80,7 @@ class Definitions:
     sections: dict[str, Place] = field(default_factory=dict)
     topics: dict[str, Topic] = field(default_factory=dict)
     queue_defaults: dict[str, Settings] = field(default_factory=dict)
+    issuers: dict[str, Issuer] = field(default_factory=dict)
     members: dict[str, dict[str, Place]] = field(default_factory=dict)
     rules: dict[Rule, Place] = field(default_factory=dict)
     quotas: dict[str, Settings] = field(default_factory=dict)
@@ -94,7 +105,7 @@ class _Reader(Walker):
         self.found = Definitions()
 
     def read(self, document: Value) -> None:
-        readers = (self._topic, self._queue_defaults, self._members, self._rules, self._quota)
+        readers = (self._topic, self._queue_defaults, self._issuer, self._members, self._rules, self._quota)
         for section, value in self.entries(document).items():
             if section in SECTIONS:
                 self.found.sections[section] = value.place
@@ -167,6 +178,18 @@ class _Reader(Walker):
 
     def _queue_defaults(self, pattern: str, value: Value) -> None:
         self.found.queue_defaults[pattern] = self._settings(value, QUEUE_SETTINGS, self._queue_setting)
+
+    def _issuer(self, name: str, value: Value) -> None:
+        mistakes_before = len(self.mistakes)
+        given: dict[str, Any] = {}
+        for key, each in self.entries(value, ISSUER_DEFAULTS).items():
+            with self.at(each.place):
+                text = self.text(each)
+                given[key] = units.parse_flag(text) if key == "kubernetes" else text
+        if len(self.mistakes) == mistakes_before:
+            settings = IssuerSettings(name=name, **given)
+            check_settings(settings, {})
+            self.found.issuers[name] = Issuer(value.place, settings)
 
     def _members(self, party: str, value: Value) -> None:
         changes.with_members(NO_RIGHTS, party, (), ())

@@ -10,12 +10,13 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.queue_settings import QUEUE_SETTINGS
 from millpond._core.scans import cursor_of
 from millpond._definitions.managed import Managers, is_managed_setting, within_tenant
+from millpond._definitions.reading import ISSUER_DEFAULTS
 from millpond._transport.backup.calls import Stored, read_metadata
 from millpond.client import Client
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import UnsupportedFormat
 from millpond_broker.core.access.changes import parse_rule
-from millpond_broker.core.access.credentials import Token
+from millpond_broker.core.access.credentials import Issuer, IssuerSettings, Token
 from millpond_broker.core.access.rules import Rights
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL
@@ -101,6 +102,12 @@ def queue_settings(settings: QueueSettings) -> dict[str, str]:
     return {key: text for key, text in to_pairs(settings) if key in QUEUE_SETTINGS}
 
 
+def issuer_settings(settings: IssuerSettings) -> dict[str, Any]:
+    """Return the settings of an issuer that differ from the defaults."""
+    values = {key: getattr(settings, key) for key in ISSUER_DEFAULTS}
+    return {key: value for key, value in values.items() if value != ISSUER_DEFAULTS[key]}
+
+
 def dead_letter_settings(state: State, name: str) -> dict[str, str]:
     """Return the retention settings of a topic's dead letters that differ from `DEAD_LETTER_DEFAULTS`."""
     letters = topic_named(state.image, name + DEAD_LETTERS)
@@ -171,4 +178,5 @@ def _access_of(requests: Mapping[str, Any]) -> AccessImage:
     # For planning it only matters which principals have a credential, so each gets an empty token.
     names = [each["request"]["name"] for each in requests.get("tokens", ())]
     names += [each["name"] for each in requests.get("users", ())]
-    return AccessImage(tokens={name: Token(name, b"") for name in names}, rights=rights)
+    issuers = {each["name"]: Issuer(IssuerSettings(**each)) for each in requests.get("issuers", ())}
+    return AccessImage(tokens={name: Token(name, b"") for name in names}, rights=rights, issuers=issuers)

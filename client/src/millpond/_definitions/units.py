@@ -87,6 +87,13 @@ def show_topic_setting(key: str, text: str) -> Shown:
     return int(text) if _WHOLE.fullmatch(text) else {"true": True, "false": False}.get(text, text)
 
 
+def parse_flag(text: str) -> bool:
+    """Parse one of YAML's words for true and false."""
+    if text.lower() not in _FLAGS:
+        raise ValueError(f"{text!r} is neither true nor false")
+    return _FLAGS[text.lower()] == "true"
+
+
 def parse_seconds(text: str) -> str:
     """Parse a time setting of a queue into ms. A bare number is in seconds, as in `millpond queue`."""
     return _parse_time(f"{text}s" if re.fullmatch(_NUMBER, text) else text)

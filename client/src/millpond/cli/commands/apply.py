@@ -35,7 +35,8 @@ KEPT_SHOWN_MAX: Final = 20
 @click.option(
     "--prune",
     is_flag=True,
-    help="Also remove the rules, members, quotas and queue defaults that FILE lacks; reset such settings.",
+    help="Also remove the rules, members, quotas, issuers and queue defaults that FILE lacks; reset such"
+    " settings.",
 )
 @click.option(
     "--delete", is_flag=True, help="Also delete the topics and queues that FILE lacks, with their data."
@@ -45,7 +46,7 @@ KEPT_SHOWN_MAX: Final = 20
 def command(
     common: CommonOptions, file: BinaryIO, *, dry_run: bool, prune: bool, delete: bool, lower_retention: bool
 ) -> int:
-    """Make the topics, queues, members, rules and quotas match FILE, which `millpond export` prints.
+    """Make the topics, queues, issuers, members, rules and quotas match FILE, which `millpond export` prints.
 
     It checks all of FILE, shows its plan, and carries it out. With a mistake, nothing is changed. What FILE
     lacks is kept, unless an option says otherwise, and so is every section that FILE lacks as a whole. What

@@ -14,7 +14,7 @@ from millpond.cli.session import CommonOptions, common, with_client
 @click.command("export", cls=Command)
 @common
 def command(common: CommonOptions) -> None:
-    """Print the topics, queues, members, rules and quotas as one YAML file, for `millpond apply`.
+    """Print the topics, queues, issuers, members, rules and quotas as one YAML file, for `millpond apply`.
 
     The file has no records, tokens or users, and nothing that apps and gateways manage themselves. Webhooks
     and their secrets appear as the names of environment variables. It takes an administrator.
