@@ -71,6 +71,19 @@ async def served_pair(directory: Path) -> AsyncIterator[Pair]:
         yield Pair(source, standby)
 
 
+@asynccontextmanager
+async def running(source: Client, standby: Client) -> AsyncIterator[None]:
+    """A mirror between these very clients. The block begins once it has a moment."""
+    statuses: asyncio.Queue[mirror.MirrorStatus] = asyncio.Queue()
+    task = asyncio.create_task(mirror.run(source, standby, every=0.05, on_status=statuses.put_nowait))
+    try:
+        assert (await asyncio.wait_for(statuses.get(), 30)).moment is not None
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
 async def values(client: Client, topic: str) -> list[bytes | None]:
     async with client.consumer(topic, stop="end") as consumer:
         return [record.value async for record in consumer]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
@@ -13,7 +12,7 @@ import millpond
 from millpond import mirror
 from millpond.errors import ClusterReadOnly, InvalidConfig, InvalidRequest, StorageFull, Unauthenticated
 from millpond.mirror import _promoting
-from tests.integration.mirror.pair import Pair, send, served_pair, topics, values
+from tests.integration.mirror.pair import Pair, running, send, served_pair, topics, values
 from tests.integration.security.secured import secured
 from tests.support.waiting import until
 
@@ -27,19 +26,6 @@ async def refusal_of(pair):
 async def fail_over(pair):
     await pair.mirror_once()
     await mirror.promote(pair.standby)
-
-
-@asynccontextmanager
-async def running(source, standby):
-    """A mirror between these very clients. The block begins once it has a moment."""
-    statuses = asyncio.Queue()
-    task = asyncio.create_task(mirror.run(source, standby, every=0.05, on_status=statuses.put_nowait))
-    try:
-        assert (await asyncio.wait_for(statuses.get(), 30)).moment is not None
-        yield
-    finally:
-        task.cancel()
-        await asyncio.wait([task])
 
 
 async def test_a_replaced_source_is_told_so_and_needs_a_reset_also_once_it_is_retired(pair):

@@ -75,7 +75,7 @@ class Restored(AsDict):
 
 @dataclass(frozen=True, kw_only=True)
 class RestoredRights(AsDict):
-    """The users, tokens, rules, members and quotas that were `added` to the cluster, or would be."""
+    """The users, tokens, issuers, rules, members and quotas that were `added` to the cluster, or would be."""
 
     id: str
     added: tuple[str, ...]
@@ -100,8 +100,9 @@ async def restore(
     If the store has snapshots of unrelated clusters, an empty cluster is passed over. If several remain, this
     raises InvalidRequest unless `snapshot` chooses one.
 
-    Users, tokens, rules and quotas come only with a whole snapshot, and only to another cluster, in which no
-    access was ever withdrawn. They are those of the last snapshot. Otherwise `restore_rights` brings them.
+    Users, tokens, issuers, rules and quotas come only with a whole snapshot, and only to another cluster, in
+    which no access was ever withdrawn. They are those of the last snapshot. Otherwise `restore_rights` brings
+    them.
 
     A topic that exists is replaced if it never had a record, and no message is scheduled for it. With
     `overwrite`, so is one that has messages, and these are lost; but never the original, or a copy of it.
@@ -138,9 +139,9 @@ async def restore(
 async def restore_rights(
     client: Client, store: Store, *, snapshot: str | None = None, dry_run: bool = False
 ) -> RestoredRights:
-    """Restore the users, tokens, rules, members and quotas of a snapshot, by default the last, and nothing
-    else. This also brings back what was revoked or deleted since; `dry_run` only names it. Users and tokens
-    that exist keep their secrets. Raises as `restore`.
+    """Restore the users, tokens, issuers, rules, members and quotas of a snapshot, by default the last, and
+    nothing else. This also brings back what was revoked or deleted since; `dry_run` only names it. Users and
+    tokens that exist keep their secrets, and issuers their settings. Raises as `restore`.
     """
     found = await _require_snapshot_ids(store, snapshot)
     chosen, notes = await _last_snapshot_with_topics(store, [snapshot] if snapshot else found, ())

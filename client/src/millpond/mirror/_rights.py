@@ -1,4 +1,4 @@
-"""Gives a standby the latest users, tokens, rules and quotas of its source (rule M3).
+"""Gives a standby the latest users, tokens, issuers, rules and quotas of its source (rule M3).
 
 `_core.mirror.rights` decides. It runs beside the copying of moments, so that a revocation does not wait for a
 long copy.
@@ -69,20 +69,22 @@ async def _keep_caller(target: Connection, staging: Staging, wanted: Mapping[str
     would otherwise remove its own access, which may be the last.
     """
     administrators = staging.head.administrators
-    name = await standby.own_name(target)
-    if administrators is None or name is None or name in administrators:
+    if administrators is None:
         return
-    if not any(grant.subject == name for grant in wanted.values()):
-        staging.head.administrators = sorted([*administrators, name])
+    names = {name for name in await standby.own_subjects(target) if await standby.administers(target, name)}
+    keeping_access = {*administrators, *(grant.subject for grant in wanted.values())}
+    if names and names.isdisjoint(keeping_access):
+        staging.head.administrators = sorted([*administrators, *names])
         await staging.save()
 
 
 async def _administrators(target: Connection, present: Mapping[str, Grant]) -> list[str]:
-    """Return the principals that can administer a standby. Without security there are none."""
+    """Return the principals and groups that can administer a standby. Without security there are none."""
     own_name = await standby.own_name(target)
     if own_name is None:
         return []
-    names = {own_name, *(grant.subject for grant in present.values() if grant.kind != "quotas")}
+    subjects = (grant.subject for grant in present.values() if grant.kind not in ("quotas", "issuers"))
+    names = {own_name, *subjects}
     principals = sorted(name for name in names if name != "*" and not name.startswith(("role:", "tenant:")))
     return [name for name in principals if await standby.administers(target, name)]
 
@@ -101,13 +103,15 @@ async def _change(target: Connection, present: Mapping[str, Grant], changes: Cha
     """Make changes, and return what was refused."""
     refusals = [await standby.withdraw(target, grant.kind, grant.request) for grant in changes.removed]
     for grant in changes.added:
-        request = dict(grant.request)
+        fields: dict[str, object] = {}
         old = present.get(grant.key)
         if old is not None and grant.kind == "users":
-            request["exists"] = True
+            fields["exists"] = True
+        elif old is not None and grant.kind == "issuers":
+            fields["replace"] = True
         elif old is not None and grant.kind == "quotas":
-            request["unset"] = sorted(old.request["set"].keys() - request["set"].keys())
+            fields["unset"] = sorted(old.request["set"].keys() - grant.request["set"].keys())
         elif old is not None:
             refusals.append(await standby.withdraw(target, old.kind, old.request))
-        refusals.append(await restoring.repeat(target, grant.kind, request, now_ms()))
+        refusals.append(await restoring.repeat(target, grant.kind, grant.request, now_ms(), **fields))
     return [f"a change of rights was refused: {refusal}" for refusal in refusals if refusal]

@@ -1,4 +1,4 @@
-"""Compares the users, tokens, rules, members and quotas of a snapshot with those of a cluster."""
+"""Compares the users, tokens, issuers, rules, members and quotas of a snapshot with those of a cluster."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any, Final
 
 HAS_WITHDRAWALS: Final = "has_withdrawals"
 """An entry among a snapshot's requests: whether its cluster may ever have removed a grant."""
-RIGHTS: Final = ("members", "rules", "quotas", "users", "tokens")
-"""The kinds of requests in a snapshot that grant access, in the order of restoring. Users and tokens come
-last, so that they cannot be used before their tenants confine them.
+RIGHTS: Final = ("members", "rules", "quotas", "users", "tokens", "issuers")
+"""The kinds of requests in a snapshot that grant access, in the order of restoring. Users, tokens and
+issuers come last, so that they cannot be used before their tenants confine them.
 """
 
 
@@ -34,6 +34,8 @@ def without_moved(stored: Mapping[str, Any], present: Mapping[str, Any]) -> tupl
         {**party, "added": [name for name in party.get("added", ()) if name not in moved]}
         for party in stored.get("members", ())
     ]
+    # A principal whose issuer exists already must not get a role before its tenant confines it.
+    parties.sort(key=lambda party: not party["party"].startswith("tenant:"))
     return {
         **stored,
         "members": [party for party in parties if party["added"]],
@@ -55,6 +57,8 @@ def _describe_grants(requests: Mapping[str, Any], now_ms: int) -> Iterator[str]:
             yield f"token {token['request']['id']} of {token['request']['name']}"
     for user in requests.get("users", ()):
         yield f"user {user['name']}"
+    for issuer in requests.get("issuers", ()):
+        yield f"issuer {issuer['name']}"
     for rule in requests.get("rules", ()):
         resource = ":".join(filter(None, (rule["kind"], rule.get("name"))))
         yield f"rule {rule['subject']} {rule['operation']} {resource}"

@@ -1,4 +1,4 @@
-"""Decides which users, tokens, rules, members and quotas a standby has to gain and to lose (rule M3).
+"""Decides which users, tokens, issuers, rules, members and quotas a standby gains and loses (rule M3).
 
 The standby gets the source's *grants*, and loses all others, except those of its own administrators.
 `mirror._rights` makes the changes.
@@ -14,16 +14,19 @@ from millpond._core.backup.rights import RIGHTS
 from millpond.wire.credentials import spare_id_of
 
 _CREDENTIALS: Final = ("users", "tokens")
+_NAMING_SETTINGS: Final = ("url", "kubernetes", "name_claim", "groups_claim")
+"""The settings of an issuer that decide whom a principal's or group's name means."""
 
 
 class Grant(NamedTuple):
-    """One user, token, rule, membership or quota."""
+    """One user, token, issuer, rule, membership or quota."""
 
     kind: str
     """One of `RIGHTS`."""
     name: str
     """Tells it from the others of its kind."""
     subject: str
+    """For an issuer, the prefix of its principals and groups."""
     request: Mapping[str, Any]
     """What creates it, as a backup has that."""
 
@@ -67,6 +70,8 @@ def grants_in(requests: Mapping[str, Any], now_ms: int) -> dict[str, Grant]:
     for token in requests.get("tokens", ()):
         if "expires_ms" not in token or int(token["expires_ms"]) > now_ms:
             found.append(Grant("tokens", token["request"]["id"], token["request"]["name"], token))
+    for issuer in requests.get("issuers", ()):
+        found.append(Grant("issuers", issuer["name"], f"{issuer['name']}:", issuer))
     return {grant.key: grant for grant in found}
 
 
@@ -96,11 +101,16 @@ def changes_for(
         for key, grant in source.items()
         if grant.kind == "members" and grant.request["party"] in own_roles and key not in protected
     }
+    ambiguous_prefixes = _ambiguous_prefixes(source, standby, protected)
+    unconfined = {name for name, tenant in source_tenants.items() if standby_tenants.get(name) != tenant}
 
     def is_wanted(grant: Grant) -> bool:
-        if grant.subject in namesakes or grant.key in intruders:
+        is_of_namesake = grant.subject in namesakes or grant.subject.startswith(ambiguous_prefixes)
+        if is_of_namesake or grant.key in intruders:
             return False
         # A principal can sign in only once its tenant confines it.
+        if grant.kind == "issuers":
+            return grant.key in standby or not any(name.startswith(grant.subject) for name in unconfined)
         is_in_its_tenant = source_tenants.get(grant.subject) == standby_tenants.get(grant.subject)
         return is_in_its_tenant or not grant.is_credential
 
@@ -119,9 +129,26 @@ def changes_for(
         f"{role} administers the standby but not the source, so its members are not copied"
         for role in sorted({grant.request["party"] for grant in intruders.values()})
     ]
+    notes += [
+        f"the standby's administrators use another issuer of that name, so no access of {prefix}* is copied"
+        for prefix in ambiguous_prefixes
+    ]
     removed.sort(key=lambda grant: -RIGHTS.index(grant.kind))
-    added.sort(key=lambda grant: RIGHTS.index(grant.kind))
+    # Tenants come before roles, since an issuer's principals can sign in meanwhile.
+    added.sort(key=lambda grant: (RIGHTS.index(grant.kind), not grant.name.startswith("tenant:")))
     return Changes(removed, added, notes)
+
+
+def _ambiguous_prefixes(
+    source: Mapping[str, Grant], standby: Mapping[str, Grant], protected: Collection[str]
+) -> tuple[str, ...]:
+    """Return the prefixes of the standby's own issuers whose names mean other people in the source."""
+    shared = (grant for key, grant in source.items() if grant.kind == "issuers" and key in protected)
+    return tuple(
+        issuer.subject
+        for issuer in shared
+        if any(issuer.request.get(key) != standby[issuer.key].request.get(key) for key in _NAMING_SETTINGS)
+    )
 
 
 def _with_free_token_ids(
@@ -167,6 +194,8 @@ def protected_keys(grants: Mapping[str, Grant], administrators: Collection[str])
     def is_needed(grant: Grant) -> bool:
         if grant.kind == "tokens" and grant.name == spare_id_of(_hash_of(grant)):
             return False  # it is the source's, and goes when the source revokes it
+        if grant.kind == "issuers":
+            return any(name.startswith(grant.subject) for name in administrators)
         if grant.kind != "rules":
             return grant.subject in administrators
         is_theirs = grant.subject in administrators or grant.subject in roles or grant.subject == "*"

@@ -42,6 +42,8 @@ POSITIONS_BYTES_MAX: Final = 1 << 20
 """How many of a group's positions go into one request, and their size. Brokers refuse larger requests."""
 KNOWN_AT_ONCE: Final = 200
 """How many topics or patterns of a group's beginnings go into one request."""
+ISSUERS_LEVEL: Final = 23
+"""The feature level from which a cluster has issuers. An older standby must still get all other rights."""
 
 
 class Bounds(NamedTuple):
@@ -287,14 +289,21 @@ _KINDS: Final[Mapping[str, tuple[Any, str, type[Message], str]]] = {
     "quotas": (RIGHTS, "ChangeQuota", rights_pb2.ChangeQuotaRequest, ""),
     "users": (ACCESS, "SetUser", access_pb2.SetUserRequest, ""),
     "tokens": (ACCESS, "CreateToken", access_pb2.CreateTokenRequest, ""),
+    "issuers": (ACCESS, "SetIssuer", access_pb2.SetIssuerRequest, "settings"),
 }
 """For each kind of request in a backup: service, method, request class, and the request's field that holds
 the stored value ("" if that is the whole request).
 """
 
 
-async def repeat(connection: Connection, kind: str, stored: Mapping[str, Any], now_ms: int) -> str:
-    """Replay a request from a backup. Returns "", or why it was refused, as for a conflict in the cluster."""
+async def repeat(
+    connection: Connection, kind: str, stored: Mapping[str, Any], now_ms: int, **fields: Any
+) -> str:
+    """Replay a request from a backup, with further `fields`. Returns "", or why it was refused, as for a
+    conflict in the cluster.
+    """
+    if kind == "issuers" and connection.view.feature_level < ISSUERS_LEVEL:
+        return f"issuer {stored['name']} needs newer brokers"
     service, method, message, field = _KINDS[kind]
     if kind == "tokens":
         expires_ms = stored.get("expires_ms")
@@ -304,7 +313,7 @@ async def repeat(connection: Connection, kind: str, stored: Mapping[str, Any], n
                 return ""
             stored["lifetime_ms"] = int(expires_ms) - now_ms
     body = {field: [stored] if field == "added" else stored} if field else stored
-    request = ParseDict(dict(body), message())
+    request = ParseDict({**body, **fields}, message())
     try:
         response = await connection.call_any(service, method, request, connection.deadline(None))
     except InvalidRequest as error:

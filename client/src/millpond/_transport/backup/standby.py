@@ -142,10 +142,15 @@ async def trim(connection: Connection, key: TopicPartition, before: int) -> Boun
 
 async def own_name(connection: Connection) -> str | None:
     """Return the caller's principal, or None if the cluster checks no rights."""
+    return next(iter(await own_subjects(connection)), None)
+
+
+async def own_subjects(connection: Connection) -> list[str]:
+    """Return the caller's principal and then its groups, or nothing if the cluster checks no rights."""
     found = await connection.call_any(
         ACCESS, "Identify", access_pb2.IdentifyRequest(), connection.deadline(None)
     )
-    return found.name if found.secured else None
+    return [found.name, *found.groups] if found.secured else []
 
 
 async def administers(connection: Connection, principal: str) -> bool:
@@ -160,6 +165,8 @@ async def withdraw(connection: Connection, kind: str, stored: Mapping[str, Any])
         call = ACCESS, "RevokeToken", access_pb2.RevokeTokenRequest(id=stored["request"]["id"])
     elif kind == "users":
         call = ACCESS, "DeleteUser", access_pb2.DeleteUserRequest(name=stored["name"])
+    elif kind == "issuers":
+        call = ACCESS, "RemoveIssuer", access_pb2.RemoveIssuerRequest(name=stored["name"])
     elif kind == "rules":
         call = RIGHTS, "ChangeRules", rights_pb2.ChangeRulesRequest(removed=[stored])
     elif kind == "members":

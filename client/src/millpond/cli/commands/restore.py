@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 @click.option(
     "--rights",
     is_flag=True,
-    help="Only restore users, tokens, rules and quotas, also those that were revoked or deleted since.",
+    help="Only restore users, tokens, issuers, rules and quotas, also those revoked or deleted since.",
 )
 @click.option("--list", "is_list", is_flag=True, help="Only list the snapshots. No cluster is needed.")
 @click.option(

@@ -94,3 +94,28 @@ def test_a_principal_can_sign_in_only_once_it_is_in_its_tenant():
     assert changes(source) == ([], ["members tenant:shop ann"], [])
     confined = OWN | {"members": OWN["members"] + source["members"]}
     assert changes(source, confined) == ([], ["users ann"], [])
+
+
+CORP = {"name": "corp", "url": "https://east.invalid", "audience": "east"}
+
+
+def test_a_new_issuer_waits_for_its_tenants_and_a_present_one_stays():
+    parties = [members("role:all", "corp:ann"), members("tenant:acme", "corp:ann")]
+    source = {"issuers": [CORP], "members": parties}
+    joining = ["members tenant:acme corp:ann", "members role:all corp:ann"]
+    assert changes(source, {}) == ([], joining, [])
+    assert changes(source, {"members": parties}) == ([], ["issuers corp"], [])
+    assert changes(source, {"issuers": [CORP]}) == ([], joining, [])
+
+
+def test_rights_are_not_copied_to_the_people_of_another_provider_with_the_same_name():
+    source = grants_in({"issuers": [CORP], "rules": [rule("corp:ann")]}, 0)
+
+    def changes_with(**settings):
+        standby = grants_in({"issuers": [CORP | settings], "rules": [rule("corp:group:ops")]}, 0)
+        return changes_for(source, standby, administrators=["corp:group:ops"], copied=(), namesakes=())
+
+    assert [grant.subject for grant in changes_with(audience="west").added] == ["corp:ann"]
+    removed, added, (note,) = changes_with(url="https://west.invalid")
+    assert removed == added == []
+    assert "no access of corp:* is copied" in note
