@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from deploy.address import image_of
+from millpond._definitions.reading import read
 from millpond.cli.commands import apply, backup, gateway, mirror
 from millpond_broker.config import load
 from tests.support.recipes import recipe
@@ -54,6 +55,9 @@ POLICY = {"enabled": True, "clients": [{"podSelector": {"matchLabels": {"app": "
 PROMETHEUS = {"namespaceSelector": {"matchLabels": {"name": "monitoring"}}}
 CONTROLLER = {"namespaceSelector": {"matchLabels": {"name": "ingress"}}}
 STORE = {"to": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]}
+ISSUERS = {"issuers": {"k8s": {"kubernetes": True, "audience": "millpond"}}}
+ISSUER_IN_VALUES = {"security": ISSUERS}
+ISSUER_IN_FILE = {"definitions": {"file": yaml.safe_dump(ISSUERS)}}
 
 
 def for_pods_of(component: str) -> dict[str, Any]:
@@ -165,6 +169,41 @@ def test_a_job_applies_the_file_and_a_new_file_restarts_nothing(tmp_path: Path, 
     assert "MILLPOND_SECURITY__FIRST_TOKEN_FILE" in environment(found["StatefulSet", "log-millpond"])
 
 
+def test_a_job_applies_the_issuers_and_only_the_http_gateway_gets_a_client_secret(tmp_path: Path) -> None:
+    corp = {"url": "https://login.invalid", "audience": "007", "nameClaim": "email", "groupsClaim": "groups"}
+    issuers = {"my-corp": corp | {"clientSecretName": "console", "ca": ""}, "removed": None}
+    before = rendered(tmp_path, EVERYTHING)
+    found = rendered(tmp_path, EVERYTHING | {"security": EVERYTHING["security"] | {"issuers": issuers}})
+    file, mistakes = read(found["ConfigMap", "log-millpond-issuers"]["data"]["cluster.yaml"], {})
+    assert (list(file.sections), list(file.issuers), mistakes) == (["issuers"], ["my-corp"], [])
+    settings = file.issuers["my-corp"].settings
+    assert [settings.url, settings.audience, settings.name_claim, settings.groups_claim] == [*corp.values()]
+    job = found["Job", "log-millpond-issuers"]["spec"]["template"]["spec"]
+    assert job["volumes"][0]["configMap"] == {"name": "log-millpond-issuers"}
+    assert [key for key in before if found[key] != before[key]] == [("Deployment", "log-millpond-gateway")]
+    (container,) = found["Deployment", "log-millpond-gateway"]["spec"]["template"]["spec"]["containers"]
+    secret = {"secretKeyRef": {"name": "console", "key": "secret"}}
+    assert {"name": "MILLPOND_CLIENT_SECRET_MY_CORP", "valueFrom": secret} in container["env"]
+
+
+@pytest.mark.parametrize("values", [ISSUER_IN_VALUES, ISSUER_IN_FILE], ids=["values", "file"])
+def test_brokers_get_their_accounts_token_for_a_kubernetes_issuer(
+    tmp_path: Path, values: dict[str, Any]
+) -> None:
+    found = rendered(tmp_path, SECRET | values)
+    brokers = "StatefulSet", "log-millpond"
+    assert [key for key, each in found.items() if "serviceAccountToken" in json.dumps(each)] == [brokers]
+    mount = {"name": "api", "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount", "readOnly": True}
+    assert mount in found[brokers]["spec"]["template"]["spec"]["containers"][0]["volumeMounts"]
+
+
+def test_the_last_issuer_can_be_pruned(tmp_path: Path) -> None:
+    found = rendered(tmp_path, SECRET | {"security": {"issuers": {}}, "definitions": {"prune": True}})
+    assert found["ConfigMap", "log-millpond-issuers"]["data"] == {"cluster.yaml": "issuers: {}\n"}
+    job = found["Job", "log-millpond-issuers"]["spec"]["template"]["spec"]
+    assert "--prune" in job["containers"][0]["args"]
+
+
 def test_a_file_for_a_secured_cluster_needs_a_token(tmp_path: Path) -> None:
     values = {**SECRET, "security": {"required": True}, "definitions": {"file": "topics: {}"}}
     assert "needs an administrator's token" in helm(tmp_path, values).stderr
@@ -229,6 +268,9 @@ def test_an_upgrade_without_a_change_restarts_nothing(tmp_path: Path) -> None:
         (EVERYTHING | {"networkPolicy": POLICY}, "shut out Prometheus"),
         (PLATFORM | {"networkPolicy": POLICY}, "shut out gateway.ingress"),
         (PLATFORM | {"networkPolicy": PLATFORM["networkPolicy"] | {"extraEgress": []}}, "must reach"),
+        (SECRET | ISSUER_IN_VALUES | ISSUER_IN_FILE, "keep them in one place"),
+        (SECRET | ISSUER_IN_FILE | {"networkPolicy": POLICY | {"restrictEgress": True}}, "reach each issuer"),
+        (SECRET | {"security": ISSUERS | {"required": True}}, "security.issuers needs an administrator's"),
     ],
 )
 def test_values_that_cannot_work_are_refused(tmp_path: Path, values: dict[str, Any], why: str) -> None:

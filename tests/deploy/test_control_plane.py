@@ -18,8 +18,8 @@ import yaml
 from millpond.testing import LocalCluster
 from millpond_broker.config import load
 from tests.deploy.control_plane import ControlPlane
-from tests.integration.manual.quickstart import ROOT, blocks
 from tests.support.history import RELEASED, extract
+from tests.support.recipes import recipe
 from tests.support.waiting import block_until
 
 WITHOUT_CHART = "aca6f84"
@@ -204,7 +204,6 @@ def test_a_broker_gets_its_rack_from_its_node(plane: ControlPlane, tmp_path: Pat
 
 
 def test_the_deployment_of_the_page_on_workers_is_accepted(plane):
-    page = (ROOT / "docs/operate/workers.md").read_text()
-    (_, text, _), _ = blocks(page, "yaml")
+    text = recipe("workers.md", "kind: Deployment")
     path = "/apis/apps/v1/namespaces/default/deployments?dryRun=All&fieldValidation=Strict"
     assert plane.must("POST", path, yaml.safe_load(text))["spec"]["replicas"] == 1

@@ -8,6 +8,7 @@ import secrets
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -89,6 +90,18 @@ def _is_rolled_out(pod_set: Any) -> bool:
 def _is_ready(pod: Any) -> bool:
     conditions = {each["type"]: each["status"] for each in pod["status"].get("conditions", [])}
     return conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]
+
+
+@contextmanager
+def step(namespace: Namespace, title: str) -> Iterator[None]:
+    print(title)
+    began = time.monotonic()
+    try:
+        yield
+    except Exception:  # any failure is explained, and raised again
+        print(namespace.describe())
+        raise
+    print(f"  {time.monotonic() - began:.0f} s")
 
 
 @contextmanager

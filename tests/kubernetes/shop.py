@@ -29,6 +29,11 @@ VALUES: Final = {
 }
 """Beside the manual's own values. They fit one node of two cores."""
 BUILD_SECONDS_MAX: Final = 1200
+AS_ADMINISTRATOR: Final = """
+    millpond() {
+        kubectl exec millpond-1 -- env MILLPOND_TOKEN_FILE=/var/lib/millpond/admin-token millpond "$@"
+    }
+"""
 
 
 class Shop:
@@ -39,8 +44,8 @@ class Shop:
         self._folder = namespace.folder
         self._run = namespace.run
 
-    def build_images(self) -> None:
-        """Build millpond's image and the shop's in both versions, and give them to the nodes."""
+    def build_images(self, *tags: str) -> None:
+        """Build millpond's image and the shop's in these versions, and give them to the nodes."""
         extract(RELEASED[-1], self._folder / "released")
         code = self._folder / "shop"
         code.mkdir()
@@ -48,7 +53,8 @@ class Shop:
         shutil.copy(Path(__file__).with_name("load.py"), code)
         network = os.environ.get("MILLPOND_BUILD_NETWORK", "default")
         images = []
-        for tag, source in ("0.1", self._folder / "released"), ("0.2", ROOT):
+        for tag in tags:
+            source = {"0.1": self._folder / "released", "0.2": ROOT}[tag]
             base, shop = f"registry.example.com/millpond:{tag}", f"registry.example.com/shop:{tag}"
             # As with most images, its user is root.
             (code / "Dockerfile").write_text(f"FROM {base}\nUSER root\nWORKDIR /shop\nCOPY *.py ./\n")
@@ -86,13 +92,8 @@ class Shop:
 
     def admit_app(self) -> None:
         """Give the app its token and its rights, in the Secret that the worker mounts."""
-        as_administrator = """
-            millpond() {
-                kubectl exec millpond-1 -- env MILLPOND_TOKEN_FILE=/var/lib/millpond/admin-token millpond "$@"
-            }
-        """
         self._run(f"""
-            {as_administrator}
+            {AS_ADMINISTRATOR}
             {recipe("workers.md", "token create shop").replace("tasks.shop.", "tasks.store.")}
             millpond acl add shop administer topic:orders
             kubectl create secret generic shop-millpond --from-file token=shop.token --from-file certs/ca.crt
@@ -111,12 +112,12 @@ class Shop:
         self._namespace.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
         self._run("kubectl wait pod/load --for condition=Ready --timeout 2m")
 
-    def python(self, *arguments: str, stdin: str = "") -> str:
-        return self._run(f"kubectl exec --stdin load -- python {shlex.join(arguments)}", stdin)
+    def python(self, *arguments: str, stdin: str = "", pod: str = "load") -> str:
+        return self._run(f"kubectl exec --stdin {pod} -- python {shlex.join(arguments)}", stdin)
 
-    def run_task_of_readme(self) -> None:
+    def run_task_of_readme(self, pod: str = "load") -> None:
         index = next(index for index, it in enumerate(README) if it.startswith("from store import"))
-        assert self.python("-c", README[index]) == README[index + 1]
+        assert self.python("-c", README[index], pod=pod) == README[index + 1]
 
     def warnings(self) -> list[str]:
         """Return the warnings and errors that servers and workers have logged, and their restarts."""

@@ -2,31 +2,15 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 import pytest
 
 from tests.kubernetes.ledger import Ledger
-from tests.kubernetes.namespace import Namespace
+from tests.kubernetes.namespace import Namespace, step
 from tests.kubernetes.shop import Shop
 from tests.support.recipes import ROOT, recipe
 
 GATEWAYS = ("--set=mqtt.enabled=true", "--set=kafka.enabled=true")
 BACKUPS = ("--set=backup.enabled=true", "--set=backup.existingClaim=millpond-backups")
-
-
-@contextmanager
-def step(namespace: Namespace, title: str) -> Iterator[None]:
-    print(title)
-    began = time.monotonic()
-    try:
-        yield
-    except Exception:  # any failure is explained, and raised again
-        print(namespace.describe())
-        raise
-    print(f"  {time.monotonic() - began:.0f} s")
 
 
 @pytest.mark.timeout(2400)
@@ -36,7 +20,7 @@ def test_nothing_acknowledged_is_lost_in_an_upgrade_a_rollout_an_outage_and_a_re
     shop, ledger = Shop(namespace), Ledger(namespace)
 
     with step(namespace, "Build the images"):
-        shop.build_images()
+        shop.build_images("0.1", "0.2")
 
     with step(namespace, "Install the last release, and run the README's task"):
         shop.use_chart_of(namespace.folder / "released")

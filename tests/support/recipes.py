@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).parents[2]
 PAGES: Final = ROOT / "docs/operate"
-READ_AS_A_WHOLE: Final = ("kubernetes.md", "workers.md")
+READ_AS_A_WHOLE: Final = ("kubernetes.md",)
 """Pages whose tests find the blocks themselves. Any test file that names such a page counts for all of it."""
 
 _BLOCK: Final = re.compile(r"^( *)```\w*\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)

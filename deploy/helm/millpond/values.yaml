@@ -10,7 +10,7 @@ imagePullSecrets: []
 # For every object and pod. They stay out of selectors, so they can change.
 commonLabels: {}
 
-# The account of all pods; by default the namespace's own. No container of a broker or gateway gets its token.
+# The account of all pods; by default the namespace's own. Gateways never get its token, and brokers only for a Kubernetes issuer.
 serviceAccount:
   create: false
   name: "" # without `create`, an existing one
@@ -87,6 +87,17 @@ security:
   # A Secret whose key `token` a new cluster accepts for its first administrator:
   #   kubectl create secret generic millpond-admin --from-literal=token="mpt_first_$(openssl rand -hex 24)"
   firstTokenSecret: ""
+  # Identity providers, by name: docs/operate/sign-in.md. A Job applies them, with the token and the pod of `definitions`.
+  # It removes other issuers only with definitions.prune; then `issuers: {}` removes all.
+  # issuers:
+  #   k8s: {kubernetes: true, audience: millpond} # for pods. Adding it restarts the brokers
+  #   corp:
+  #     url: https://login.example.com
+  #     audience: millpond
+  #     nameClaim: email
+  #     groupsClaim: groups
+  #     ca: "" # if the provider has a private authority: --set-file security.issuers.corp.ca=ca.crt
+  #     clientSecretName: "" # if the console needs a client secret: a Secret with the key `secret`
 
 # Topics, queues, rules and quotas, which a Job applies after each install and upgrade: docs/operate/definitions.md.
 definitions:

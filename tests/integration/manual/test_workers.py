@@ -24,13 +24,14 @@ from millpond._local.ports import free_ports
 from millpond.tasks import App
 from millpond.tasks.worker import DRAIN_SECONDS
 from millpond.testing import LocalCluster
-from tests.integration.manual.quickstart import ROOT, SECONDS_MAX, blocks
+from tests.integration.manual.quickstart import SECONDS_MAX
 from tests.support.gateway import running
+from tests.support.recipes import recipe
 from tests.support.waiting import block_until
 
-PAGE = (ROOT / "docs/operate/workers.md").read_text()
-((_, UNIT, _),) = blocks(PAGE, "ini")
-OBJECTS = {it["kind"]: it for _, text, _ in blocks(PAGE, "yaml") for it in yaml.safe_load_all(text)}
+UNIT = recipe("workers.md", "[Unit]")
+MANIFESTS = recipe("workers.md", "kind: Deployment"), recipe("workers.md", "kind: ScaledObject")
+OBJECTS = {it["kind"]: it for text in MANIFESTS for it in yaml.safe_load_all(text)}
 POD = OBJECTS["Deployment"]["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
 (TRIGGER,) = OBJECTS["ScaledObject"]["spec"]["triggers"]
@@ -61,7 +62,7 @@ class Site:
         self.cluster, self.directory = cluster, directory
         (directory / "shop.py").write_text(SHOP)
         variables = {"MILLPOND_BOOTSTRAP": cluster.bootstrap, "MILLPOND_TOKEN": cluster.admin_token}
-        for _, commands, _ in blocks(PAGE, "sh"):
+        for commands in recipe("workers.md", "create shop"), recipe("workers.md", "create scaler"):
             environment = os.environ | variables | {"PATH": PATH}
             subprocess.run(["bash", "-ec", commands], cwd=directory, env=environment, check=True)
 

@@ -2,6 +2,7 @@
 {{- define "millpond.brokerPod" -}}
 {{- $its := deepCopy .Values.broker }}
 {{- $_ := set $its "affinity" (include "millpond.brokerAffinity" . | fromYaml) }}
+{{- $hasKubernetesIssuer := include "millpond.hasKubernetesIssuer" . }}
 {{- $pod := dict "root" . "its" $its "component" "broker" -}}
 metadata: {{- include "millpond.podMetadata" $pod | nindent 2 }}
 spec:
@@ -80,12 +81,17 @@ spec:
         {{- if .Values.broker.rack }}
         - {name: rack, mountPath: /run/millpond/rack, readOnly: true}
         {{- end }}
+        {{- if $hasKubernetesIssuer }}
+        - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+        {{- end }}
         {{- range $its.extraVolumeMounts }}
         - {{ toJson . }}
         {{- end }}
   volumes:
     {{- if .Values.broker.rack }}
     - {name: rack, emptyDir: {}}
+    {{- end }}
+    {{- if or .Values.broker.rack $hasKubernetesIssuer }}
     - name: api
       projected:
         sources:

@@ -73,6 +73,8 @@ spec:
           {{- $env := include "millpond.clientEnv" $pod | fromYamlArray }}
           {{- if $isKafka }}
           {{- $env = append $env (fromYaml "{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}") }}
+          {{- else if eq $protocol "http" }}
+          {{- $env = concat $env (include "millpond.clientSecrets" $ | fromYamlArray) }}
           {{- end }}
           {{- include "millpond.environment" (dict "env" $env "its" $its) | nindent 10 }}
           ports:

@@ -56,6 +56,9 @@ admit everyone, so a rule without peers is left out.
 {{- if and $its.restrictEgress (not $its.extraEgress) (.Values.mirror).enabled }}
 {{- fail "the mirror must reach its standby: allow that in networkPolicy.extraEgress" }}
 {{- end }}
+{{- if and $its.restrictEgress (not $its.extraEgress) (include "millpond.issuers" . | fromYaml) }}
+{{- fail "brokers must reach each issuer, or Kubernetes' API, for its keys: allow that in networkPolicy.extraEgress" }}
+{{- end }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,6 +1,6 @@
 {{- if .Values.broker.rack }}
 {{- $name := include "millpond.fullname" . }}
-# The init container of a broker reads a label of its node. The broker's own container gets no token.
+# The init container of a broker reads a label of its node.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
