@@ -212,6 +212,8 @@ celery-check: .venv-celery-NEWEST/.ready .tools/redis/.installed ## programs on 
 console-check: $(VENV)/.installed-dev chromium ## the console in a real browser, and the libraries for server-sent events; SHOTS=directory keeps a picture of each view
 	@if [ -z '$(GATE)' ] && $(MAKE) --no-print-directory .tools/sse/.installed; then export SSE_LIBRARIES='$(CURDIR)/.tools/sse'; \
 		elif [ -z '$(GATE)' ]; then echo "NOT TESTED with the libraries for server-sent events, which cannot be had here"; fi; \
+	if [ -z '$(GATE)' ] && $(MAKE) --no-print-directory .tools/oidc/.installed; then export OIDC_PROVIDER='$(CURDIR)/.tools/oidc'; \
+		elif [ -z '$(GATE)' ]; then echo "NOT TESTED with oidc-provider, which cannot be had here"; fi; \
 	$(PYTEST_IN_TURN) $(ONLY_GATE) tests/integration/console tests/integration/gateway/test_sse_libraries.py $(PYTEST_ARGS)
 
 ##@ Only in `.ci/run full`

@@ -193,6 +193,11 @@ WINE := WINEPREFIX='$(CURDIR)/.wine/prefix' WINEDLLOVERRIDES='mscoree,mshtml=' W
 	$(WINE) wine winecfg -v win10
 	@touch $@
 
+# An identity provider, with which the console signs in.
+.tools/oidc/.installed: tests/integration/console/provider/package.json
+	mkdir -p $(@D) && cp $< $(@D) && npm install --prefix $(@D) --silent --no-audit --no-fund --ignore-scripts
+	@touch $@
+
 # This machine's own, or else Debian's. That needs too many libraries to be only unpacked, so only root gets it.
 chromium:
 	@command -v chromium || command -v chromium-browser || command -v google-chrome || \

@@ -53,6 +53,8 @@ class Console:
         self._pages: list[Page] = []
         self._errors: list[str] = []
         self._expected: list[str] = []
+        self.other_origins: list[str] = []
+        """Where pages may go besides their gateway, such as an identity provider."""
 
     def open(self, path="/", *, token=None, phone=False, dark=False, gateway=None) -> Page:
         """Open an address in a new tab, signed in as the gateway's caller, with `token`, or with "" not."""
@@ -65,7 +67,7 @@ class Console:
         page.set_default_timeout(1000 * WAIT_SECONDS)
 
         def on_request(request: Request) -> None:
-            if not request.url.startswith(f"{origin}/"):
+            if not any(request.url.startswith(f"{each}/") for each in (origin, *self.other_origins)):
                 self._errors.append(f"a request to {request.url}")
 
         def on_console(message: ConsoleMessage) -> None:

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
@@ -112,7 +113,8 @@ async def run(
     async with AsyncExitStack() as stack:
         services = []
         bodies = BodyBudget()
-        for protocol, address, make in (("http", http, make_app), ("schemas", schemas, make_schema_app)):
+        make_api: Callable[..., Any] = partial(make_app, bootstrap=bootstrap)
+        for protocol, address, make in (("http", http, make_api), ("schemas", schemas, make_schema_app)):
             if address is None:
                 continue
             listener = stack.enter_context(_listen(address, f"--{protocol}"))

@@ -55,6 +55,7 @@ BODIES = {
     "/v1/queues/{topic}": {"lease": 7},
     "/v1/queues/{topic}/bulk": {"action": "purge"},
     "/v1/queues/{topic}/receive": {"group": "mailer"},
+    "/v1/sign-in": dict.fromkeys(("issuer", "code", "verifier", "redirect_uri", "nonce"), "x"),
     "/v1/topics": {"name": "new"},
     "/v1/topics/{topic}": {"partitions": 2},
     "/v1/topics/{topic}/messages": [{"value": "v"}],
@@ -64,7 +65,7 @@ QUERIES = {
     "/v1/access/test": "principal=viewer&operation=view&resource=cluster",
     "/v1/trace": "topic=orders&partition=0&offset=0",
 }
-SECRET = ("/v1/access/tokens", "/v1/access/users")
+SECRET = ("/v1/access/tokens", "/v1/access/users", "/v1/access/issuers")
 
 
 @pytest.fixture(scope="module")
@@ -142,6 +143,7 @@ def call(world, operation):
         query = "group=mailer"
     bodies = BODIES | {
         "/v1/queues/settle": [{"receipt": world.receipt, "outcome": "ack"}],
+        "/v1/sign-in/revoke": {"token": world.gateway.token},
         "/v1/queues/extend": {"receipts": [world.receipt], "lease": 1},
     }
     has_body = operation.method in ("POST", "PATCH") or operation.path == "/v1/access/rules"
@@ -169,6 +171,9 @@ def test_every_other_route_is_refused(world):
     answers = {(each.method, each.path): call(world, each) for each in others}
     for key in [key for key in answers if "{member}" in key[1]]:  # it cannot become one
         assert b"UNKNOWN_MEMBER" in (answer := answers.pop(key)).body or answer.status == 204, answer.body
+    assert b"no issuer" in answers.pop(("POST", "/v1/sign-in")).body  # anybody may try
+    assert answers.pop(("POST", "/v1/sign-in/revoke")).status == 204
+    assert world.gateway.ok("GET", "/v1/me")["name"] == "viewer", "only the token of a sign-in is revoked"
     assert {key: it.body for key, it in answers.items() if b"FORBIDDEN" not in it.body} == {}
 
 

@@ -45,6 +45,7 @@ from millpond_gateway.http.routes import (
     queue_search,
     queues,
     scheduled,
+    sign_in,
     streaming,
     summaries,
     tasks,
@@ -72,6 +73,7 @@ OPERATIONS: Final = (
     *tracing.OPERATIONS,
     *job_search.OPERATIONS,
     *access.OPERATIONS,
+    *sign_in.OPERATIONS,
     *overview.OPERATIONS,
     *summaries.OPERATIONS,
     *demand.OPERATIONS,
@@ -141,6 +143,7 @@ class _DirectDispatch:
                 scope["path"] = scope["raw_path"].partition(b"?")[0].decode(errors="replace")
             await self._app(scope, receive, send)
             return
+        scope["app"] = self._app  # as Starlette sets it
         request = Request(scope, receive, send)
         try:
             answer = await endpoint(request)
@@ -150,7 +153,7 @@ class _DirectDispatch:
         await answer(scope, receive, send)
 
 
-def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> ASGIApp:
+def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget, bootstrap: str | None) -> ASGIApp:
     """Return the application. It works for as long as the pool `gateways` is open."""
     by_path: dict[str, dict[str, Operation]] = {}
     for operation in OPERATIONS:
@@ -189,6 +192,7 @@ def make_app(gateways: Gateways, callers: Callers, bodies: BodyBudget) -> ASGIAp
         exception_handlers={HTTPException: _no_route_response, Exception: _internal_error_response},
     )
     app.state.streams = StreamBudget()
+    app.state.sign_in = sign_in.Relay(bootstrap)
     return _DirectDispatch(app, direct)
 
 

@@ -33,6 +33,7 @@ class Me(msgspec.Struct, kw_only=True):
 
     name: str
     kind: str
+    groups: list[str]
     roles: list[str]
     tenant: str
     secured: bool
@@ -118,12 +119,34 @@ class Users(msgspec.Struct, kw_only=True):
     next: Next = None
 
 
+class Issuer(msgspec.Struct, kw_only=True):
+    """A trusted identity provider. `error` says why the latest fetch of its keys has failed, if it has."""
+
+    name: str
+    url: str
+    audience: str
+    name_claim: str
+    groups_claim: str
+    kubernetes: bool
+    keys: int
+    error: str
+
+
+class Issuers(msgspec.Struct, kw_only=True):
+    """Issuers, by name."""
+
+    issuers: list[Issuer]
+    total: Total
+    next: Next = None
+
+
 async def me(gateway: Gateway, _call: HttpCall) -> Me:
     """Say who the caller is, and what it may do."""
     found = await (await gateway.admin()).identify()
     return Me(
         name=found.name,
         kind=found.kind,
+        groups=list(found.groups),
         roles=list(found.roles),
         tenant=found.tenant,
         secured=found.kind != "anonymous" if found.secured is None else found.secured,
@@ -200,6 +223,14 @@ async def list_users(gateway: Gateway, call: HttpCall) -> Users:
     return Users(users=[User(name=name) for name in names], total=total, next=after)
 
 
+async def list_issuers(gateway: Gateway, call: HttpCall) -> Issuers:
+    """List the identity providers whose tokens the cluster accepts."""
+    found = await (await gateway.admin()).list_issuers()
+    page, after, total = listing_of(found, call.query, lambda it: it.name, str)
+    issuers = msgspec.convert(page, list[Issuer], from_attributes=True)
+    return Issuers(issuers=issuers, total=total, next=after)
+
+
 _ACCESS = "/v1/access"
 OPERATIONS = (
     Operation(method="GET", path="/v1/me", run=me, answer=Me),
@@ -215,4 +246,5 @@ OPERATIONS = (
     Operation(method="GET", path=f"{_ACCESS}/quotas", run=list_quotas, query=Listing, answer=Quotas),
     Operation(method="GET", path=f"{_ACCESS}/tokens", run=list_tokens, query=Listing, answer=Tokens),
     Operation(method="GET", path=f"{_ACCESS}/users", run=list_users, query=Listing, answer=Users),
+    Operation(method="GET", path=f"{_ACCESS}/issuers", run=list_issuers, query=Listing, answer=Issuers),
 )

@@ -30,10 +30,10 @@ export function queryText(query = {}) {
 
 export const url = (texts, ...parts) => String.raw({ raw: texts }, ...parts.map(encodeURIComponent));
 
-// Like fetch, but with the credential.
+// Like fetch, but with the credential. The path is taken from the page's folder, since a proxy may add a prefix.
 export function ask(path, options = {}) {
   const credential = hasCredential() && { Authorization: sessionStorage.getItem(AUTHORIZATION) };
-  return fetch(path, { ...options, headers: { ...options.headers, ...credential } });
+  return fetch(`.${path}`, { ...options, headers: { ...options.headers, ...credential } });
 }
 
 export const isExactNumber = (value) => JSON.isRawJSON?.(value) ?? false;

@@ -1,52 +1,19 @@
-// The frame around all views: navigation, signing in, and the report of a lost connection.
-import { Field, OpenDialog } from "./actions.js";
+// The frame around all views: navigation, and the report of a lost connection.
+import { OpenDialog } from "./actions.js";
 import { address, href } from "./address.js";
-import { api, forgetCredential, hasCredential, keepCredential } from "./api.js";
+import { api, hasCredential } from "./api.js";
 import { count, exactTime } from "./format.js";
 import { Icon } from "./icons.js";
-import { h, html, render, useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "./libraries.js";
+import { h, html, render, useEffect, useErrorBoundary, useLayoutEffect, useRef } from "./libraries.js";
 import { refresh, useData, useLoad } from "./loading.js";
 import { Empty, Notice, Page, Spinner } from "./parts.js";
 import { Role } from "./role.js";
 import { identity } from "./session.js";
+import { finishSignIn, SignIn, signOut } from "./sign-in.js";
 import { ThemeChoice } from "./theme.js";
 import { Toasts } from "./toasts.js";
 
 const ANSWER_SECONDS_MAX = 10; // a gateway that takes longer to say who the user is counts as lost
-
-function SignIn() {
-  const [refusal, setRefusal] = useState(hasCredential() ? "Your credential is no longer valid." : null);
-  const form = useRef();
-  useLayoutEffect(() => form.current.elements.secret.focus(), []);
-  async function onSubmit(event) {
-    event.preventDefault();
-    const { user, secret } = event.target.elements;
-    keepCredential(user.value.trim(), secret.value);
-    try {
-      await api("GET", "/v1/me");
-      refresh();
-    } catch (error) {
-      forgetCredential();
-      setRefusal(error.status === 401 ? "The cluster does not accept this token or password." : error.message);
-    }
-  }
-  return html`
-    <main class="sign-in">
-      <form class="card" ref=${form} onSubmit=${onSubmit}>
-        <span class="brand">millpond</span>
-        <${Page} title="Sign in" />
-        <${Field} label="Token or password" name="secret" type="password" autocomplete="current-password" required />
-        <${Field} label="User" name="user" autocomplete="username" hint="Leave it empty for a token." />
-        ${refusal && html`<${Notice} tone="bad">${refusal}<//>`}
-        <button class="primary">Sign in</button>
-      </form>
-    </main>`;
-}
-
-function signOut() {
-  forgetCredential();
-  location.reload(); // so that nothing of what this user saw stays in memory
-}
 
 function Sidebar({ sections, me }) {
   const section = address.use().parts[0] ?? "";
@@ -62,7 +29,7 @@ function Sidebar({ sections, me }) {
           <a href=${href([name])} aria-current=${name === section ? "page" : null}><${Icon} name=${name} />${label}${name === "" && attentionBadge}</a>`)}
       </nav>
       <div class="account">
-        <a href="/docs">HTTP API</a>
+        <a href="./docs">HTTP API</a>
         <${ThemeChoice} />
         ${hasCredential() && html`<div><span>${me?.name}</span><button type="button" class="small" onClick=${signOut}>Sign out</button></div>`}
       </div>
@@ -89,6 +56,8 @@ async function identify(signal) {
   return { me, answeredAt: new Date() };
 }
 
+const Starting = () => html`<main class="sign-in"><${Spinner} /></main>`;
+
 function App({ sections, routes }) {
   const { path, parts } = address.use();
   const { data, error, reload } = useLoad(identify, []);
@@ -97,7 +66,7 @@ function App({ sections, routes }) {
   useEffect(() => (isLost ? refresh : undefined), [isLost]); // when the connection is back
   useLayoutEffect(() => main.current?.focus({ preventScroll: true }), [path, Boolean(data)]);
   if (error?.status === 401) return html`<${SignIn} />`;
-  if (!data && !error) return html`<main class="sign-in"><${Spinner} /></main>`;
+  if (!data && !error) return html`<${Starting} />`;
   return html`
     <div class="frame">
       <${Sidebar} sections=${sections} me=${data?.me} />
@@ -117,4 +86,9 @@ function App({ sections, routes }) {
     </div>`;
 }
 
-export const start = (sections, routes) => render(h(App, { sections, routes }), document.getElementById("console"));
+export async function start(sections, routes) {
+  const root = document.getElementById("console");
+  render(h(Starting), root);
+  await finishSignIn();
+  render(h(App, { sections, routes }), root);
+}

@@ -1,4 +1,4 @@
-// Who may do what: the user's own rights, and the cluster's rules, roles, quotas, tokens and users.
+// Who may do what: the user's own rights, and the cluster's rules, roles, quotas, tokens, users and issuers.
 import {
   Action, api, Badge, bytes, Card, count, Dialog, duration, Facts, Field, html, List, Loaded, Meter, Notice, Page, PagedList, Tabs, Time,
   useData, useQuery, useRights, useTab,
@@ -16,7 +16,8 @@ const name = (label, field) => ({ label, wide: true, cell: (row) => row[field] }
 function Own({ me }) {
   return html`
     <${Card} title="Identity"><${Facts} items=${[
-      ["Name", me.name || "anonymous"], ["Signed in by", me.kind === "anonymous" ? null : me.kind], ["Roles", me.roles.join(", ") || null], ["Tenant", me.tenant || null],
+      ["Name", me.name || "anonymous"], ["Signed in by", me.kind === "anonymous" ? null : me.kind],
+      ["Groups", me.groups.join(", ") || null], ["Roles", me.roles.join(", ") || null], ["Tenant", me.tenant || null],
     ]} /><//>
     <${List} name="rights" rows=${me.rules} columns=${RULE_COLUMNS} rowKey=${textOf} text=${textOf} empty="No rule allows you anything." />`;
 }
@@ -90,6 +91,14 @@ const Tokens = listOf("tokens", "There are no tokens.", (row) => row.id, [
   { label: "Expires", cell: (row) => (row.expires === null ? "never" : html`<${Time} at=${row.expires} />`) },
 ]);
 const Users = listOf("users", "Nobody has a password.", (row) => row.name, [name("User", "name")]);
+const Issuers = listOf("issuers", "No identity provider is trusted.", (row) => row.name, [
+  { label: "Issuer", cell: (row) => row.name },
+  { label: "Provider", wide: true, cell: (row) => (row.kubernetes ? "the brokers' Kubernetes" : row.url) },
+  { label: "Audience", cell: (row) => row.audience },
+  { label: "Name claim", cell: (row) => html`<code>${row.name_claim}</code>` },
+  { label: "Groups claim", cell: (row) => (row.groups_claim ? html`<code>${row.groups_claim}</code>` : "–") },
+  { label: "Keys", wide: true, cell: (row) => html`${count(row.keys)} ${row.error && html`<${Badge} tone="warn">fetch failed<//> ${row.error}`}` },
+]);
 
 // Each tab, with the operation on the cluster that it needs.
 const TABS = [
@@ -98,6 +107,7 @@ const TABS = [
   ["members", "Roles and tenants", Members, "view"],
   ["tokens", "Tokens", Tokens, "administer"],
   ["users", "Users", Users, "administer"],
+  ["issuers", "Issuers", Issuers, "administer"],
   ["own", "Your rights", Own],
   ["quotas", "Quotas", Quotas],
 ];
