@@ -6,7 +6,9 @@ import os
 import re
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
@@ -21,6 +23,7 @@ from millpond.tasks import App
 from millpond.testing import LocalCluster
 from tests.integration.go.probes import BUFFER_BYTES, RECORD_BYTES, Ask, go_probe, sdk_probe
 from tests.integration.tasks.conftest import working
+from tests.support.provider import Provider
 from tests.support.waiting import WAIT_SECONDS, block_until
 
 ROOT = Path(__file__).parents[3]
@@ -293,6 +296,27 @@ def a_renewed_token_is_used_without_a_restart(scene: Scene) -> None:
     must(ask, f"send {scene.name} 0")
 
 
+def a_large_jwt_that_is_renewed_late_fails_no_send(scene: Scene) -> None:
+    file = scene.folder / "token"
+    groups = [f"{number:036}" for number in range(590)]
+    with Provider() as provider, scene.cluster.sync_client() as client, ThreadPoolExecutor(1) as threads:
+        client.admin.add_issuer(scene.name, provider.url, audience="millpond", groups_claim="groups")
+        client.admin.create_topic(scene.name, partitions=1)
+        client.admin.add_rule(f"{scene.name}:group:{groups[-1]}", "write", f"topic:{scene.name}")
+        renews_at = time.time() + 8
+        file.write_text(provider.token(lifetime=6, groups=groups))
+        ask = scene.start(MILLPOND_TOKEN="", MILLPOND_TOKEN_FILE=str(file))
+
+        def renew() -> None:
+            block_until(lambda: time.time() >= renews_at)
+            file.write_text(provider.token(groups=groups))
+
+        renewing = threads.submit(renew)
+        while not renewing.done():
+            must(ask, f"send {scene.name} 0")
+        must(ask, f"send {scene.name} 0")
+
+
 def records_without_a_key_pass_a_silent_broker_and_arrive_once(scene: Scene) -> None:
     count = 3 * BUFFER_BYTES // RECORD_BYTES
     with LocalCluster(2, voters=1) as cluster, cluster.sync_client() as client:
@@ -316,6 +340,7 @@ BEHAVIOURS = (
     a_handler_that_hangs_is_reported_and_its_message_is_retried,
     a_job_that_outlasts_a_wait_gives_a_timeout_that_blames_no_broker,
     a_renewed_token_is_used_without_a_restart,
+    a_large_jwt_that_is_renewed_late_fails_no_send,
     records_without_a_key_pass_a_silent_broker_and_arrive_once,
 )
 
