@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import socket
 import struct
+from datetime import timedelta
 from io import BytesIO
 from typing import Any, Self
 
@@ -71,3 +72,20 @@ def part(key: int, version: int, name: str, /, **fields: Any) -> Any:
     return kind(
         **{field.name: fields[field.name] for field in dataclasses.fields(kind) if field.name in fields}
     )
+
+
+def sign_in(raw: RawClient, token: str) -> timedelta:
+    raw.ask(17, 1, "SaslHandshake", mechanism="PLAIN")
+    answer = raw.ask(36, 2, "SaslAuthenticate", auth_bytes=f"\0any\0{token}".encode())
+    assert answer.error_code == 0
+    return answer.session_lifetime
+
+
+def is_closed(raw: RawClient) -> bool:
+    """Make a request that needs a broker. It must be answered without an error, or not at all."""
+    try:
+        code = raw.ask(16, 0, "ListGroups").error_code
+    except AssertionError as error:
+        return "the connection has ended" in str(error)
+    assert code == 0
+    return False

@@ -14,7 +14,7 @@ from confluent_kafka import KafkaException, Producer, TopicCollection
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from millpond.testing import LocalCluster
-from tests.integration.kafka.raw import RawClient
+from tests.integration.kafka.raw import RawClient, is_closed, sign_in
 from tests.support.awake import awake
 from tests.support.gateway import running
 from tests.support.waiting import block_until
@@ -138,23 +138,6 @@ def test_a_token_that_was_revoked_lets_nobody_in(secured: LocalCluster, address:
             if second.ask(36, 2, "SaslAuthenticate", auth_bytes=message).error_code == 58:
                 return
         assert awake() < until
-
-
-def sign_in(raw: RawClient, token: str) -> timedelta:
-    raw.ask(17, 1, "SaslHandshake", mechanism="PLAIN")
-    answer = raw.ask(36, 2, "SaslAuthenticate", auth_bytes=f"\0any\0{token}".encode())
-    assert answer.error_code == 0
-    return answer.session_lifetime
-
-
-def is_closed(raw: RawClient) -> bool:
-    """Make a request that needs a broker. It must be answered without an error, or not at all."""
-    try:
-        code = raw.ask(16, 0, "ListGroups").error_code
-    except AssertionError as error:
-        return "the connection has ended" in str(error)
-    assert code == 0
-    return False
 
 
 @pytest.mark.parametrize("end", ["expires", "is revoked"])

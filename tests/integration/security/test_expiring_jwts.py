@@ -25,8 +25,7 @@ from millpond._local.certificates import Authority
 from millpond.gateways import SharedToken, batch_writer, encode_batch, find_topic
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import Disconnect, ReasonCode
-from tests.integration.kafka.raw import RawClient
-from tests.integration.kafka.test_sasl import is_closed, sign_in
+from tests.integration.kafka.raw import RawClient, is_closed, sign_in
 from tests.support.gateway import Gateway, open_stream, running
 from tests.support.mqtt_client import MqttClient
 from tests.support.provider import Provider

@@ -25,6 +25,8 @@ from millpond_gateway.shared.credential import TOKEN_PREFIX, Credential, credent
 MESSAGE_BYTES_MAX: Final = JWT_BYTES_MAX + 8192
 ANSWER_SECONDS: Final = 5.0
 """How long the cluster may take to say whether it knows a client."""
+MARGIN_SECONDS: Final = 5.0
+"""A session is announced as this much shorter, since clients sign in again only just before its end."""
 FOREIGN_TOKEN: Final = "that is not a token of this cluster"  # noqa: S105 - a reason
 SHA_512: Final = "SCRAM-SHA-512"
 SET_AGAIN: Final = (
@@ -99,6 +101,7 @@ def _lifetime_of(caller: Caller) -> timedelta:
     if caller.sign_in is not None or caller.session_ends_at == math.inf:
         return NO_TIME
     left_s = caller.session_ends_at - asyncio.get_running_loop().time()
+    left_s -= min(MARGIN_SECONDS, left_s / 2)
     return timedelta(milliseconds=max(1, int(1000 * left_s)))
 
 
