@@ -1,10 +1,12 @@
 """The manual's recipe for an issuer, with a provider whose certificate is from a private authority."""
 
+import asyncio
 import os
 import shlex
 import ssl
 
 import millpond.sync
+from millpond.gateways import provider_sign_in
 from millpond.testing import LocalCluster
 from tests.support.cli import run_command
 from tests.support.provider import Provider
@@ -25,7 +27,7 @@ def test_the_recipe_gives_a_group_its_role(tmp_path):
         def run(line):
             return run_command(shlex.split(line)[1:], environment)
 
-        text = recipe("sign-in.md", "issuer add").replace("https://login.example.com", provider.url)
+        text = recipe("sign-in.md", "issuer add corp").replace("https://login.example.com", provider.url)
         add, *others = text.splitlines()
         assert b"name its authority with --provider-ca" in run(add).stderr
         for line in f"{add} --provider-ca {tmp_path}/ca.crt", *others:
@@ -35,4 +37,11 @@ def test_the_recipe_gives_a_group_its_role(tmp_path):
         token = provider.token(email="ann@example.com", email_verified=True, groups=["support"])
         with millpond.sync.connect(cluster.bootstrap, token=token) as client:
             assert ("view", "topic:*") in client.admin.identify().rights
+        (tmp_path / "shop.jwt").write_text(provider.token("shop", aud="millpond-api"))
+        text = recipe("sign-in.md", "issuer add apps").replace("shop.jwt", f"{tmp_path}/shop.jwt")
+        text = text.replace("https://login.example.com", f"{provider.url} --provider-ca {tmp_path}/ca.crt")
+        *_, whoami = map(run, text.splitlines())
+        assert whoami.stdout.split()[2:] == b"name apps:shop right write topic:orders".split()
+        offered = asyncio.run(provider_sign_in(cluster.bootstrap).list_providers())
+        assert [it.name for it in offered if it.authorization_endpoint] == ["corp"]
         assert run("millpond issuer remove corp").stdout == b"removed corp\n"

@@ -112,6 +112,19 @@ async def test_a_group_puts_its_members_into_one_tenant(corp, provider):
         await admin.set_quota("corp:group:support", connections=1)
 
 
+async def test_leaving_a_tenants_group_opens_no_tenant(corp, provider):
+    admin = corp.admin.admin
+    await admin.add_members("tenant:acme", "corp:group:acme")
+    for topic in "acme.secret", "acme.shared", "plain.news":
+        await admin.create_topic(topic, partitions=1)
+    await admin.add_rule("role:support", "view", "topic:acme.sh*")
+    async with millpond.connect(corp.served.address, token=provider.token(**ANN)) as client:
+        await client.admin.delete_topic("plain.news")
+        await client.admin.describe_topic("acme.shared")
+        with pytest.raises(Forbidden):
+            await client.admin.delete_topic("acme.secret")
+
+
 async def test_each_audience_of_a_provider_is_an_issuer_and_claims_can_be_nested(corp, provider):
     await corp.admin.admin.add_issuer("apps", provider.url, audience="api", groups_claim="realm.roles")
     me = await identify(corp, provider.token("shop", aud=["account", "api"], realm={"roles": ["a b"]}))

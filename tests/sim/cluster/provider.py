@@ -43,6 +43,6 @@ class SimulatedProvider:
 async def name_at(broker, key, audience="millpond"):
     """As whom a broker takes a new token of Ann's that is signed with this key."""
     now = broker.now_ms() // 1000
-    claims = {"iss": URL, "aud": audience, "sub": "ann", "iat": now, "exp": now + 3600}
+    claims = {"iss": URL, "aud": audience, "sub": "ann", "iat": now - 300, "exp": now + 3600}
     token = jwt.encode(claims, _key(key), "EdDSA", {"kid": str(key)})
     return (await broker.identity.caller(PresentedCredentials(f"Bearer {token}"))).principal.name

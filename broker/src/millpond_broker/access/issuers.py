@@ -10,13 +10,14 @@ import logging
 from contextlib import suppress
 from typing import Final
 
+from millpond.wire.credentials import ISSUERS_LEVEL
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
 from millpond_broker.access import providers
 from millpond_broker.access.jwts import HasMetadata
 from millpond_broker.cluster.controller import Controller
 from millpond_broker.core.access.credentials import Issuer, IssuerSettings
 from millpond_broker.core.access.issuers import check_settings
-from millpond_broker.core.metadata.commands import ISSUERS_LEVEL, RemoveIssuer, SetIssuer, StoreKeys
+from millpond_broker.core.metadata.commands import RemoveIssuer, SetIssuer, StoreKeys
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.system import Clock

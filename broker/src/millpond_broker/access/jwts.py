@@ -30,8 +30,8 @@ FETCH_SECONDS: Final = 2.0
 POLL_SECONDS: Final = 0.05
 WAITING_MAX: Final = 64
 """How many calls may wait for that at once."""
-PUBLISHED_MS: Final = 5000
-"""A provider is taken to show a key at most this long after it has signed with it, by our clocks."""
+UNVERIFIED_MAX: Final = 1000
+"""For how many tokens with an unknown key the first arrival is remembered."""
 
 
 class HasMetadata(Protocol):
@@ -67,6 +67,14 @@ class Jwt(NamedTuple):
         return None
 
 
+class Verified(NamedTuple):
+    """The claims of a JWT whose signature and times are right. The other fields are those of `Jwt`."""
+
+    claims: dict[str, object]
+    expires_ms: int
+    trust: str
+
+
 class Jwts:
     """Verifies JWTs with the keys in the metadata, and remembers the results."""
 
@@ -78,6 +86,8 @@ class Jwts:
         self._issuers: Mapping[str, Issuer] = {}
         self._trusted: set[str] = set()
         """The `trust` of each key of `_issuers`."""
+        self._first_seen_ms: OrderedDict[int, int] = OrderedDict()
+        """By the hash of a token with an unknown key."""
         self._waiting = 0
         self.signatures_checked = 0
 
@@ -100,7 +110,8 @@ class Jwts:
         issuer = self._issuer_of(unverified_claims(text))
         if issuer is None:
             return None
-        token = await self.verify_for(issuer, text)
+        claims, expires_ms, trust = await self.verify_for(issuer, text)
+        token = Jwt(principal_of(issuer.settings, claims), expires_ms, trust)
         if text not in self._cached:
             self._cached_bytes += len(text)
         self._cached[text] = token
@@ -125,7 +136,7 @@ class Jwts:
         expected = " or ".join(repr(issuer.settings.audience) for issuer in named)
         raise Unauthenticated(reason=f"the token is not for the audience {expected} (claim 'aud')")
 
-    async def verify_for(self, issuer: Issuer, text: str) -> Jwt:
+    async def verify_for(self, issuer: Issuer, text: str) -> Verified:
         """Verify a token that must be from this issuer. Raises as `verify` does."""
         if len(text) > JWT_BYTES_MAX:
             raise Unauthenticated(reason=f"the token has more than {JWT_BYTES_MAX} bytes")
@@ -138,28 +149,32 @@ class Jwts:
         if token := self._check_signature(issuer, text, expires_ms):
             return token
         # Clients give up when they are refused. So that takes a fetch which would have shown the key.
-        issued_ms = signatures.time_ms(claims.get("iat")) or arrived_ms
+        seen_ms = self._first_seen_ms.setdefault(hash(text), arrived_ms)
+        if len(self._first_seen_ms) > UNVERIFIED_MAX:
+            self._first_seen_ms.popitem(last=False)
+        is_withdrawn = text in self._cached
         name = issuer.settings.name
-        if issuer.provider and issuer.provider.fetched_ms >= min(arrived_ms, issued_ms + PUBLISHED_MS):
+        if issuer.provider and (is_withdrawn or issuer.provider.fetched_ms >= seen_ms):
             raise Unauthenticated(reason=f"the token is not signed by any key of issuer {name!r}")
         raise BrokerNotReady(reason=f"the token's key was not yet fetched from issuer {name!r}")
 
-    def _check_signature(self, issuer: Issuer, text: str, expires_ms: int) -> Jwt | None:
+    def _check_signature(self, issuer: Issuer, text: str, expires_ms: int) -> Verified | None:
         self.signatures_checked += 1
         verified = signatures.verify(text, _keys(issuer), issuer.url, issuer.settings.audience)
         if verified is None:
             return None
         claims, key = verified
-        return Jwt(principal_of(issuer.settings, claims), expires_ms, _trust(issuer, key))
+        return Verified(claims, expires_ms, _trust(issuer, key))
 
     async def _with_new_keys(self, issuer: Issuer) -> Issuer:
         """Ask the controller for a fetch if that is allowed, and return the issuer after a brief wait."""
         name = issuer.settings.name
 
         def current() -> Issuer:
-            if found := self._broker.metadata().access.issuers.get(name):
-                return found
-            raise Unauthenticated(reason=f"issuer {name!r} was removed")
+            found = self._broker.metadata().access.issuers.get(name)
+            if found is None or found.settings != issuer.settings:
+                raise BrokerNotReady(reason=f"issuer {name!r} has just changed")
+            return found
 
         if self._waiting >= WAITING_MAX:
             return issuer

@@ -51,8 +51,10 @@ async def fetch(settings: IssuerSettings, now_ms: int) -> Provider:
     )
 
 
-async def redeem(settings: IssuerSettings, endpoint: str, form: Mapping[str, str], client_secret: str) -> str:
-    """Return the ID token for the authorization code in `form`."""
+async def redeem(
+    settings: IssuerSettings, endpoint: str, form: Mapping[str, str], client_secret: str
+) -> tuple[str, str]:
+    """Return the ID token and the access token for the authorization code in `form`."""
     fields = {"grant_type": "authorization_code", **form}
     authorization = ""
     if client_secret:
@@ -65,7 +67,12 @@ async def redeem(settings: IssuerSettings, endpoint: str, form: Mapping[str, str
     )
     if not isinstance(token := answer.get("id_token"), str):
         raise ProviderFailed(f"{endpoint} has sent no ID token")
-    return token
+    return token, str(answer.get("access_token"))
+
+
+async def user_info(settings: IssuerSettings, endpoint: str, access_token: str) -> dict[str, Any]:
+    """Return the claims about the person whom an access token is for."""
+    return await _in_thread(lambda: _request(endpoint, settings.ca, f"Bearer {access_token}"))
 
 
 def _of_url(settings: IssuerSettings, now_ms: int) -> Provider:
@@ -75,13 +82,15 @@ def _of_url(settings: IssuerSettings, now_ms: int) -> Provider:
     keys = _keys_in(_request(str(described.get("jwks_uri")), settings.ca))
     authorization_endpoint = str(described.get("authorization_endpoint"))
     token_endpoint = str(described.get("token_endpoint"))
-    if not (is_secure_url(authorization_endpoint) and is_secure_url(token_endpoint)):
+    if settings.no_console or not (is_secure_url(authorization_endpoint) and is_secure_url(token_endpoint)):
         return Provider(settings.url, keys, now_ms)
     # Some providers put groups into a token only for a scope of that name. Others refuse unknown scopes.
     offered = described.get("scopes_supported")
     offered = offered if isinstance(offered, list) else ["email", "profile"]
     scopes = ("openid", *(scope for scope in ("email", "profile", settings.groups_claim) if scope in offered))
-    return Provider(settings.url, keys, now_ms, authorization_endpoint, token_endpoint, scopes)
+    userinfo = str(described.get("userinfo_endpoint"))
+    userinfo = userinfo if is_secure_url(userinfo) else ""
+    return Provider(settings.url, keys, now_ms, authorization_endpoint, token_endpoint, scopes, userinfo)
 
 
 def _of_kubernetes(now_ms: int) -> Provider:

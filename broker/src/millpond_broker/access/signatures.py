@@ -70,7 +70,7 @@ def _fits(key: dict[str, object], algorithm: str, key_id: object) -> bool:
     return has_algorithm and key_id in (None, key.get("kid"))
 
 
-def time_ms(claim: object) -> int | None:
+def _time_ms(claim: object) -> int | None:
     """Return the time in a claim such as `exp`, or None if it is not a time."""
     if isinstance(claim, int | float) and 0 <= claim < TIME_SECONDS_MAX:
         return int(claim * 1000)
@@ -79,8 +79,8 @@ def time_ms(claim: object) -> int | None:
 
 def expiry_ms(claims: dict[str, object], now_ms: int) -> int:
     """Return when a token expires. Raises Unauthenticated unless it is valid now."""
-    expires_ms = time_ms(claims.get("exp"))
-    begins_ms = time_ms(claims.get("nbf", 0))
+    expires_ms = _time_ms(claims.get("exp"))
+    begins_ms = _time_ms(claims.get("nbf", 0))
     if expires_ms is None:
         raise Unauthenticated(reason="the token has no expiry (claim 'exp')")
     if expires_ms <= now_ms:

@@ -20,13 +20,12 @@ from millpond.wire.credentials import (
     hash_of,
     make_token,
     token_id_of,
-    unverified_claims,
 )
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, Unauthenticated
 from millpond_broker.access import providers
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.credentials import Issuer
-from millpond_broker.core.access.issuers import groups_in_use
+from millpond_broker.core.access.issuers import groups_in_use, lacks_claims, principal_of
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.metadata.commands import AddSession, RevokeToken
 from millpond_broker.observe.logs import event
@@ -69,10 +68,15 @@ class CodeFlow:
         issuer = self._broker.metadata().access.issuers.get(request.issuer)
         if issuer is None:
             raise InvalidRequest(reason=f"there is no issuer {request.issuer[:100]!r}")
-        id_token = await self._id_token(issuer, request)
-        principal = (await self._broker.identity.jwts.verify_for(issuer, id_token)).principal
-        if unverified_claims(id_token).get("nonce") != request.nonce:
-            raise Unauthenticated(reason="the provider's answer belongs to another sign-in")
+        if self._redeeming >= REDEEMING_MAX:
+            raise BrokerNotReady(reason="too many people are signing in")
+        self._redeeming += 1
+        try:
+            principal = principal_of(issuer.settings, await self._claims(issuer, request))
+        except providers.ProviderFailed as error:
+            raise Unauthenticated(reason=str(error)) from None
+        finally:
+            self._redeeming -= 1
         self._require_rights(principal)
         token_id = secrets.token_hex(TOKEN_ID_BYTES)
         token = make_token(token_id, secrets.token_bytes(SECRET_BYTES))
@@ -86,23 +90,27 @@ class CodeFlow:
         event(_log, logging.INFO, "signed_in", principal=principal.name, token=token_id)
         return pb.SessionToken(token=token)
 
-    async def _id_token(self, issuer: Issuer, request: pb.RedeemCodeRequest) -> str:
+    async def _claims(self, issuer: Issuer, request: pb.RedeemCodeRequest) -> dict[str, object]:
+        """Return what the provider says about the person who has got this code."""
         if issuer.provider is None or not issuer.provider.token_endpoint:
             raise InvalidRequest(reason=f"issuer {request.issuer!r} has no sign-in for browsers")
         form = {"code": request.code, "code_verifier": request.verifier, "redirect_uri": request.redirect_uri}
         if not all(form.values()) or not request.nonce:
             raise InvalidRequest(reason="signing in takes a code, a verifier, a redirect URI and a nonce")
-        if self._redeeming >= REDEEMING_MAX:
-            raise BrokerNotReady(reason="too many people are signing in")
-        self._redeeming += 1
-        try:
-            return await providers.redeem(
-                issuer.settings, issuer.provider.token_endpoint, form, request.client_secret
-            )
-        except providers.ProviderFailed as error:
-            raise Unauthenticated(reason=str(error)) from None
-        finally:
-            self._redeeming -= 1
+        settings = issuer.settings
+        id_token, access_token = await providers.redeem(
+            settings, issuer.provider.token_endpoint, form, request.client_secret
+        )
+        claims = (await self._broker.identity.jwts.verify_for(issuer, id_token)).claims
+        if claims.get("nonce") != request.nonce:
+            raise Unauthenticated(reason="the provider's answer belongs to another sign-in")
+        if not (issuer.provider.userinfo_endpoint and lacks_claims(settings, claims)):
+            return claims
+        # By the standard, the ID token of this flow need not have more than `sub`.
+        more = await providers.user_info(settings, issuer.provider.userinfo_endpoint, access_token)
+        if more.get("sub") != claims.get("sub"):
+            raise Unauthenticated(reason="the provider has described another person")
+        return claims | more
 
     def _require_rights(self, principal: Principal) -> None:
         """Refuse a person without any right. At a public provider, strangers could use up the sessions."""

@@ -611,7 +611,7 @@ class SetRole(_message.Message):
     def __init__(self, role: _Optional[str] = ..., replaces: _Optional[int] = ..., other_cluster_id: _Optional[bytes] = ..., other_address: _Optional[str] = ..., request_id: _Optional[int] = ...) -> None: ...
 
 class IssuerSettings(_message.Message):
-    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes")
+    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes", "no_console")
     NAME_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
     AUDIENCE_FIELD_NUMBER: _ClassVar[int]
@@ -619,6 +619,7 @@ class IssuerSettings(_message.Message):
     GROUPS_CLAIM_FIELD_NUMBER: _ClassVar[int]
     CA_FIELD_NUMBER: _ClassVar[int]
     KUBERNETES_FIELD_NUMBER: _ClassVar[int]
+    NO_CONSOLE_FIELD_NUMBER: _ClassVar[int]
     name: str
     url: str
     audience: str
@@ -626,23 +627,26 @@ class IssuerSettings(_message.Message):
     groups_claim: str
     ca: str
     kubernetes: bool
-    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ...) -> None: ...
+    no_console: bool
+    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ..., no_console: bool = ...) -> None: ...
 
 class Provider(_message.Message):
-    __slots__ = ("url", "keys", "fetched_ms", "authorization_endpoint", "token_endpoint", "scopes")
+    __slots__ = ("url", "keys", "fetched_ms", "authorization_endpoint", "token_endpoint", "scopes", "userinfo_endpoint")
     URL_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     FETCHED_MS_FIELD_NUMBER: _ClassVar[int]
     AUTHORIZATION_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     TOKEN_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     SCOPES_FIELD_NUMBER: _ClassVar[int]
+    USERINFO_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     url: str
     keys: _containers.RepeatedScalarFieldContainer[str]
     fetched_ms: int
     authorization_endpoint: str
     token_endpoint: str
     scopes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, url: _Optional[str] = ..., keys: _Optional[_Iterable[str]] = ..., fetched_ms: _Optional[int] = ..., authorization_endpoint: _Optional[str] = ..., token_endpoint: _Optional[str] = ..., scopes: _Optional[_Iterable[str]] = ...) -> None: ...
+    userinfo_endpoint: str
+    def __init__(self, url: _Optional[str] = ..., keys: _Optional[_Iterable[str]] = ..., fetched_ms: _Optional[int] = ..., authorization_endpoint: _Optional[str] = ..., token_endpoint: _Optional[str] = ..., scopes: _Optional[_Iterable[str]] = ..., userinfo_endpoint: _Optional[str] = ...) -> None: ...
 
 class SetIssuer(_message.Message):
     __slots__ = ("settings", "provider")

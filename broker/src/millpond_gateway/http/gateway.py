@@ -91,6 +91,13 @@ class Gateways(Pool[Gateway]):
             request.scope[LIFETIME_KEY] = asyncio.get_running_loop().time() + accepted.left_s
             return self.of(accepted.credential)
         credential = callers.credential_of(request)
+        if credential == ANONYMOUS and self.refuses_anonymous and "authorization" in request.headers:
+            try:
+                with self.of(credential) as gateway:
+                    await gateway.cluster.client()
+            except Unauthenticated as error:
+                ignored = "the Authorization header has no token of this cluster, nor a JWT of its issuers"
+                raise Unauthenticated(reason=f"{error.reason}; {ignored}") from None
         if credential.user is not None and not callers.has_rights and not self.refuses_anonymous:
             try:
                 with self.of(credential) as gateway:

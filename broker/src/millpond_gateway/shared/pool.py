@@ -15,6 +15,7 @@ A credential is *unproven* until the cluster accepts it, and *proven* from then 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from types import TracebackType
@@ -204,8 +205,16 @@ class Pool(Generic[T]):
         for credential, entry in list(self._entries.items()):
             if not entry.is_idle:
                 entry.used_at = now
-            elif credential != ANONYMOUS and now >= entry.used_at + IDLE_SECONDS:
+            elif credential != ANONYMOUS and now >= entry.used_at + _idle_seconds(credential):
                 self._evict(credential)
+
+
+def _idle_seconds(credential: Credential) -> float:
+    """Return how long an unused connection stays. It closes before its JWT ends, while it can still write."""
+    is_ending = (
+        credential.shared is not None and credential.shared.ends_at - time.monotonic() < 2 * POLL_SECONDS
+    )
+    return POLL_SECONDS if is_ending else IDLE_SECONDS
 
 
 def _now() -> float:

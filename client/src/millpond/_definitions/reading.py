@@ -185,7 +185,7 @@ class _Reader(Walker):
         for key, each in self.entries(value, ISSUER_DEFAULTS).items():
             with self.at(each.place):
                 text = self.text(each)
-                given[key] = units.parse_flag(text) if key == "kubernetes" else text
+                given[key] = units.parse_flag(text) if ISSUER_DEFAULTS[key] is False else text
         if len(self.mistakes) == mistakes_before:
             settings = IssuerSettings(name=name, **given)
             check_settings(settings, {})

@@ -79,17 +79,17 @@ class SharedToken(RenewableToken):
     def __init__(self, principal: str, token: str, ends_at: float) -> None:
         super().__init__(f"Bearer {token}")
         self.principal: Final = principal
-        self._ends_at = ends_at
+        self.ends_at = ends_at
         self.refusal: Unauthenticated | None = None
         """Why it has ended for good."""
 
     def renew(self, token: str, ends_at: float) -> None:
         """Use this token from now on, if it lasts longer."""
-        if ends_at > self._ends_at:
+        if ends_at > self.ends_at:
             before, self._value = self._value, f"Bearer {token}"
-            if time.monotonic() >= self._ends_at:
+            if time.monotonic() >= self.ends_at:
                 self.ended(before)  # a refusal of it may be on its way to `refused`
-            self._ends_at = ends_at
+            self.ends_at = ends_at
 
     def current(self) -> str:
         """Return the authorization header. After the end it is one that all brokers refuse: they would ignore
@@ -100,8 +100,10 @@ class SharedToken(RenewableToken):
     def refused(self, refusal: Unauthenticated) -> MillpondError:
         """Return the error for a refused call, and end for good unless another token may help."""
         if self.refusal is None:
-            if 0 <= time.monotonic() - self._ends_at < LATE_SECONDS:
-                return BrokerNotReady(reason="the token has expired, and was not renewed yet")
+            if 0 <= time.monotonic() - self.ends_at < LATE_SECONDS:
+                return BrokerNotReady(
+                    reason=f"the token of {self.principal} has expired, and was not renewed yet"
+                )
             if (error := super().refused(refusal)) is not refusal:
                 return error
             self.refusal = refusal
@@ -201,7 +203,8 @@ def authorization_of(
 
 def _bearer_header(key: str, text: str, flaw: str) -> str:
     if token_id_of(text) is None and not is_jwt(text):
-        raise InvalidConfig(key=key, reason=f"{flaw}: give all of it, as `millpond token create` printed it")
+        advice = "give all of it, as `millpond token create` printed it, or a JWT (eyJ…) and nothing else"
+        raise InvalidConfig(key=key, reason=f"{flaw}: {advice}")
     return f"Bearer {text}"
 
 

@@ -24,6 +24,7 @@ class IssuerListing:
     groups_claim: str
     ca: str
     kubernetes: bool
+    no_console: bool
     keys: int
     fetched: datetime | None
     error: str
@@ -48,6 +49,7 @@ class IssuerAdmin:
         groups_claim: str = "",
         ca: str = "",
         kubernetes: bool = False,
+        no_console: bool = False,
         replace: bool = False,
         check: bool = True,
         timeout: Duration | None = None,
@@ -57,7 +59,8 @@ class IssuerAdmin:
 
         A token's principal is `name`, a colon and its `name_claim`. Each entry of its `groups_claim` gives a
         group, `NAME:group:ENTRY`. Neither has any right until a rule or role names it. `ca` is the text of a
-        PEM file, if the brokers' system does not trust the provider's certificate.
+        PEM file, if the brokers' system does not trust the provider's certificate. With `no_console`, the
+        console does not offer the issuer.
 
         Raises InvalidRequest if the keys cannot be fetched, unless `check` is false; and if the issuer exists
         with other settings, unless `replace` is true.
@@ -70,6 +73,7 @@ class IssuerAdmin:
             "groups_claim": groups_claim,
             "ca": ca,
             "kubernetes": kubernetes,
+            "no_console": no_console,
         }
         deadline = self._connection.deadline(timeout)
         await calls.set_issuer(self._connection, settings, deadline, replace=replace, check=check)

@@ -84,6 +84,7 @@ _SECTIONS: Final[Mapping[str, Mapping[str, Command]]] = {
         "token": Command("create, list and revoke the tokens of programs"),
         "user": Command("create, list and delete users with passwords"),
         "issuer": Command("accept the tokens of an identity provider"),
+        "whoami": Command("show as whom the cluster knows you, and your rights"),
         "acl": Command("say what principals may do, for clusters that require security"),
         "quota": Command("limit what principals and tenants use"),
     },

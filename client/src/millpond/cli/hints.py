@@ -91,7 +91,7 @@ HINTS: Final[Mapping[type[errors.MillpondError], str]] = {
     " (and limits.batch_bytes_max of the brokers, if that is lower)",
     errors.OperationTimeout: "try again, or wait longer with --timeout",
     errors.DeliveryTimeout: "check the cluster with: millpond cluster status{b}",
-    errors.Unauthenticated: "set MILLPOND_TOKEN to your token, or name its file with --token-file",
+    errors.Unauthenticated: "set MILLPOND_TOKEN to a valid token, or name its file with --token-file",
     errors.BrokerNotReady: "try again in a moment",
     errors.Forbidden: "an administrator can give the right to it with: millpond acl add",
 }
@@ -124,6 +124,8 @@ def described(error: errors.MillpondError, command: str | None = None) -> str:
         return str(error)
     if isinstance(error, errors.OffsetOutOfRange) and (time := as_time(error.offset)):
         hint = f"if you mean a time, write {time}"
+    if isinstance(error, errors.Forbidden) and error.operation == "describe":
+        hint += " {principal} view {resource}"  # no rule names `describe`
     given = _current_hint_context()
     return f"{error}; {hint.format_map({'topic': given.topic, **error.facts(), 'b': _connect_flags(given)})}"
 

@@ -139,7 +139,7 @@ class DeleteUserRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ...) -> None: ...
 
 class IssuerSettings(_message.Message):
-    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes")
+    __slots__ = ("name", "url", "audience", "name_claim", "groups_claim", "ca", "kubernetes", "no_console")
     NAME_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
     AUDIENCE_FIELD_NUMBER: _ClassVar[int]
@@ -147,6 +147,7 @@ class IssuerSettings(_message.Message):
     GROUPS_CLAIM_FIELD_NUMBER: _ClassVar[int]
     CA_FIELD_NUMBER: _ClassVar[int]
     KUBERNETES_FIELD_NUMBER: _ClassVar[int]
+    NO_CONSOLE_FIELD_NUMBER: _ClassVar[int]
     name: str
     url: str
     audience: str
@@ -154,7 +155,8 @@ class IssuerSettings(_message.Message):
     groups_claim: str
     ca: str
     kubernetes: bool
-    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ...) -> None: ...
+    no_console: bool
+    def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., audience: _Optional[str] = ..., name_claim: _Optional[str] = ..., groups_claim: _Optional[str] = ..., ca: _Optional[str] = ..., kubernetes: bool = ..., no_console: bool = ...) -> None: ...
 
 class SetIssuerRequest(_message.Message):
     __slots__ = ("settings", "replace", "check")

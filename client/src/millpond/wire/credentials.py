@@ -35,6 +35,8 @@ KEY_BYTES: Final = 32
 HASHES: Final = {KEY_BYTES: "sha256", 64: "sha512"}
 """SCRAM's hash functions, by the length of their keys and proofs."""
 PASSWORD_CHARACTERS_MAX: Final = 1024
+ISSUERS_LEVEL: Final = 23
+"""The feature level from which brokers accept the JWTs of identity providers (rule A1)."""
 JWT_BYTES_MAX: Final = 32_768
 """The longest token of an identity provider. It has room for 500 groups that are named by UUIDs."""
 

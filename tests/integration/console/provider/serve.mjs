@@ -34,7 +34,6 @@ const provider = new Provider(url, {
   jwks: { keys: [generateKeyPairSync("rsa", { modulusLength: 2048 }).privateKey.export({ format: "jwk" })] },
   cookies: { keys: [randomUUID()] },
   claims: { email: ["email", "email_verified"], groups: ["groups"] },
-  conformIdTokenClaims: false, // the ID token has the claims of the scopes
   findAccount: (_, sub) => ({
     accountId: sub,
     claims: () => ({ sub, email: `${sub}@example.com`, email_verified: sub !== "newcomer", groups: [sub === "bob" ? "sales" : "support"] }),

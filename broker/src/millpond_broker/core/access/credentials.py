@@ -61,6 +61,7 @@ class IssuerSettings:
     groups_claim: str = ""
     ca: str = ""
     kubernetes: bool = False
+    no_console: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +78,7 @@ class Provider:
     token_endpoint: str = ""
     scopes: tuple[str, ...] = ()
     """What the console asks for."""
+    userinfo_endpoint: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -91,6 +91,16 @@ def principal_of(settings: IssuerSettings, claims: Mapping[str, object]) -> Prin
     return Principal(name, "token", is_local=False, groups=frozenset(filter(_is_subject, groups)))
 
 
+def lacks_claims(settings: IssuerSettings, claims: Mapping[str, object]) -> bool:
+    """Whether a claim is missing that `principal_of` reads."""
+    names = (
+        settings.name_claim,
+        settings.groups_claim,
+        "email_verified" if settings.name_claim == "email" else "",
+    )
+    return any(_claim(claims, name) is None for name in names if name)
+
+
 def _is_subject(name: str) -> bool:
     return len(name) <= SUBJECT_CHARACTERS_MAX and name.isprintable()
 

@@ -201,6 +201,11 @@ class Permissions:
         self._rules = tuple(rule for subject in sorted(subjects) for rule in _rules_of(rights, subject))
         self.rules: Final = frozenset(self._rules)
         """The rules that apply to the principal."""
+        is_confined = not (is_local or self.tenant or any(rule.kind is Kind.CLUSTER for rule in self._rules))
+        self._closed_tenants = rights if is_confined else NO_RIGHTS
+        """Has the tenants into which no wildcard reaches. A provider can take somebody out of a tenant's
+        group at any time, and `topic:*` must not then come to mean the topics of all tenants.
+        """
 
     def decide(self, operation: Operation, resource: Resource) -> Decision:
         """Decide whether the principal may perform the operation, and by which rule."""
@@ -212,8 +217,10 @@ class Permissions:
             # `acme.high` is not the tenant's if it is a companion of a topic named `acme`.
             if not all(name.startswith(prefix_of(self.tenant)) for name in (resource.name, *resource.owners)):
                 return Decision(allowed=False, reason=f"{resource} is outside of tenant {self.tenant}")
+        owner, dot, _ = (resource.name, *resource.owners)[-1].partition(".")
+        needed_prefix = prefix_of(owner) if dot and is_tenant(self._closed_tenants, owner) else ""
         for rule in self._rules:
-            if rule.covers(operation, resource):
+            if rule.covers(operation, resource) and rule.name.startswith(needed_prefix):
                 return Decision(allowed=True, rule=rule)
         return Decision(allowed=False, reason=f"no rule allows {self._name} to {operation} {resource}")
 

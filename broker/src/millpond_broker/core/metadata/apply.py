@@ -19,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
+from millpond.wire.credentials import ISSUERS_LEVEL
 from millpond.wire.errors import (
     FencedEpoch,
     InternalError,
@@ -45,7 +46,6 @@ from millpond_broker.core.metadata.commands import (
     CLOCKS_LEVEL,
     FEATURE_LEVEL,
     ID_BYTES,
-    ISSUERS_LEVEL,
     LEAVING_LEVEL,
     OTHER_KEYS_LEVEL,
     OWNERS_LEVEL,

@@ -185,8 +185,6 @@ SAVED_WAITS_LEVEL: Final = 19
 """
 DEBEZIUM_LEVEL: Final = 20
 """The feature level from which the names of Debezium's heartbeat topics are not reserved (rule H1)."""
-ISSUERS_LEVEL: Final = 23
-"""The feature level from which brokers accept the JWTs of identity providers (rule A1)."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

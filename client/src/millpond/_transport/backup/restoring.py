@@ -23,6 +23,7 @@ from millpond._transport.retry import Retry
 from millpond.v1 import access_pb2, admin_pb2, groups_pb2, rights_pb2, schedules_pb2
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.companions import LAST_RUN
+from millpond.wire.credentials import ISSUERS_LEVEL
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, OutOfOrderSequence, UnknownTopic
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import MadeId, partition_of
@@ -42,8 +43,6 @@ POSITIONS_BYTES_MAX: Final = 1 << 20
 """How many of a group's positions go into one request, and their size. Brokers refuse larger requests."""
 KNOWN_AT_ONCE: Final = 200
 """How many topics or patterns of a group's beginnings go into one request."""
-ISSUERS_LEVEL: Final = 23
-"""The feature level from which a cluster has issuers. An older standby must still get all other rights."""
 
 
 class Bounds(NamedTuple):

@@ -46,6 +46,7 @@ def command() -> None:
 @click.option("--groups-claim", default="", help="The claim that lists the caller's groups.")
 @click.option("--provider-ca", type=click.File("rb"), help="The authority of the provider's certificate.")
 @click.option("--kubernetes", is_flag=True, help="In place of URL: the Kubernetes in which the brokers run.")
+@click.option("--no-console", is_flag=True, help="It is only for programs: the console does not offer it.")
 @click.option("--replace", is_flag=True, help="Replace all settings of an issuer of this name.")
 @common
 def add(common: CommonOptions, name: str, url: str, provider_ca: BinaryIO | None, **options: Any) -> None:
@@ -69,7 +70,7 @@ def add(common: CommonOptions, name: str, url: str, provider_ca: BinaryIO | None
         return (await client.admin.identify()).secured
 
     is_secured = with_client(common, work)
-    _print_change(common, name, "added")
+    _print_change(common, name, "replaced" if options["replace"] else "added")
     if is_secured:
         say(here(f"millpond: its callers need rights: millpond acl add-member role:ROLE {name}:CALLER{{b}}"))
     else:
