@@ -18,7 +18,9 @@ from millpond.client import Client
 from millpond.errors import MillpondError
 from millpond.producer import Producer
 from millpond.serde import JsonSchema
+from millpond.tasks import App
 from tests.soak import protocols
+from tests.soak.tasks import rounds_of
 
 EVENTS: Final = "soak-events"
 JOBS: Final = "soak-jobs"
@@ -60,7 +62,9 @@ class Mix:
 
     async def run(self) -> None:
         """Until `stop`, and until every message has been worked on."""
-        async with millpond.connect(self._bootstrap, client_id="soak") as client:
+        app = App("soak", bootstrap=self._bootstrap)
+        rounds = rounds_of(app)
+        async with millpond.connect(self._bootstrap, client_id="soak") as client, app.running():
             await self._create_topics(client)
             worker = await client.worker(JOBS, group=WORKERS, concurrency=10, retries=RETRIES)
             answering = await client.worker(PRICES, group=WORKERS, concurrency=2)
@@ -84,6 +88,7 @@ class Mix:
                 "posts": (0.2, lambda: asyncio.to_thread(self._post)),
                 "clients": (5.0, self._come_and_go),
                 "questions": (3.0, lambda: self._ask(client)),
+                **{name: (1.0, each) for name, each in rounds.items()},
             }
             members = {
                 "reading for a while": lambda: self._read(client, 20.0),

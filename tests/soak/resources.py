@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import statistics
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import combinations
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from millpond_broker.broker import LOGS_AT_ONCE
+from millpond_broker.replication.group_sync import SYNC_THREADS
+from millpond_broker.storage.options import LogOptions
+from millpond_broker.storage.side_by_side import THREADS
 
 WARM_SHARE: Final = 0.3
 """Of the run, which is left out: caches and buffers fill at first."""
@@ -22,6 +29,9 @@ class Usage(NamedTuple):
     descriptors: int
     threads: int
 
+    def __str__(self) -> str:
+        return f"{self.memory_mib:.0f} MiB, {self.descriptors} descriptors, {self.threads} threads"
+
 
 BOUNDS: Final = Usage(30.0, 20, 2)
 """What a process may grow in an hour. A leak of 10 bytes a message is more than that."""
@@ -29,12 +39,39 @@ LEAST: Final = Usage(6.0, 12, 2)
 """What it may grow in the whole run, however short that is: logs are rolled, and members come and go."""
 
 
-def usage_of(pid: int) -> Usage:
+class Pools(NamedTuple):
+    """What a broker's two pools hold. They fill at peaks of load and as logs grow, which can take hours. So
+    each sample is held to their bounds, and `Usage` has the rest.
+    """
+
+    disk_threads: int
+    segments_of_one_log: int
+
+
+POOLS_MAX: Final = Pools(SYNC_THREADS + THREADS - 1 + LOGS_AT_ONCE, LogOptions().sealed_segments_open_max + 2)
+"""Beside its sealed segments, a log has its last one open, and during a roll the one before."""
+
+
+def usage_of(pid: int) -> tuple[Usage, Pools]:
     """What a process uses now. Raises OSError if it is gone."""
     process = Path("/proc") / str(pid)
     status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
     memory_mib = int(status["RssAnon"].split()[0]) / 1024
-    return Usage(memory_mib, len(list((process / "fd").iterdir())), int(status["Threads"]))
+    files = _read_each(process / "fd", Path.readlink)
+    # A deleted segment that is still open, or one that is open twice, is no part of the pool.
+    segments = Counter(file.parent for file in set(files) if file.suffix == ".log")
+    threads = _read_each(process / "task", lambda task: (task / "comm").read_text())
+    disk_threads = sum(name.startswith(("syncs", "logs")) for name in threads)
+    usage = Usage(memory_mib, len(files) - segments.total() + len(segments), len(threads) - disk_threads)
+    return usage, Pools(disk_threads, max(segments.values(), default=0))
+
+
+def _read_each(directory, read):
+    found = []
+    for entry in directory.iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            found.append(read(entry))
+    return found
 
 
 def slopes(samples: Sequence[tuple[float, Usage]]) -> Usage:

@@ -284,6 +284,12 @@ def is_cached(descriptor: int, position: int, size: int) -> bool:
         return is_resident(descriptor, position, size)
 
 
+def name_thread(name: str) -> None:
+    """Give the calling thread a name that `top -H` shows, on Linux. Threads that it starts inherit it."""
+    with suppress(OSError):
+        Path("/proc/thread-self/comm").write_text(name, encoding="ascii")
+
+
 def dirty_bytes() -> int:
     """Return how much all programs have written that is not on any disk yet; 0 if that is unknown."""
     try:

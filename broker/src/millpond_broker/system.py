@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from millpond.wire.uptime import Uptime
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX, ClockReport, ClusterTime, Correction
-from millpond_broker.platforms import COUNTS_SUSPEND, WakeupPipe
+from millpond_broker.platforms import COUNTS_SUSPEND, WakeupPipe, name_thread
 
 T = TypeVar("T")
 
@@ -231,6 +231,7 @@ class DiskThread:
 
     def _work(self, inbox: _Inbox) -> None:
         """Run calls until the inbox has None. This is the body of a thread."""
+        name_thread(self._name)
         made = inbox.get()
         while made is not None:
             made.carry_out()
