@@ -15,7 +15,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -28,6 +28,7 @@ from bench import mqtt, mqtt_queues, schedules
 from bench.failover import Acknowledged, check, kill_one, settled, write
 from bench.groups import GROUP, join_and_leave, stable
 from bench.metadata import at
+from bench.other_load import OtherLoad
 from bench.replicated import brokers_cpu_seconds
 from bench.serving import resident_mb, timed, values
 from millpond.client import Client
@@ -60,6 +61,8 @@ class Target:
     measured: str
     how: str
     is_met: bool
+    other_cores: float = 0.0
+    """What other programs took meanwhile."""
 
 
 def two_digits(value: float) -> str:
@@ -351,7 +354,8 @@ async def measure(names: list[str]) -> list[Target]:
     """Measure these targets, one after the other."""
     found = []
     for name in names:
-        found += await WORKS[name]()
+        others = OtherLoad()
+        found += [replace(each, other_cores=others.cores()) for each in await WORKS[name]()]
     return found
 
 
@@ -364,10 +368,12 @@ def main() -> None:
         parser.error(f"{unknown[0]} is not one of {', '.join(WORKS)}")
     found = asyncio.run(measure(names or list(WORKS)))
     table = Table()
-    for heading in ("asked for", "measured", "", "how"):
+    for heading in ("asked for", "measured", "", "how", "cores of others"):
         table.add_column(heading)
     for each in found:
-        table.add_row(each.asked, each.measured, "yes" if each.is_met else "NO", each.how)
+        table.add_row(
+            each.asked, each.measured, "yes" if each.is_met else "NO", each.how, f"{each.other_cores:.2f}"
+        )
     Console().print(table)
     if not names:  # a part of the rows would replace the manual's whole table
         FILE.write_text(json.dumps([asdict(each) for each in found], indent=2) + "\n")

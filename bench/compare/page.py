@@ -1,4 +1,4 @@
-"""Fills the tables of docs/about/benchmarks.md with what was measured: `make figures`.
+"""Fills the tables of docs/about/benchmarks.md and the README with what was measured: `make figures`.
 
 `compare.json` and `targets.json` have the figures.
 """
@@ -13,11 +13,20 @@ from statistics import median
 from typing import Any, Final
 
 from bench import targets
-from bench.compare.settings import SETTINGS, WORKS
+from bench.compare.settings import SETTINGS, SYNC_MS, WORKS, Setting
 from bench.compare.systems import OURS, YARDSTICKS
+from bench.other_load import CORES_MAX
 from bench.targets import two_digits
 
 PAGE: Final = Path(__file__).parents[2] / "docs/about/benchmarks.md"
+README: Final = Path(__file__).parents[2] / "README.md"
+HEADLINES: Final = (
+    ("records written a second, by one producer", "each", 0.0),
+    ("records read a second", "read", 0.0),
+    ("messages of a work queue a second, by one worker", "jobs", 0.0),
+    ("one awaited send, median", "await", 0.0),
+    ("the same on a disk whose syncs take 2 ms, as in a cloud", "await", SYNC_MS),
+)
 COMPARED: Final = Path("compare.json")
 Measured = Mapping[str, Any]
 
@@ -36,6 +45,7 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
     built = "with" if machine["python_is_optimized"] else "without"
     yield f"On {machine['cores']} cores ({machine['model']}) that servers and clients share, with Python"
     yield f"{machine['python']}, built {built} `--enable-optimizations`."
+    yield f"Other programs took at most {max(each['other_cores'] for each in found):.2f} cores during any row."
     whole = [setting for setting in SETTINGS if len(setting.works) == len(WORKS) or setting.sync_ms]
     for setting, works in ((str(each), each.works) for each in whole):
         yield f"\n| {setting} | {names} |\n{rule}"
@@ -68,17 +78,41 @@ def asked(found: Sequence[Measured]) -> Iterator[str]:
 def filled(page: str, name: str, lines: Iterator[str]) -> str:
     """Replace what is between the comments of that name."""
     begin, end = f"<!-- {name} -->", f"<!-- end of {name} -->"
-    assert begin in page, f"{PAGE.name} has no place for {name}"
+    assert begin in page, f"the page has no place for {name}"
     text = "\n".join((begin, "", *lines, "", end))
     return re.sub(f"{re.escape(begin)}.*?{re.escape(end)}", lambda _: text, page, flags=re.DOTALL)
 
 
+def headlines(found: Sequence[Measured]) -> Iterator[str]:
+    """Yield the lines of the README's table."""
+    ours = {(each["setting"], each["work"]): each for each in found if each["system"] == OURS}
+    yield "| | one broker | three brokers |\n| --- | --- | --- |"
+    for title, work, sync_ms in HEADLINES:
+        medians = [median(ours[str(Setting(nodes, sync_ms=sync_ms)), work]["rounds"]) for nodes in (1, 3)]
+        unit = " ms" if WORKS[work].is_latency else ""
+        yield f"| {title} | {' | '.join(two_digits(each) + unit for each in medians)} |"
+
+
+def check_undisturbed(rows: Sequence[Measured]) -> None:
+    """Exit with a list of the rows beside which other programs ran, if there are any."""
+    disturbed = {
+        each.get("asked") or f"{each['setting']}, {each['work']}": each["other_cores"]
+        for each in rows
+        if each["other_cores"] > CORES_MAX
+    }
+    if disturbed:
+        listed = "".join(f"\n  {cores:.2f} cores: {row}" for row, cores in disturbed.items())
+        raise SystemExit(f"Nothing was written, since other programs took over {CORES_MAX} cores:{listed}")
+
+
 def main() -> None:
-    """Rewrite the generated tables of the page."""
-    page = PAGE.read_text()
+    """Rewrite the generated tables, unless the run was disturbed."""
     report = json.loads(COMPARED.read_text())
-    page = filled(page, "compared", compared(report["measured"], report["machine"]))
-    PAGE.write_text(filled(page, "targets", asked(json.loads(targets.FILE.read_text()))))
+    reached = json.loads(targets.FILE.read_text())
+    check_undisturbed([*report["measured"], *reached])
+    page = filled(PAGE.read_text(), "compared", compared(report["measured"], report["machine"]))
+    PAGE.write_text(filled(page, "targets", asked(reached)))
+    README.write_text(filled(README.read_text(), "figures", headlines(report["measured"])))
 
 
 if __name__ == "__main__":

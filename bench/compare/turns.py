@@ -26,6 +26,7 @@ from bench.compare.settings import MEMBERS, WORKS, Setting, Work
 from bench.compare.slow_disk import slowed
 from bench.compare.system import Skipped
 from bench.compare.systems import load
+from bench.other_load import OtherLoad
 
 SECONDS: Final = 1.5
 """For which records are sent in one round, unless `BYTES_MAX` of them are sent sooner."""
@@ -60,6 +61,8 @@ class Measured:
     client_cpu_seconds: float
     memory_mib: float
     """Of all nodes, afterwards."""
+    other_cores: float
+    """What other programs took meanwhile."""
 
     @property
     def median(self) -> float:
@@ -170,6 +173,7 @@ def measure(
                 skipped[f"{name} ({setting})"] = str(reason)
         for name in setting.works:
             work = WORKS[name]
+            others = OtherLoad()
             found = {each: [] for each in contenders if hasattr(each.system.client, work.call)}
             for _ in range(rounds):
                 for each, its in list(found.items()):
@@ -184,10 +188,12 @@ def measure(
                         skipped[f"{each.name} ({setting}, {name})"] = f"FAILED: {reason}"
                         del found[each]
             for each, its in found.items():
-                yield _measured(setting, name, each, its)
+                yield _measured(setting, name, each, its, others.cores())
 
 
-def _measured(setting: Setting, work: str, contender: Contender, rounds: list[Found]) -> Measured:
+def _measured(
+    setting: Setting, work: str, contender: Contender, rounds: list[Found], other_cores: float
+) -> Measured:
     is_latency = WORKS[work].is_latency
     return Measured(
         setting=str(setting),
@@ -199,4 +205,5 @@ def _measured(setting: Setting, work: str, contender: Contender, rounds: list[Fo
         server_cpu_seconds=median(1e6 * each["server_cpu"] / each["records"] for each in rounds),
         client_cpu_seconds=median(1e6 * each["cpu"] / each["records"] for each in rounds),
         memory_mib=rounds[-1]["memory"],
+        other_cores=other_cores,
     )
