@@ -32,8 +32,10 @@ now. Keys of open transactions do not count, since an index that has stopped wou
 """
 STEP_BYTES: Final = 256 << 10
 """How much a reader of single records reads between two pauses."""
-_FEED_BYTES: Final = 16 << 10
-"""How much of the log an index is given at a time."""
+_FEED_BYTES: Final = (16 << 10, 512 << 10)
+"""The least and the most of the log that an index is given at a time."""
+_FEED_BATCHES: Final = 64
+"""Between these bounds, it is given about this many batches, by the size of the last ones."""
 _READ_COST_BYTES: Final = 8 << 10
 """The fixed cost of a read: it takes as long as this many bytes, besides its own."""
 _EXPIRED_MAX: Final = 1 << 14
@@ -52,10 +54,13 @@ def _always(_offset: int, _bytes_max: int) -> bool:
 def catch_up(index: KeyIndex, log: Log, read: Read, is_cached: IsCached = _always) -> None:
     """Do one step towards the end of the log."""
     if not index.is_busy and index.end < log.log_end:
-        if not is_cached(index.end, _FEED_BYTES):
+        least, most = _FEED_BYTES
+        bytes_max = min(most, max(least, _FEED_BATCHES * index.batch_bytes))
+        if not is_cached(index.end, bytes_max):
             return
-        batches = [stored.batch for stored in read(index.end, _FEED_BYTES)]
+        batches = [stored.batch for stored in read(index.end, bytes_max)]
         if batches:
+            index.batch_bytes = sum(len(batch.data) for batch in batches) // len(batches)
             index.feed(batches, log.producers.transactions)
         else:
             index.end = log.log_end  # only a gap is left

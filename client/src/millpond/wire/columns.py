@@ -240,7 +240,7 @@ def decode_column_parts(flags: int, count: int, body: bytes) -> Iterator[Columns
     layout = locate_columns(flags, count, body)
     value_lengths, key_lengths, null_keys, null_values, header_counts = layout[:5]
     name_lengths, content_lengths, timestamp_deltas, offset_deltas = layout[5:9]
-    keys, values, names, contents = (_stream_at(body, at) for at in layout[9:])
+    keys, values, names, contents = (stream_at(body, at) for at in layout[9:])
     if max(header_counts, default=0) > RECORD_HEADERS_MAX:
         raise UnsupportedFormat(what=f"a record with more than {RECORD_HEADERS_MAX} headers")
     pairs = slice(0, 0)
@@ -423,7 +423,7 @@ class _Reader:
     def column(self, code: str, count: int) -> array[int]:
         if not count:
             return array(code)
-        column = array(code, self._take(count * _ITEM_BYTES[code]))
+        column = array(code, self._body[self.skip(count * _ITEM_BYTES[code]) : self._at])
         if _SWAP:
             column.byteswap()
         return column
@@ -451,15 +451,15 @@ class _Reader:
         if size > left:
             raise CorruptBatch(reason=f"blobs of {size} bytes, {left} are left")
         self._at += size
-        return _stream_at(self._body, self._at - size)
+        return stream_at(self._body, self._at - size)
 
     def finish(self) -> None:
         if self._at != self._size:
             raise CorruptBatch(reason=f"{self._size - self._at} bytes after the last column")
 
 
-def _stream_at(body: bytes, at: int) -> BytesIO:
-    # BytesIO shares the bytes without a copy, and its reads take a third of the time of slices.
+def stream_at(body: bytes, at: int) -> BytesIO:
+    """Return a stream that stands at a position. It copies nothing, and reads thrice as fast as slicing."""
     source = BytesIO(body)
     source.seek(at)
     return source

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
 from typing import Final
 
 from millpond.wire.job_catalog import JobCatalog
-from millpond.wire.jobs import NEVER_MS, Mark
+from millpond.wire.jobs import DUE_DIGITS_MAX, NEVER_MS, Mark, mark_in
 
 BLOCK_MARKS: Final = 1024
 
@@ -23,6 +24,9 @@ _CHECKED: Final = 2
 _POSTPONED: Final = 4
 _ONLY_CHECKED: Final = bytes(bool(flags & _CHECKED) for flags in range(256))
 """Translates flags to 1 if the record is checked, so that `find` can search them."""
+_FLAGS_BEFORE_TIME: Final = {b"00 ": 0, b"01 ": _CHECKED, b"10 ": _PROTECTED, b"11 ": _PROTECTED | _CHECKED}
+"""The flags of a mark with a due time, by the beginning of its header."""
+_FLAGS_WITHOUT_TIME: Final = {text.strip(): flags for text, flags in _FLAGS_BEFORE_TIME.items()}
 
 
 class _Block:
@@ -69,19 +73,46 @@ class JobIndex:
 
     def add(self, version: int, mark: Mark) -> None:
         """Add the mark of the newest record."""
-        if not self._blocks or len(self._blocks[-1].versions) >= BLOCK_MARKS:
+        self.add_headers([(version, bytes(mark))])
+
+    def add_headers(self, headers: Iterable[tuple[int, bytes]]) -> None:
+        """Add the marks of the newest records, from their versions and headers. Ignores what is no mark."""
+        versions = []
+        dues = []
+        all_flags = bytearray()
+        for version, header in headers:
+            # A new leader reads every mark before it serves, and `mark_in` takes thrice as long as this.
+            flags = _FLAGS_BEFORE_TIME.get(header[:3])
+            if flags is not None and (due := header[3:]).isdigit() and len(due) <= DUE_DIGITS_MAX:
+                dues.append(int(due))
+            elif (flags := _FLAGS_WITHOUT_TIME.get(header)) is not None:
+                dues.append(NEVER_MS)
+            elif (mark := mark_in(header)) is not None:
+                flags = _PROTECTED * mark.is_protected | _CHECKED * mark.is_checked
+                dues.append(mark.due_ms)
+                if mark.is_tentative:
+                    self.tentative.add(version)
+            else:
+                continue
+            versions.append(version)
+            all_flags.append(flags)
+        if versions:
+            self._append(versions, dues, all_flags)
+
+    def _append(self, versions: list[int], dues: list[int], flags: bytearray) -> None:
+        if not self._blocks or len(self._blocks[-1].versions) + len(versions) > BLOCK_MARKS:
             self._blocks.append(_Block())
-            self._starts.append(version)
+            self._starts.append(versions[0])
         block = self._blocks[-1]
-        block.versions.append(version)
-        block.dues.append(NEVER_MS)
-        block.flags.append(_PROTECTED * mark.is_protected | _CHECKED * mark.is_checked)
-        self._set_due(block, len(block.versions) - 1, mark.due_ms)
-        self.newest = version
-        self.count += 1
-        self.checked += mark.is_checked
-        if mark.is_tentative:
-            self.tentative.add(version)
+        block.versions.fromlist(versions)
+        block.dues.fromlist(dues)
+        block.flags += flags
+        due_ms = min(dues)
+        block.earliest_ms = min(block.earliest_ms, due_ms)
+        self.next_due_ms = min(self.next_due_ms, due_ms)
+        self.newest = versions[-1]
+        self.count += len(versions)
+        self.checked += flags.translate(_ONLY_CHECKED).count(1)
 
     def remove(self, version: int) -> None:
         """Forget a record that is no longer current."""

@@ -59,7 +59,8 @@ _QUEUE: Final = re.compile(r"(?:.+\.)?tasks\..+\.queue-.+(?<!\.dlq)")
 _CELERY_QUEUE: Final = re.compile(r"(?:.+\.)?([\w-]+)\.queue-.+(?<!\.dlq)")
 _STATE: Final = re.compile(r"(?:.+\.)?tasks\..+\.state")
 _FOLLOW_UP: Final = b',"is_follow_up":true'
-_FORM: Final = re.compile(rb"([01])([01])(?: (\d{1,18}))?( tentative)?")
+DUE_DIGITS_MAX: Final = 18
+_FORM: Final = re.compile(rb"([01])([01])(?: (\d{1,%d}))?( tentative)?" % DUE_DIGITS_MAX)
 
 
 class Mark(NamedTuple):

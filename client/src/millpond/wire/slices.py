@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
-from itertools import accumulate, chain, pairwise, repeat
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, chain, repeat
 
 from millpond.wire.batch import Batch, offsets_of, unpacked_body
-from millpond.wire.columns import locate_columns
+from millpond.wire.columns import locate_columns, stream_at
 
 
 class Slices:
@@ -58,14 +58,16 @@ class Slices:
     def header(self, name: bytes) -> dict[int, bytes]:
         """Return the last value of the header with this name, by the position of each record that has it."""
         layout = self._layout
-        if not layout.name_lengths:
+        if self._body.find(name, layout.names_at, layout.contents_at) < 0:
             return {}
-        positions = chain.from_iterable(map(repeat, range(len(layout.header_counts)), layout.header_counts))
+        counts = layout.header_counts
+        positions: Iterable[int] = range(len(counts))
+        if counts.count(1) < len(counts):
+            positions = chain.from_iterable(map(repeat, positions, counts))
         names = self._split(layout.name_lengths, layout.names_at)
         contents = self._split(layout.content_lengths, layout.contents_at)
         pairs = zip(positions, names, contents, strict=True)
         return {position: content for position, found, content in pairs if found == name}
 
-    def _split(self, lengths: Iterable[int], at: int) -> list[bytes]:
-        body = self._body
-        return [body[start:end] for start, end in pairwise(accumulate(lengths, initial=at))]
+    def _split(self, lengths: Iterable[int], at: int) -> Iterator[bytes]:
+        return map(stream_at(self._body, at).read, lengths)

@@ -11,14 +11,17 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 DIGEST_BYTES: Final = 16
 NEVER: Final = (1 << 63) - 1
 """The expiry of a key without a time to live."""
+DELETED: Final = -1
+"""Stands for the expiry of a tombstone."""
 _ENTRY: Final = struct.Struct(f"<{DIGEST_BYTES}sqq")
 """The digest of a key, its version, and when it expires (ms since 1970)."""
+_DIGEST_AND_REST: Final = struct.Struct(f"{DIGEST_BYTES}s{_ENTRY.size - DIGEST_BYTES}s")
 _BUCKET_ENTRIES: Final = 32
 """The average size of a bucket. Larger ones take longer to search, and smaller ones more memory."""
 _STEP_BUCKETS: Final = 256
@@ -38,43 +41,51 @@ class KeyEntries:
         # The least 2**n - 1 that covers the numbers of all buckets.
         self._mask = 0
 
-    def _locate(self, digest: bytes) -> tuple[int, int]:
-        """Return the number of a digest's bucket, and the position of its entry there, or -1."""
-        number = hash(digest) & self._mask
-        if number >= len(self._buckets):
-            # That bucket has not been split off yet.
-            number &= self._mask >> 1
-        bucket = self._buckets[number]
-        at = bucket.find(digest)
-        while at > 0 and at % _ENTRY.size:  # the match spans two entries
-            at = bucket.find(digest, at + 1)
-        return number, at
-
     def get(self, digest: bytes) -> tuple[int, int]:
         """Return the version and the expiry of a key; 0 and NEVER if it is absent."""
-        number, at = self._locate(digest)
-        return (0, NEVER) if at < 0 else _ENTRY.unpack_from(self._buckets[number], at)[1:]
+        number = hash(digest) & self._mask
+        if number >= len(self._buckets):  # that bucket has not been split off yet
+            number &= self._mask >> 1
+        bucket = self._buckets[number]
+        at = _position_in(bucket, digest, 0)
+        return (0, NEVER) if at < 0 else _ENTRY.unpack_from(bucket, at)[1:]
 
     def put(self, digest: bytes, version: int, expires_ms: int) -> None:
-        """Add a key, or replace its entry."""
-        number, at = self._locate(digest)
-        if expires_ms < self._expiries[number]:
-            self._expiries[number] = expires_ms
-            self.next_expiry_ms = min(self.next_expiry_ms, expires_ms)
-        if at >= 0:
-            _ENTRY.pack_into(self._buckets[number], at, digest, version, expires_ms)
-            return
-        self._buckets[number] += _ENTRY.pack(digest, version, expires_ms)
-        self.count += 1
-        if self.count > _BUCKET_ENTRIES * len(self._buckets):
-            self._split()
+        """Add a key, replace its entry, or remove it if its expiry is DELETED."""
+        self.put_all([(digest, version, expires_ms, None)])
 
-    def remove(self, digest: bytes) -> None:
-        """Remove a key, if it is there."""
-        number, at = self._locate(digest)
-        if at >= 0:
-            del self._buckets[number][at : at + _ENTRY.size]
-            self.count -= 1
+    def put_all(self, records: Iterable[tuple[bytes, int, int, object]]) -> list[int]:
+        """Do `put` with the first three fields of each record, and return the versions that they replace.
+
+        A new leader waits for this loop over its whole log, so a new key costs no call of a Python function.
+        """
+        buckets = self._buckets
+        size = len(buckets)
+        expiries = self._expiries
+        mask = self._mask
+        pack = _ENTRY.pack
+        replaced = []
+        for digest, version, expires_ms, _ in records:
+            number = hash(digest) & mask
+            if number >= size:
+                number &= mask >> 1
+            bucket = buckets[number]
+            if (at := bucket.find(digest)) >= 0 and (at := _position_in(bucket, digest, at)) >= 0:
+                replaced.append(_ENTRY.unpack_from(bucket, at)[1])
+                if expires_ms == DELETED:
+                    del bucket[at : at + _ENTRY.size]
+                    self.count -= 1
+                else:
+                    _ENTRY.pack_into(bucket, at, digest, version, expires_ms)
+            elif expires_ms != DELETED:
+                bucket += pack(digest, version, expires_ms)
+                self.count += 1
+            if expires_ms < expiries[number] and expires_ms != DELETED:
+                expiries[number] = expires_ms
+                self.next_expiry_ms = min(self.next_expiry_ms, expires_ms)
+        while self.count > _BUCKET_ENTRIES * len(buckets):
+            self._split()
+        return replaced
 
     def _split(self) -> None:
         """Add one bucket, and move into it the entries of an older bucket that now belong there."""
@@ -83,12 +94,15 @@ class KeyEntries:
             self._mask = 2 * self._mask + 1
         mask = self._mask
         old = new & mask >> 1
-        entries = bytes(self._buckets[old])
-        halves = (list[bytes](), list[bytes]())
-        for at in range(0, len(entries), _ENTRY.size):
-            halves[hash(entries[at : at + DIGEST_BYTES]) & mask == new].append(entries[at : at + _ENTRY.size])
-        self._buckets[old] = bytearray().join(halves[0])
-        self._buckets.append(bytearray().join(halves[1]))
+        staying: list[bytes] = []
+        moving: list[bytes] = []
+        for entry in _DIGEST_AND_REST.iter_unpack(self._buckets[old]):
+            if hash(entry[0]) & mask == new:
+                moving += entry
+            else:
+                staying += entry
+        self._buckets[old] = bytearray().join(staying)
+        self._buckets.append(bytearray().join(moving))
         self._expiries.append(self._expiries[old])
 
     def expired(self, now_ms: int) -> Iterator[list[int]]:
@@ -107,3 +121,11 @@ class KeyEntries:
             start += _STEP_BUCKETS
             yield versions
         self.next_expiry_ms = min(expiries)
+
+
+def _position_in(bucket: bytearray, digest: bytes, start: int) -> int:
+    """Return the position of a digest's entry from `start` on, or -1."""
+    at = bucket.find(digest, start)
+    while at > 0 and at % _ENTRY.size:  # the match spans two entries
+        at = bucket.find(digest, at + 1)
+    return at

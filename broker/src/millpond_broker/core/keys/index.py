@@ -19,9 +19,9 @@ from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import Attributes, BatchHeader
 from millpond.wire.job_index import JobIndex
-from millpond.wire.jobs import MARK, mark_in
+from millpond.wire.jobs import MARK
 from millpond.wire.slices import Slices
-from millpond_broker.core.keys.entries import DIGEST_BYTES, NEVER, KeyEntries
+from millpond_broker.core.keys.entries import DELETED, DIGEST_BYTES, NEVER, KeyEntries
 from millpond_broker.core.transactions.log import LogTransactions, Transaction, is_commit_marker
 
 STEP_RECORDS: Final = 256
@@ -30,12 +30,12 @@ _BATCH_RECORDS: Final = 8
 """The fixed cost of applying a batch, counted in records."""
 _LOCKED_WEIGHT: Final = 8
 """A key in an open transaction takes the memory of this many others."""
-_DELETED: Final = -1
-"""Stands for the expiry of a tombstone."""
 _EXPIRES: Final = EXPIRES.encode()
 _MARK: Final = MARK.encode()
 _EXPIRY_DIGITS_MAX: Final = 18
 _EXPIRY_MS_LIMIT: Final[int] = 10**_EXPIRY_DIGITS_MAX
+_EMPTY_HASH: Final = blake2b(digest_size=DIGEST_BYTES)
+"""Copying this is quicker than setting up a hash."""
 
 _Change = tuple[bytes, int, int, bytes | None]
 """What one record changes: the digest of its key, its version, its expiry, and its `MARK` header. Only
@@ -51,7 +51,9 @@ def digest_of(key: bytes) -> bytes:
     """Return the hash that stands for a key in the index. It is long enough that collisions are not
     handled.
     """
-    return blake2b(key, digest_size=DIGEST_BYTES).digest()
+    state = _EMPTY_HASH.copy()
+    state.update(key)
+    return state.digest()
 
 
 class KeyIndex:
@@ -64,6 +66,8 @@ class KeyIndex:
         """The offset after the latest tombstone. That a key is absent is certain once the log is committed up
         to here.
         """
+        self.batch_bytes = 0
+        """The mean size of the batches that were read last, for the reader of the log."""
         self.entries: Final = KeyEntries()
         self.jobs: Final = JobIndex()
         """The marks of the current records, in an app's state topic (rule J1)."""
@@ -117,8 +121,8 @@ class KeyIndex:
         The batch must follow `end`, and be in no transaction.
         """
         assert self._steps is None, "batches are applied in order"
-        for version, (key, expires_ms, mark) in enumerate(changes, offset + 1):
-            self._change(digest_of(key), version, _stored_expiry(expires_ms), mark)
+        records = enumerate(changes, offset + 1)
+        self._change([(digest_of(key), at, _stored_expiry(ms), mark) for at, (key, ms, mark) in records])
         self.end = offset + len(changes)
         self.jobs.latest_ms = max(self.jobs.latest_ms, timestamp_ms)
 
@@ -142,13 +146,15 @@ class KeyIndex:
                 name = Transaction(header.producer_id, header.producer_epoch)
                 if header.attributes & Attributes.TRANSACTIONAL and name in transactions.open:
                     undecided = self._undecided.setdefault(name, {})
-            done += _BATCH_RECORDS
-            for digest, version, expires_ms, mark in changes:
+            if (done := done + _BATCH_RECORDS) >= STEP_RECORDS:
+                done = 0
+                yield
+            while part := list(islice(changes, STEP_RECORDS - done)):
                 if undecided is None:
-                    self._change(digest, version, expires_ms, mark)
+                    self._change(part)
                 else:
-                    undecided[digest] = version, expires_ms
-                if (done := done + 1) >= STEP_RECORDS:
+                    undecided |= {digest: (version, expires_ms) for digest, version, expires_ms, _ in part}
+                if (done := done + len(part)) >= STEP_RECORDS:
                     done = 0
                     yield
             self.end = header.next_offset
@@ -164,35 +170,43 @@ class KeyIndex:
         self.changed |= {digest: None for digest in records if digest in self.watched}
         return iter(())
 
-    def _change(self, digest: bytes, version: int, expires_ms: int, header: bytes | None) -> None:
-        """Apply one record that counts: it is in no transaction, or in a committed one. `header` is its
-        `MARK`.
-        """
-        if self.jobs.is_used and (replaced := self.entries.get(digest)[0]):
-            self.jobs.remove(replaced)
-        if header is not None and expires_ms != _DELETED and (mark := mark_in(header)) is not None:
-            self.jobs.add(version, mark)
-        if expires_ms == _DELETED:
-            self.entries.remove(digest)
-            self.deleted_end = max(self.deleted_end, version)
-        else:
-            self.entries.put(digest, version, expires_ms)
+    def _change(self, changes: Sequence[_Change]) -> None:
+        """Apply records that count: they are in no transaction, or in a committed one."""
+        marks = []
+        for _, version, expires_ms, mark in changes:
+            if expires_ms == DELETED:
+                self.deleted_end = max(self.deleted_end, version)
+            elif mark is not None:
+                marks.append((version, mark))
+        if marks:  # first, since one of these records may replace another
+            self.jobs.add_headers(marks)
+        if (replaced := self.entries.put_all(changes)) and self.jobs.is_used:
+            for version in replaced:
+                self.jobs.remove(version)
+        if self._undecided:
+            for digest, version, _, _ in changes:
+                self._replace_undecided(digest, version)
+        if self.watched:
+            for digest, _, _, _ in changes:
+                if digest in self.watched:
+                    self.changed[digest] = None
+
+    def _replace_undecided(self, digest: bytes, version: int) -> None:
+        """Drop a key's earlier records in open transactions. Not even a commit would make them count."""
         for records in self._undecided.values():
             if digest in records and records[digest][0] < version:
-                del records[digest]  # this record replaces it, whether or not its transaction commits
-        if digest in self.watched:
-            self.changed[digest] = None
+                del records[digest]
 
 
 def _stored_expiry(expires_ms: int | None) -> int:
     """Return a known change's expiry as `_changes_of` reads it from the batch."""
     if expires_ms is None:
-        return _DELETED
+        return DELETED
     return expires_ms if expires_ms < _EXPIRY_MS_LIMIT else NEVER
 
 
 def _changes_of(batch: Batch) -> Iterator[_Change]:
-    """Yield the changes in a batch.
+    """Return the changes in a batch.
 
     Unreadable batches and records without a key are skipped. They can only have been written before the topic
     had an index, and no table has such records.
@@ -201,16 +215,17 @@ def _changes_of(batch: Batch) -> Iterator[_Change]:
         records = Slices(batch)
         offsets = records.offsets()
     except (CorruptBatch, UnsupportedFormat):
-        return
-    expiries = records.header(_EXPIRES)
-    marks = records.header(_MARK)
-    valueless = records.valueless
-    for position, key in enumerate(records.keys()):
-        if key is None:
-            continue
-        expires_ms = NEVER
-        if position in valueless:
-            expires_ms = _DELETED
-        elif (text := expiries.get(position)) and text.isdigit() and len(text) <= _EXPIRY_DIGITS_MAX:
-            expires_ms = int(text)
-        yield digest_of(key), offsets[position] + 1, expires_ms, marks.get(position)
+        return iter(())
+    keys = records.keys()
+    expiries = [NEVER] * len(keys)
+    for position, text in records.header(_EXPIRES).items():
+        if text.isdigit() and len(text) <= _EXPIRY_DIGITS_MAX:
+            expiries[position] = int(text)
+    for position in records.valueless:
+        expiries[position] = DELETED
+    marks = map(records.header(_MARK).get, range(len(keys)))
+    return (
+        (digest_of(key), offset + 1, expires_ms, mark)
+        for key, offset, expires_ms, mark in zip(keys, offsets, expiries, marks, strict=True)
+        if key is not None
+    )

@@ -9,9 +9,9 @@ import pytest
 from millpond._jobs.owner.change import Write
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.companions import EXPIRES
-from millpond.wire.jobs import Mark
+from millpond.wire.jobs import MARK, Mark, mark_in
 from millpond.wire.record import Headers
-from millpond_broker.core.keys.entries import NEVER, KeyEntries
+from millpond_broker.core.keys.entries import DELETED, NEVER, KeyEntries
 from millpond_broker.core.keys.index import STEP_RECORDS, KeyIndex, digest_of
 from millpond_broker.core.transactions.log import LogTransactions, Transaction, marker
 from millpond_broker.storage.job_records import batch_of, changes_of
@@ -25,7 +25,7 @@ def test_entries_hold_what_a_dictionary_would_while_they_grow_and_expire(seed):
     for version in range(1, 10_000):
         digest = random.choice(digests)
         if random.random() < 0.2:
-            entries.remove(digest)
+            entries.put(digest, version, DELETED)
             model.pop(digest, None)
         else:
             model[digest] = version, random.choice((NEVER, random.randrange(1000)))
@@ -73,6 +73,38 @@ def test_an_index_has_the_latest_committed_record_however_late_it_reads_the_log(
                 version, name = its[-1] if its else (0, None)
                 assert index.is_locked(digest_of(key)) == (name not in outcomes)
                 assert name not in outcomes or index.entries.get(digest_of(key))[0] == version
+
+
+@pytest.mark.parametrize("batch_records", [1, 7, 3 * STEP_RECORDS])
+def test_an_index_has_the_marks_of_the_latest_records_however_they_are_batched(batch_records):
+    random, log = Random(1), Log()
+    usual = b"00", b"01", b"10", b"11", b"00 3", b"01 0", b"10 9", b"11 4", b"10 0 tentative", b"11 tentative"
+    odd = b"", b"2", b"10 ", b"10 -1", b"10 1_0", b"11 4 of a later version", b"10 " + b"9" * 19
+    records = [
+        (
+            b"%d" % random.randrange(500),
+            random.choice((b"v", b"v", None)),
+            random.choice((*usual, *odd, None)),
+        )
+        for _ in range(1500)
+    ]
+    for start in range(0, len(records), batch_records):
+        keys, values, texts = zip(*records[start : start + batch_records], strict=True)
+        headers = [Headers([] if text is None else [(MARK, text)]) for text in texts]
+        log.append(encode_batch(values, 0, keys=keys, headers=headers))
+    latest = {key: (version, value, text) for version, (key, value, text) in enumerate(records, 1)}
+    current = {version: mark_in(text or b"") for version, value, text in sorted(latest.values()) if value}
+    marks = {version: mark for version, mark in current.items() if mark}
+
+    index = log.apply_to(KeyIndex(0))
+
+    jobs = index.jobs
+    assert (index.entries.count, jobs.count) == (len(current), len(marks))
+    assert [*filter(jobs.is_protected, range(1501))] == [at for at in marks if marks[at].is_protected]
+    assert jobs.checked_after(0, 1500) == [at for at in marks if marks[at].is_checked]
+    assert jobs.checked == sum(mark.is_checked for mark in marks.values())
+    assert jobs.due(4, 1500) == [at for at in marks if marks[at].due_ms <= 4]
+    assert jobs.tentative == {at for at in marks if marks[at].is_tentative}
 
 
 def test_a_large_batch_is_applied_in_steps():
