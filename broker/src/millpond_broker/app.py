@@ -54,6 +54,7 @@ from millpond_broker.serving.fetch import FetchLimits
 from millpond_broker.serving.produce import ProduceLimits
 from millpond_broker.storage.directory import refuse_new_inside_another
 from millpond_broker.storage.files import Files, OsFiles, disk_bytes_of
+from millpond_broker.storage.freeing import Freeing
 from millpond_broker.storage.reserve import default_reserve_bytes
 from millpond_broker.storage.side_by_side import SideBySide
 from millpond_broker.storage.space import WatchedFiles
@@ -170,7 +171,8 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
     syncs = DiskThread("syncs", SYNC_THREADS)
     disk = DiskThread("disk")
     logs = DiskThread("logs", LOGS_AT_ONCE)
-    files = WatchedFiles(OsFiles(), _descriptors_max())
+    freeing = Freeing(reserve_bytes=_reserve_bytes(config), descriptors_max=_descriptors_max())
+    files = WatchedFiles(OsFiles(freeing), _descriptors_max())
     tls = _tls_setup(config)
     setup = _cluster_setup(config, disk, files, Encryption() if tls is None else tls.peers, alone)
     broker = assemble(
@@ -200,7 +202,8 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
     )
     server = RpcServer(broker, options)
     async with AsyncExitStack() as cleanup:
-        for threads in sync_threads, syncs, disk, logs:
+        freeing.start()
+        for threads in freeing, sync_threads, syncs, disk, logs:
             cleanup.callback(threads.close)
         cleanup.push_async_callback(server.stop, 0)
         port = await server.start()
@@ -337,6 +340,10 @@ def _new_id() -> bytes:
     return uuid.uuid4().bytes
 
 
+def _reserve_bytes(config: Config) -> int:
+    return config.limits.reserve_bytes or default_reserve_bytes(disk_bytes_of(config.broker.data_dir))
+
+
 def _broker_options(config: Config) -> BrokerOptions:
     limits = config.limits
     return BrokerOptions(
@@ -359,7 +366,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         streams_max=limits.streams_max,
         partitions_max=limits.partitions_max,
         upkeep_seconds=limits.upkeep_ms / 1000,
-        reserve_bytes=limits.reserve_bytes or default_reserve_bytes(disk_bytes_of(config.broker.data_dir)),
+        reserve_bytes=_reserve_bytes(config),
         idempotency_bytes_max=limits.idempotency_bytes_max,
         scrub=ScrubOptions(
             bytes_per_second=limits.scrub_bytes_per_second, pause_seconds=limits.scrub_pause_ms / 1000

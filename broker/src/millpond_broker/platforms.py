@@ -316,6 +316,70 @@ def open_file_system(path: Path) -> OsFileSystem | None:
         raise
 
 
+_FREED_IN_STEPS: Final = frozenset({"ext3", "ext4", "xfs", "f2fs"})
+"""File systems that know all readers of a file, and store its removal before a later truncation. Network
+shares and overlayfs do not know them.
+"""
+_FOLIO_BYTES_MAX: Final = mmap.PAGESIZE * (mmap.PAGESIZE // 8)
+"""The largest run of pages that Linux caches as one: 2 MiB with pages of 4 KiB."""
+
+
+class HeldFile:
+    """Keeps the space of a file whose name is removed, for `storage.freeing`. Methods raise OSError."""
+
+    def __init__(self, descriptor: int, size_bytes: int) -> None:
+        self._descriptor = descriptor
+        self.size_bytes = size_bytes
+
+    def has_name(self) -> bool:
+        """Whether any path leads to the file. Once none does, it cannot get one again."""
+        return os.fstat(self._descriptor).st_nlink > 0
+
+    def is_open_elsewhere(self) -> bool:
+        """Whether this or another process has the file open or mapped. Linux then refuses a write lease."""
+        if sys.platform == "linux":
+            # An open through /proc during the lease sends a signal. The default one would end the process.
+            fcntl.fcntl(self._descriptor, fcntl.F_SETSIG, signal.SIGURG)
+            with suppress(BlockingIOError):
+                fcntl.fcntl(self._descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+                fcntl.fcntl(self._descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+                return False
+        return True
+
+    def free_bytes(self) -> int:
+        """Return the free space of its file system."""
+        status = os.fstatvfs(self._descriptor)
+        return status.f_bavail * status.f_frsize
+
+    def truncate(self, size_bytes: int) -> None:
+        """Free all after this size, or up to _FOLIO_BYTES_MAX more.
+
+        After a `sendfile`, a socket may still refer to cached pages. They survive, unless the cut is within
+        their folio, whose rest Linux fills with zeros. So a folio that cannot be evicted goes as a whole.
+        """
+        boundary = size_bytes - size_bytes % _FOLIO_BYTES_MAX
+        if sys.platform == "linux" and boundary < size_bytes:
+            os.posix_fadvise(self._descriptor, boundary, 0, os.POSIX_FADV_DONTNEED)
+            if is_resident(self._descriptor, size_bytes, 1):
+                size_bytes = boundary
+        os.ftruncate(self._descriptor, size_bytes)
+        self.size_bytes = size_bytes
+
+    def close(self) -> None:
+        """Let the system free the rest. Never raises."""
+        with suppress(OSError):
+            os.close(self._descriptor)
+
+
+def hold_file(path: Path, *, above_bytes: int) -> HeldFile | None:
+    """Open a file that is about to be removed, if it is larger than this and can be freed in steps."""
+    with suppress(OSError):  # the removal reports what matters to it
+        size_bytes = path.lstat().st_size
+        if size_bytes > above_bytes and _file_system_type(path) in _FREED_IN_STEPS:
+            return HeldFile(os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC), size_bytes)
+    return None
+
+
 # --- sockets ---------------------------------------------------------------------------------------------
 
 MORE_FOLLOWS: Final[int] = getattr(socket, "MSG_MORE", 0)

@@ -2,8 +2,8 @@
 
 Everything here reaches the disk through one replaceable file layer, `files`, and each method says what is
 durable when it returns. Callers pass the time, and decide in which thread a blocking call runs. The
-exceptions are `side_by_side`, which starts threads and times them, and `throttled_cleaning`, which sleeps.
-The decisions that need no file are in `core.storage`.
+exceptions are `side_by_side`, which starts threads and times them, and `throttled_cleaning` and `freeing`,
+which sleep. The decisions that need no file are in `core.storage`.
 
 One partition's log:
 
@@ -56,6 +56,7 @@ The data directory:
 Files:
 
     files               the file layer
+    freeing             frees the space of removed files in small steps
     document            a small checksummed file that is replaced as a whole
     line_file           a checksummed file that grows by lines
     atomic_file         replaces any file atomically

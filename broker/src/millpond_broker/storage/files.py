@@ -20,19 +20,21 @@ import shutil
 import sys
 import threading
 import weakref
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Protocol
 
 from millpond_broker.platforms import (
     device_and_inode,
+    hold_file,
     is_cached,
     is_resident,
     open_file_system,
     sync_all,
     sync_data,
 )
+from millpond_broker.storage.freeing import STEP_BYTES, Freeing
 
 Buffer = bytes | memoryview
 
@@ -342,6 +344,21 @@ def _size_of(entry: os.DirEntry[str]) -> int | None:
 class OsFiles:
     """The real file layer, which calls the operating system."""
 
+    def __init__(self, freeing: Freeing | None = None) -> None:
+        """Without `freeing`, the space of a removed or replaced file is freed at once."""
+        self._freeing = freeing
+
+    @contextmanager
+    def _freed_in_steps(self, path: Path) -> Iterator[None]:
+        """Pace the freeing of the file whose name the block removes."""
+        if self._freeing is None or (held := hold_file(path, above_bytes=STEP_BYTES)) is None:
+            yield
+            return
+        try:
+            yield
+        finally:
+            self._freeing.add(held)  # which leaves a file alone that still has a name
+
     def open(self, path: Path, *, create: bool = False) -> File:
         flags = os.O_RDWR | os.O_CLOEXEC
         if create:
@@ -364,10 +381,12 @@ class OsFiles:
         path.mkdir()
 
     def rename(self, source: Path, target: Path) -> None:
-        source.replace(target)
+        with self._freed_in_steps(target):
+            source.replace(target)
 
     def unlink(self, path: Path) -> None:
-        path.unlink()
+        with self._freed_in_steps(path):
+            path.unlink()
 
     def remove_directory(self, path: Path) -> None:
         if path.is_symlink():
