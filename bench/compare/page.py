@@ -45,7 +45,7 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
     built = "with" if machine["python_is_optimized"] else "without"
     yield f"On {machine['cores']} cores ({machine['model']}) that servers and clients share, with Python"
     yield f"{machine['python']}, built {built} `--enable-optimizations`."
-    yield f"Other programs took at most {max(each['other_cores'] for each in found):.2f} cores during any row."
+    yield f"Other programs took at most {max(each['other_cores'] for each in found):.2f} cores in any row."
     whole = [setting for setting in SETTINGS if len(setting.works) == len(WORKS) or setting.sync_ms]
     for setting, works in ((str(each), each.works) for each in whole):
         yield f"\n| {setting} | {names} |\n{rule}"

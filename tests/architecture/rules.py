@@ -303,7 +303,14 @@ FENCES: Final = (
     Fence("grpc_health", ("millpond_broker.rpc",)),
     Fence("grpc_reflection", ("millpond_broker.rpc",)),
     Fence("prometheus_client", ("millpond_broker.observe",)),
-    Fence("cryptography", ("millpond._local.certificates", "millpond_broker.access.certificates")),
+    Fence(
+        "cryptography",
+        (
+            "millpond._local.certificates",
+            "millpond_broker.access.certificates",
+            "millpond_broker.rpc.peers.direct_frames",
+        ),
+    ),
     Fence("h2", ("millpond._transport.http2",)),
     Fence("h11", ("millpond_broker.observe.http",)),
     Fence("obstore", ("millpond.backup.bucket",)),

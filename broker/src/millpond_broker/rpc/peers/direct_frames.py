@@ -5,6 +5,9 @@
 
 Both ends count the frames of each direction. One that was altered, repeated, dropped or reordered is refused,
 which ends the connection. `FrameSocket` adds and removes the length.
+
+The MAC is HMAC-SHA256. If both ends know it, a large frame has AES-GMAC instead, which takes a fraction of
+the time. Its nonce is the frame's number, so a key must serve only one direction of one connection.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 
 SMALL_BYTES_MAX: Final = 64 << 10
 """A frame takes further envelopes until it has this size."""
+GMAC_BYTES_MIN: Final = 2048
+"""A frame is large if its MAC covers this much."""
 
 _NUMBER: Final = struct.Struct(">Q")
 _LENGTHS: Final = struct.Struct(">II")
@@ -30,16 +35,26 @@ FRAME_BYTES_MAX: Final = MESSAGE_BYTES_MAX + SMALL_BYTES_MAX + 1024
 class Direction:
     """Packs or verifies the numbered, authenticated frames of one direction of a connection."""
 
-    def __init__(self, key: bytes) -> None:
+    def __init__(self, key: bytes, *, has_gmac: bool = False) -> None:
+        # A broker loads this module with `cryptography` hidden, so that PySyncObj does not load all of that.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - see above
+
         # Each frame's MAC begins as a copy of this one. `hmac.digest` would prepare the key each time, and
         # release the GIL, which can take many times as long.
         self._new_mac = hmac.new(key, digestmod="sha256").copy
+        self._gmac = AESGCM(hmac.digest(key, b"GMAC", "sha256")) if has_gmac else None
         self._number = 0
 
-    def pack(self, envelopes: Sequence[PeerEnvelope]) -> list[bytes]:
-        """Return the parts of the next frame, with these envelopes. Their bodies are not copied."""
-        self._number += 1
+    def _mac_of(self, data: bytes | memoryview) -> bytes:
+        if self._gmac is not None and len(data) >= GMAC_BYTES_MIN:
+            return self._gmac.encrypt(self._number.to_bytes(12), b"", data)
         mac = self._new_mac()
+        mac.update(data)
+        return mac.digest()[:PIECE_MAC_BYTES]
+
+    def pack(self, envelopes: Sequence[PeerEnvelope]) -> list[bytes]:
+        """Return the parts of the next frame, with these envelopes."""
+        self._number += 1
         start = _NUMBER.pack(self._number)
         parts = [b""]  # the place of the MAC
         for message, body in envelopes:
@@ -47,12 +62,9 @@ class Direction:
             body_bytes = len(body)
             assert message_bytes + body_bytes <= MESSAGE_BYTES_MAX, "larger messages are refused before"
             start += _LENGTHS.pack(message_bytes, body_bytes) + message
-            mac.update(start)
-            if body:
-                mac.update(body)
             parts += (start, body)
             start = b""
-        parts[0] = mac.digest()[:PIECE_MAC_BYTES]
+        parts[0] = self._mac_of(b"".join(parts))
         return parts
 
     def unpack(self, frame: memoryview) -> list[PeerEnvelope]:
@@ -61,11 +73,9 @@ class Direction:
         size = len(frame)
         if size < at:
             raise LinkRefused(Reason.MALFORMED, f"a frame of {size} bytes")
-        mac = self._new_mac()
-        mac.update(frame[PIECE_MAC_BYTES:])
-        if not hmac.compare_digest(mac.digest()[:PIECE_MAC_BYTES], frame[:PIECE_MAC_BYTES]):
-            raise LinkRefused(Reason.ALTERED, "a frame with a wrong MAC")
         self._number += 1
+        if not hmac.compare_digest(self._mac_of(frame[PIECE_MAC_BYTES:]), frame[:PIECE_MAC_BYTES]):
+            raise LinkRefused(Reason.ALTERED, "a frame with a wrong MAC")
         (number,) = _NUMBER.unpack_from(frame, PIECE_MAC_BYTES)
         if number != self._number:
             raise LinkRefused(Reason.ALTERED, f"frame {number} instead of {self._number}")

@@ -39,6 +39,8 @@ DETAILS_CHARACTERS_MAX: Final = 200
 """The length to which the peer's reason for ending a link is shortened, since the peer may be any program."""
 _PROTOCOL: Final = b"millpond peer link"
 _WANTS_DIRECT: Final = b"opener wants a direct connection"
+_OPENER_GMAC: Final = b"opener knows GMAC"
+_SERVER_GMAC: Final = b"server knows GMAC"
 
 
 class Reason(enum.StrEnum):
@@ -107,6 +109,8 @@ class AuthenticatedPeer:
     """The key for messages of the server."""
     direct_port: int = 0
     """The port on which the server accepts direct connections (`direct_port.py`); 0 if it accepts none."""
+    knows_gmac: bool = False
+    """Whether the peer can use GMAC on a direct connection (`direct_frames.py`)."""
 
 
 class _Side:
@@ -184,7 +188,13 @@ class Opener(_Side):
             for secret in self._secrets
             for label in (b"opener", _WANTS_DIRECT if self._wants_direct else b"")
         ]
-        proof = pb.PeerProof(mac=macs[0], direct_mac=macs[1], text_macs=macs[2:])
+        gmac_macs = [_mac(secret, _OPENER_GMAC, self._hello, self._challenge) for secret in self._secrets]
+        proof = pb.PeerProof(
+            mac=macs[0],
+            direct_mac=macs[1],
+            text_macs=macs[2:],
+            gmac_mac=b"".join(gmac_macs) if self._wants_direct else b"",
+        )
         return pb.PeerFrame(proof=proof)
 
     def finish(self, answer: pb.PeerFrame) -> AuthenticatedPeer:
@@ -205,7 +215,9 @@ class Opener(_Side):
         if (port or port_mac) and not hmac.compare_digest(port_mac, self._mac(_direct_label(port))):
             raise LinkRefused(Reason.SECRET, "its port for direct connections was altered")
         return replace(
-            _authenticated_peer(self._challenge.server, self._hello.role, self._mac), direct_port=port
+            _authenticated_peer(self._challenge.server, self._hello.role, self._mac),
+            direct_port=port,
+            knows_gmac=_is_claimed(answer.accepted.gmac_mac, self._mac(_SERVER_GMAC)),
         )
 
 
@@ -263,12 +275,18 @@ class Server(_Side):
             if not hmac.compare_digest(direct_mac, self._mac(_WANTS_DIRECT)):
                 raise LinkRefused(Reason.SECRET, "the direct-connection request failed authentication")
             self.wants_direct = True
-        return _authenticated_peer(self._hello.opener, self._role, self._mac)
+        peer = _authenticated_peer(self._hello.opener, self._role, self._mac)
+        return replace(peer, knows_gmac=_is_claimed(answer.proof.gmac_mac, self._mac(_OPENER_GMAC)))
 
     def accept(self, direct_port: int = 0) -> pb.PeerFrame:
         """Return the proof of this side. Only for a peer that has passed `check`."""
         port_mac = self._mac(_direct_label(direct_port)) if direct_port else b""
-        accepted = pb.PeerAccepted(mac=self._mac(b"server"), direct_port=direct_port, direct_mac=port_mac)
+        accepted = pb.PeerAccepted(
+            mac=self._mac(b"server"),
+            direct_port=direct_port,
+            direct_mac=port_mac,
+            gmac_mac=self._mac(_SERVER_GMAC) if direct_port else b"",
+        )
         return pb.PeerFrame(accepted=accepted)
 
     def refuse(self, reason: str) -> pb.PeerFrame:
@@ -278,6 +296,15 @@ class Server(_Side):
 
 def _refusal_label(reason: str) -> bytes:
     return b"refusal " + reason.encode()
+
+
+def _is_claimed(macs: bytes, expected: bytes) -> bool:
+    """Whether the peer has made an optional claim, by one or two MACs. Raises LinkRefused for wrong ones."""
+    size = len(expected)
+    shown = (macs[:size], macs[size:]) if len(macs) == 2 * size else (macs,)
+    if macs and not any(hmac.compare_digest(mac, expected) for mac in shown):
+        raise LinkRefused(Reason.SECRET, "its offer of GMAC was altered")
+    return bool(macs)
 
 
 def _direct_label(port: int) -> bytes:
