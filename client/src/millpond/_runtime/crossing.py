@@ -3,7 +3,7 @@
 Waking a loop from another thread costs a system call, and a switch between the threads. So the calls that
 begin together share one wake-up, and so do the calls that end in the same turn of the loop.
 
-`LoopThread.run_async` (`loop_thread.py`) is the only user.
+`LoopThread.run_async` (`loop_thread.py`) uses it, and so does a worker for the bodies of `async` tasks.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ class _CrossingCall:
 class Crossing:
     """Passes coroutines to one event loop. They begin there in the order in which they were passed."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, *, uses_task_factory: bool = False) -> None:
+        """`uses_task_factory`: the loop is the program's, and makes its tasks in its own way."""
+        self._uses_task_factory = uses_task_factory
         self._loop = loop
         self._inbox: deque[tuple[Callable[[_CrossingCall], None], _CrossingCall]] = deque()
         self._is_woken = False
@@ -62,6 +64,12 @@ class Crossing:
             del call  # avoids a cycle: an error's traceback has this frame, and `call` has the error
         return result
 
+    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+        """As `run`, for a coroutine that its caller never cancels."""
+        call = _CrossingCall(work)
+        self._hand_to_loop(self._begin, call)
+        return call.future
+
     def _hand_to_loop(self, function: Callable[[_CrossingCall], None], call: _CrossingCall) -> None:
         self._inbox.append((function, call))
         if self._is_woken and not self._loop.is_closed():
@@ -84,7 +92,10 @@ class Crossing:
             function(call)
 
     def _begin(self, call: _CrossingCall) -> None:
-        call.task = asyncio.Task(call.work, loop=self._loop, context=call.context)  # owned by its caller
+        if self._uses_task_factory:
+            call.task = call.context.run(self._loop.create_task, call.work)
+        else:
+            call.task = asyncio.Task(call.work, loop=self._loop, context=call.context)  # owned by its caller
         call.task.add_done_callback(partial(self._note_end, call))
 
     def _note_end(self, call: _CrossingCall, task: asyncio.Task[Any]) -> None:

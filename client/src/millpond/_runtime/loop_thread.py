@@ -189,6 +189,11 @@ class LoopThread:
         fill_level_caches()
         return await self._crossing.run(work())
 
+    def start_async(self, work: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Future[T]:
+        """As `run_async`, for a work that its caller never cancels."""
+        self.check()
+        return self._crossing.start(work())
+
     def finish(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run a coroutine that closes something. Does nothing if the thread has ended."""
         with suppress(ForkedClient, ClientClosed):

@@ -123,7 +123,8 @@ def _decoded(task: Task[Any, Any], job: Current, arguments: Raw) -> tuple[tuple[
 def _returned(task: Task[Any, Any], job: Current, returned: object) -> AttemptOutcome:
     """Return the outcome of a function that has returned. Raises if a bulk task's list is not right."""
     if not isinstance(job, BulkCall):
-        return _done(task, returned)
+        has_stopped = job.stepper is not None and job.stepper.stop is not None  # then no result counts
+        return AttemptOutcome("snooze") if has_stopped else _done(task, returned)
     passed = [index for index, outcome in enumerate(job.of_items) if outcome is None]
     results = cast("BulkTask[Any, Any]", task).results_in(returned, len(passed))
     for index, result in zip(passed, results, strict=True):
@@ -273,6 +274,7 @@ def _conclude(job: Current, body_outcome: AttemptOutcome, *, is_awaited: bool) -
     if errors:
         to_report = outcome.exception if is_awaited else None
         free_variables(*errors, sparing=to_report)
+    job._let_go()  # noqa: SLF001 - not for users
     return outcome
 
 

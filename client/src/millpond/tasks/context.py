@@ -232,6 +232,12 @@ class Current(StepCalls):
             self._is_in_function = False
             return self.stepper
 
+    def _let_go(self) -> None:
+        """After the attempt: cut the cycles of references, so that no garbage collection has to."""
+        self._body_task = None
+        if self.stepper is not None:
+            self.stepper.let_go()
+
     def _stepper(self) -> Stepper:
         """Return the state of the pass, which is made at the first call."""
         if self.stepper is not None:

@@ -36,6 +36,7 @@ from millpond._jobs.call import TaskCall, decode_call, encode
 from millpond._jobs.status import FAILED_MS, Progress, Status, first_wait
 from millpond._runner.failures import DescribedError, Failures
 from millpond._runner.job import JOBS_LOG
+from millpond._runtime.crossing import Crossing
 from millpond.runner import Runner
 from millpond.tasks import body
 from millpond.tasks._bulk import BulkTask
@@ -142,6 +143,7 @@ class Dispatch:
         )
         self._fast_results = FastResults(getattr(jobs.port, "fast_path", None), self._attempts)
         self._program_loop = LoopUser(loop)
+        self._to_program = Crossing(loop, uses_task_factory=True)
         self._loop = asyncio.get_running_loop()
         """The event loop of the session's thread."""
         self._logs_jobs = logs_jobs
@@ -494,8 +496,7 @@ class Dispatch:
             call.is_running = False
 
     def _run_on_loop(self, task: Task[Any, Any], job: Current) -> Awaitable[AttemptOutcome]:
-        coroutine = body.run_async(task, job, job.message.arguments)
-        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._program_loop.loop))
+        return self._to_program.run(body.run_async(task, job, job.message.arguments))
 
     def _run_in_thread(
         self, request: tuple[Task[Any, Any], Current, TaskCall, FastJob | None]

@@ -13,9 +13,10 @@ import math
 import os
 import socket
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
-from functools import cached_property
+from functools import cached_property, lru_cache
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from millpond._jobs.ids import STATE_PARTITIONS, placed
@@ -25,6 +26,9 @@ from millpond.wire.durations import Duration
 from millpond.wire.timestamps import seconds
 
 if TYPE_CHECKING:
+    from asyncio import Future
+
+    from millpond._background import Tasks
     from millpond._jobs.call import TaskCall
     from millpond.tasks._rules.jobs import Enqueued
     from millpond.tasks.app import App
@@ -37,6 +41,11 @@ Work: TypeAlias = Callable[[Jobs], Coroutine[Any, Any, T]]
 
 TURN_MS: Final = 20
 """For this long, all new jobs go to the same partition. Then it is the next partition's turn."""
+STATE_TURN_MS: Final = 250
+STATE_TURN_IDS: Final = 100
+"""The same for the records of jobs. It is longer, so that the steps of jobs that run side by side share
+appends too. A process that makes this many ids within a turn moves on, so that all owners share a burst.
+"""
 
 in_tests: Callable[[App], AppSession] | None = None
 """While the fixture `millpond_tasks` is in use: gives each app its session in memory."""
@@ -54,12 +63,20 @@ def partition_in_turn(partitions: int) -> int:
     return now_ms() // TURN_MS % partitions
 
 
+@lru_cache(maxsize=1)
+def _ids_in_turn(_turn: int) -> Iterator[int]:
+    return count()
+
+
 def new_id() -> str:
     """Return 32 hexadecimal digits: the time, so that ids sort by it, 56 random bits, and two more digits.
 
     The last two digits place the job's status in the partition whose turn it is.
     """
-    return placed(f"{time.time_ns():016x}{os.urandom(7).hex()}", partition_in_turn(STATE_PARTITIONS))
+    now_ns = time.time_ns()
+    turn = now_ns // (STATE_TURN_MS * 1_000_000)
+    turn += next(_ids_in_turn(turn)) // STATE_TURN_IDS
+    return placed(f"{now_ns:016x}{os.urandom(7).hex()}", turn % STATE_PARTITIONS)
 
 
 def worker_name() -> str:
@@ -92,6 +109,20 @@ class AppSession:
     async def acall(self, work: Work[T], *, repeats: bool = False) -> T:
         """The same as `call`, in a coroutine."""
         raise NotImplementedError
+
+    def submit(self, work: Work[T], tasks: Tasks) -> Future[T]:
+        """Begin `acall` apart from the calling task. If that takes a task on this loop, `tasks` owns it."""
+
+        async def run() -> None:
+            try:
+                ended.set_result(await self.acall(work))
+            except Exception as error:  # the caller gets it
+                ended.set_exception(error)
+
+        task = tasks.start(run(), "step")
+        ended: Future[T] = task.get_loop().create_future()
+        task.add_done_callback(lambda _: ended.cancel())
+        return ended
 
     def start(self, work: Work[None], on_interrupt: Callable[[], None]) -> None:
         """Run `work` in the background, if the session `has_real_time`. The session's end cancels it, and

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 
 import pytest
@@ -160,14 +160,21 @@ def backend(monkeypatch):
     return Backend()
 
 
+@contextmanager
+def trying(steps, note, function):
+    steps.begin_try(note, function)
+    yield
+    steps.end_try(note, function)
+
+
 async def test_quick_steps_cost_no_write_and_a_slow_one_is_noted_once(backend):
     steps = slow_steps.SlowSteps(backend)
     for number in range(10):
-        with steps.running(("key", 60), RunningFunction(f"quick {number}", 0)):
+        with trying(steps, ("key", 60), RunningFunction(f"quick {number}", 0)):
             await backend.pass_time(slow_steps.SLOW_MS - 1)
     await backend.pass_time(5000)
     assert (backend.notes, [writer.done() for writer in backend.writers]) == ([], [True])
-    with steps.running(("key", 60), RunningFunction("slow", 0)):
+    with trying(steps, ("key", 60), RunningFunction("slow", 0)):
         backend.is_down = True
         await backend.pass_time(slow_steps.SLOW_MS)
         backend.is_down = False
@@ -183,7 +190,7 @@ async def test_a_note_names_only_the_first_of_many_functions(backend):
     names = [f"step {number}" for number in range(slow_steps.NAMED_MAX + 1)]
     with ExitStack() as stack:
         for name in names:
-            stack.enter_context(steps.running(("key", float("inf")), RunningFunction(name, 0)))
+            stack.enter_context(trying(steps, ("key", float("inf")), RunningFunction(name, 0)))
         await backend.pass_time(slow_steps.SLOW_MS)
     await backend.pass_time(0)
     assert backend.notes == [names[:-1], []]

@@ -394,6 +394,8 @@ class Pass:
         """Whether the body has got an outcome that is not stored yet, and that a later pass could not find
         again by itself. It has to be stored before a function runs (rule J11).
         """
+        if not (self.pending or self._unanswered):
+            return False
         # A later pass finds the end of a lone wait again, unless it raises JobCancelled in its place.
         harmless = ("waiting",) if self._is_graceful else ("waiting", "done")
         for entry in self.unstored:
@@ -707,6 +709,8 @@ class Pass:
 
 def _without_replaced(entries: Sequence[Entry]) -> list[Entry]:
     """Leave out each held failure that a later one of these entries turns into `failed` or `tried`."""
+    if len(entries) < 2:
+        return list(entries)
     settled = {entry.name for entry in entries if entry.state in ("failed", "tried")}
     last = {entry.name: entry for entry in entries if entry.name in settled and entry.state != "expired"}
 

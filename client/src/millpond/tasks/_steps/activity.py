@@ -28,19 +28,17 @@ class Activity:
         self.checks = 0
         """How many calls are finding out whether their waits are over."""
 
-    @contextmanager
-    def calling(self) -> Iterator[None]:
-        """Surround a call."""
+    def begin_call(self) -> None:
         with self._lock:
             self.open += 1
             self.begun += 1
-        self._count_active(1)
-        try:
-            yield
-        finally:
-            with self._lock:
-                self.open -= 1
-            self._count_active(-1)
+            self.active += 1
+            self.changes += 1
+
+    def end_call(self) -> None:
+        with self._lock:
+            self.open -= 1
+        self._count_active(-1)
 
     @contextmanager
     def waiting(self) -> Iterator[None]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import sysconfig
 import time
 from collections.abc import Iterable, Iterator
@@ -64,13 +65,17 @@ class _Search:
         self.asked: list[tuple[object, str, asyncio.Future[Busy]]] = []
         """Each job that waits for an answer, with its program's package."""
         self.rests_until = 0.0
+        self._took_s = math.inf
 
     def answer(self, loop: asyncio.AbstractEventLoop) -> None:
         asked = self.asked
         self.asked = []
         began = time.thread_time()
         branches = _branches_of(job for job, *_ in asked)
-        self.rests_until = loop.time() + REST * (time.thread_time() - began)
+        took_s = time.thread_time() - began
+        # One slow search is rather a garbage collection than a sign of many tasks.
+        self.rests_until = loop.time() + REST * min(took_s, self._took_s)
+        self._took_s = took_s
         for job, package, answer in asked:
             if not answer.done():
                 answer.set_result(_busy_among(branches[id(job)], package))
@@ -94,14 +99,15 @@ def busy_branches(job: object, package: str) -> asyncio.Future[Busy]:
 
 def _busy_among(branches: set[asyncio.Task[Any]], package: str) -> Busy:
     busy = Busy()
+    if all(_is_blocked(task) and _is_in_wait(task) for task in branches):
+        return busy
     awaited = {future for task in branches for future in awaited_by(task)}
     blocks = {task: _context_of(task).get(running_branch) for task in branches}
     waiting_blocks = {block for task, block in blocks.items() if block and _is_in_wait(task)}
     for task in branches:
         frames = frames_of(task)
         places = {frame.f_code.co_qualname for frame in frames}
-        waiter = getattr(task, "_fut_waiter", None)
-        is_blocked = waiter is not None and not waiter.done()
+        is_blocked = _is_blocked(task)
         if is_blocked:
             waits_for_own_job = places & _JOINS or all(
                 future.done() or future in branches for future in awaited_by(task)
@@ -165,8 +171,8 @@ def _branches_of(jobs: Iterable[object]) -> dict[int, set[asyncio.Task[Any]]]:
     branches = {id(job): set[asyncio.Task[Any]]() for job in jobs}
     for task in asyncio.all_tasks():
         context = _context_of(task)
-        step = context.get(running_step)
-        for job_id in branches.keys() & map(id, context.values()):
+        for job_id in branches.keys() & map(id, context.values()) if context else ():
+            step = context.get(running_step)
             if step is None or id(step.job) != job_id:
                 branches[job_id].add(task)
     return branches
@@ -174,14 +180,21 @@ def _branches_of(jobs: Iterable[object]) -> dict[int, set[asyncio.Task[Any]]]:
 
 def _context_of(task: asyncio.Task[Any]) -> Context:
     if hasattr(task, "get_context"):
-        candidates = [task.get_context()]
-    else:  # Python 3.11
-        candidates = gc.get_referents(task)
-    return next((candidate for candidate in candidates if isinstance(candidate, Context)), Context())
+        context: Context = task.get_context()
+        return context
+    for candidate in gc.get_referents(task):  # Python 3.11
+        if type(candidate) is Context:
+            return candidate
+    return Context()
+
+
+def _is_blocked(task: asyncio.Task[Any]) -> bool:
+    waiter = getattr(task, "_fut_waiter", None)
+    return waiter is not None and not waiter.done()
 
 
 def _is_in_wait(task: asyncio.Task[Any]) -> bool:
-    return any(frame.f_code.co_qualname == "Suspension._park" for frame in frames_of(task))
+    return any(frame.f_code.co_qualname == "Suspension._park" for frame in reversed(frames_of(task)))
 
 
 def frames_of(task: asyncio.Task[Any]) -> list[FrameType]:

@@ -16,9 +16,9 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -43,6 +43,8 @@ T = TypeVar("T")
 
 Rule: TypeAlias = Callable[[Jobs], Awaitable[Entry | None]]
 """Checks a wait. Returns how the wait has ended, or None if it goes on."""
+
+_NOTHING: Final = nullcontext()
 
 
 class _NotCancelled(Exception):
@@ -119,14 +121,14 @@ class Branch(Protocol):
         `code` is that of the new call.
         """
 
-    def turn(self, turn: int, *, overlaps: bool) -> AbstractAsyncContextManager[int]:
-        """Wait until the body has had all outcomes before this turn. Later outcomes wait until the block
-        ends. `overlaps`: another call was under way beside this one.
+    async def deliver(self, turn: int, *, overlaps: bool) -> None:
+        """Wait until the body has had all outcomes before this turn, and note that it gets this one.
+        `overlaps`: another call was under way beside this one.
         """
 
     def new_turn(self, at_ms: int, *, overlaps: bool) -> AbstractAsyncContextManager[int]:
-        """As `turn`, for a wait that has ended at `at_ms` and has no turn yet. It claims one, and
-        yields it.
+        """For a wait that has ended at `at_ms`: claim a turn, wait for it, and yield it. Later outcomes wait
+        until the block ends.
         """
 
     async def until_maybe_over(self, name: str) -> None:
@@ -135,8 +137,10 @@ class Branch(Protocol):
     async def give_way(self) -> None:
         """End the pass when the other branches have finished their functions. Raises Suspended."""
 
-    def watching_timeouts(self, name: str) -> AbstractContextManager[None]:
-        """Surround a call, so that the pass notices when a timeout of the event loop around it expires."""
+    def begin_call(self, name: str) -> None:
+        """Until `end_call`, let the pass notice when a timeout of the event loop around the call expires."""
+
+    def end_call(self) -> None: ...
 
     async def repeat_timeouts(self, name: str) -> None:
         """Let the timeouts around a step expire again in their turns, if they have in an earlier pass."""
@@ -187,12 +191,20 @@ class StepCall:
         self._began_beside_another = stepper.activity.open > 0
         self._number = stepper.activity.begun + 1
         """How many calls of the pass have begun, including this one."""
-        self._offset_ms = branch.offset_ms()
+        self._offset_ms = branch.offset_ms() if self._began_beside_another else 0
 
     @property
     def _overlaps(self) -> bool:
         """Whether another call has been under way at any time during this one."""
         return self._began_beside_another or self.stepper.activity.begun != self._number
+
+    def __enter__(self) -> None:
+        self.branch.begin_call(self.name)
+        self.stepper.activity.begin_call()
+
+    def __exit__(self, *_error: object) -> None:
+        self.branch.end_call()
+        self.stepper.activity.end_call()
 
     async def outcome(
         self, anew: Callable[[Entry | None], Awaitable[Outcome]], check: Callable[[], None] | None = None
@@ -204,8 +216,8 @@ class StepCall:
         """
         stepper = self.stepper
         branch = self.branch
-        noting_branch = stepper.undoing.calling(branch.task, self._handled)
-        with stepper.activity.calling(), noting_branch, branch.watching_timeouts(self.name):
+        noting_branch = stepper.undoing.calling(branch.task, self._handled) if stepper.may_undo else _NOTHING
+        with self, noting_branch:
             # Read before any `await`: only of these failures can the body have known when it made the call.
             caught = stepper.failures.held_names()
             if not self._rules.is_loaded:
@@ -280,8 +292,7 @@ class StepCall:
         """Wait for an outcome's turn, and return it. One that a legacy SDK has stored has no turn."""
         entry = outcome.entry
         if entry.turn:
-            async with self.branch.turn(entry.turn, overlaps=entry.overlaps):
-                self.stepper.order.deliver(entry.turn)
+            await self.branch.deliver(entry.turn, overlaps=entry.overlaps)
         return outcome
 
     # --- new outcomes -----------------------------------------------------------------------------------
@@ -317,8 +328,9 @@ class StepCall:
         self.stepper.has_news = True
         self._turn = turn or self.stepper.order.claim_next()
         overlaps = self._overlaps
-        offset_ms = self._offset_ms if self._began_beside_another else 0
-        return replace(entry, turn=self._turn, after=self._after, overlaps=overlaps, offset_ms=offset_ms)
+        return replace(
+            entry, turn=self._turn, after=self._after, overlaps=overlaps, offset_ms=self._offset_ms
+        )
 
     def _entry(self, state: Any, **facts: Any) -> Entry:
         return Entry(self.name, state, self.stepper.now_ms(), self._kind, self._started_ms, **facts)
@@ -472,12 +484,8 @@ class StepCall:
 
             self._started_ms = self.stepper.now_ms()
             step = RunningStep(self._job, self.name)
-            self.stepper.undoing.watch()
             snapshot = Snapshot(function.run)
-            running = RunningFunction(self.name, self._started_ms)
-            noting_if_slow = self.stepper.session.slow_steps.running(self.stepper.note, running)
-            with self.stepper.emitter.running(step), noting_if_slow:
-                result, error = await self.branch.run(function, step)
+            result, error = await self._try(function, step)
             self.change = self.change or snapshot.change()
             if isinstance(error, TaskWarning):  # a filter has made it an error, and no try would mend it
                 self.stepper.end(Stop("fail", error))
@@ -506,6 +514,19 @@ class StepCall:
             summary = without_parts(stored_error(error))
             free_variables(error)
             waiting = self._entry("waiting", until_ms=until_ms, error=summary, tries=tries)
+
+    async def _try(self, function: Function, step: RunningStep) -> Ran:
+        stepper = self.stepper
+        if stepper.may_undo:
+            stepper.undoing.watch()
+        running = RunningFunction(self.name, self._started_ms)
+        try:
+            stepper.emitter.begin_try(step)
+            stepper.session.slow_steps.begin_try(stepper.note, running)
+            return await self.branch.run(function, step)
+        finally:
+            stepper.session.slow_steps.end_try(stepper.note, running)
+            stepper.emitter.end_try(step)
 
     async def _prepare(self) -> None:
         """Before a function runs: give way if the pass has to end, store what the body's path has depended on
@@ -541,7 +562,7 @@ class StepCall:
         return stored
 
     async def _store_result(self, stored: StoredValue) -> Entry:
-        entry = self._stamped(self._entry("done", **stored._asdict()))
+        entry = self._stamped(self._entry("done", value=stored.value, shape=stored.shape))
         self._rules.add(entry)
         await self.branch.ask(self._rules.flush)
         self.stepper.has_advanced = True

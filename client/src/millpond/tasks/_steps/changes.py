@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import islice
+from types import FunctionType
 from typing import Any, Final
 
 from millpond.tasks._values.classes import field_names
@@ -40,7 +41,8 @@ class Snapshot:
         """Each with the position or name of its argument, its length, and its first parts."""
         to_visit: deque[tuple[int | str, object]] = deque(enumerate(call.args))
         to_visit += call.keywords.items()
-        to_visit.append((_SELF, getattr(call.func, "__self__", call.func)))
+        if type(call.func) is not FunctionType:  # which has no parts
+            to_visit.append((_SELF, getattr(call.func, "__self__", call.func)))
         seen: set[int] = set()
         parts_left = PARTS_MAX
         while to_visit:

@@ -12,8 +12,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -22,6 +22,7 @@ from millpond._background import Tasks
 from millpond._jobs.history import Cancellation, Entry
 from millpond.tasks._raised import RunningStep, running_step
 from millpond.tasks._rules.jobs import Jobs
+from millpond.tasks._rules.passes import Overtaken
 from millpond.tasks._steps import branches
 from millpond.tasks._steps.call import Function, Ran, step_timeout
 from millpond.tasks._steps.expiries import Expiries
@@ -29,6 +30,7 @@ from millpond.tasks._steps.stepper import Stepper
 from millpond.tasks._steps.suspension import BRANCH_SECONDS, Suspension, until_idle
 from millpond.tasks._steps.threads import run_plain
 from millpond.tasks._steps.turns import Turns, let_others_run, loop_time
+from millpond.wire.errors import MillpondError
 
 T = TypeVar("T")
 
@@ -48,16 +50,18 @@ class OnLoop:
         self.job = job
         self.began_at = loop_time()
         self.tasks = Tasks("steps")
-        self.turns = Turns(job, stepper, self._start_helper)
-        self.expiries = Expiries(job, stepper, self.turns, self._start_helper)
-        self.suspension = Suspension(job, stepper, self.expiries, self._start_helper)
+        start = partial(_start_helper, self.tasks)
+        self.turns = Turns(job, stepper, start)
+        self.expiries = Expiries(job, stepper, self.turns, start)
+        self.suspension = Suspension(job, stepper, self.expiries, start)
         self.threads = asyncio.Semaphore(THREADS_PER_JOB)
         self.callers: set[asyncio.Task[Any]] = set()
         """The asyncio tasks that are running the coroutine of a step's function."""
 
-    def _start_helper(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        # In an empty context, the helper does not count as a branch of the job.
-        return Context().run(self.tasks.start, work, "steps")
+
+def _start_helper(tasks: Tasks, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    # In an empty context, the helper does not count as a branch of the job.
+    return Context().run(tasks.start, work, "steps")
 
 
 async def let_branches_undo(stepper: Stepper) -> BaseException | None:
@@ -114,6 +118,7 @@ class TaskBranch:
         self.task = task
         self._stepper = stepper
         self._hooks = hooks
+        self._outer_job: object = None
         self._loop = loop = task.get_loop()
         if loop not in stepper.loops:
             stepper.loops[loop] = OnLoop(job, stepper)
@@ -124,20 +129,24 @@ class TaskBranch:
         """The name of the timer that has brought it about, if any."""
 
     def offset_ms(self) -> int:
-        return round(1000 * (loop_time() - self._on_loop.began_at))
+        return round(1000 * (self._loop.time() - self._on_loop.began_at))
 
     # --- work that a cancellation must not cut off ------------------------------------------------------
 
-    async def _to_its_end(self, future: asyncio.Future[T]) -> T:
+    async def _to_its_end(self, future: asyncio.Future[T], *, is_rule: bool = False) -> T:
         """Await a future although this task may be cancelled. The cancellation is kept."""
         while not future.done():
             ended: asyncio.Future[None] = self._loop.create_future()
             future.add_done_callback(partial(_end, ended))  # `asyncio.wait` does the same at twice the cost
             try:
-                shield = _shield_of_anyio() if self._cancellation else nullcontext()
-                with shield:
+                if self._cancellation is None:
                     await ended
+                else:
+                    with _shield_of_anyio():
+                        await ended
             except asyncio.CancelledError as cancellation:
+                if is_rule and self._cancellation and self._stepper.is_given_up:  # the program is ending
+                    raise
                 self._causes = self._causes or self._on_loop.expiries.firing
                 self._cancellation = self._cancellation or cancellation
         return future.result()
@@ -145,7 +154,12 @@ class TaskBranch:
     async def ask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         if self._stepper.is_over and not self._stepper.activity.active:  # the helpers may be stopped already
             self._stepper.raise_suspended()
-        return await self._to_its_end(self._on_loop.tasks.start(self._stepper.aask(work), "step"))
+        stepper = self._stepper
+        try:
+            answer = stepper.session.submit(stepper.with_retries(work), self._on_loop.tasks)
+            return await self._to_its_end(answer, is_rule=True)
+        except (Overtaken, MillpondError) as error:
+            stepper.end_by(error)
 
     def raise_cancellation(self) -> None:
         if self._cancellation is not None:
@@ -187,13 +201,15 @@ class TaskBranch:
 
     async def _run_coroutine(self, start: Callable[[], Any], function: Function, step: RunningStep) -> Ran:
         token = running_step.set(step)
-        limit = asyncio.timeout(function.timeout_s)
+        limit = None if function.timeout_s is None else asyncio.timeout(function.timeout_s)
         self._on_loop.callers.add(self.task)
         try:
+            if limit is None:
+                return Ran(await start())
             async with limit:
                 return Ran(await start())
         except Exception as error:  # the step's failure
-            if limit.expired() and isinstance(error, TimeoutError):
+            if limit is not None and limit.expired() and isinstance(error, TimeoutError):
                 return Ran(error=step_timeout(step.name, function))
             return Ran(error=error)
         finally:
@@ -219,18 +235,16 @@ class TaskBranch:
         is_body = self.task is self._stepper.environment.body_task
         return is_body and not overlaps and self._on_loop.turns.is_free
 
-    @asynccontextmanager
-    async def turn(self, turn: int, *, overlaps: bool) -> AsyncIterator[int]:
+    async def deliver(self, turn: int, *, overlaps: bool) -> None:
         turns = self._on_loop.turns
+        order = self._stepper.order
         await self._on_loop.expiries.keep_pace(turn)
-        if self._needs_no_queue(overlaps=overlaps) and self._stepper.order.next == turn:
-            yield turn
+        if self._needs_no_queue(overlaps=overlaps) and order.next == turn:
+            order.deliver(turn)
             return
         await turns.take(turn)
-        try:
-            yield turn
-        finally:
-            turns.release()
+        order.deliver(turn)
+        turns.release()
 
     @asynccontextmanager
     async def new_turn(self, at_ms: int, *, overlaps: bool) -> AsyncIterator[int]:
@@ -253,15 +267,13 @@ class TaskBranch:
 
     # --- timeouts of the event loop ---------------------------------------------------------------------
 
-    @contextmanager
-    def watching_timeouts(self, name: str) -> Iterator[None]:
-        on_loop = self._on_loop
-        with on_loop.expiries.calling(name):
-            on_loop.turns.calling.add(self.task)
-            try:
-                yield
-            finally:
-                on_loop.turns.calling.discard(self.task)
+    def begin_call(self, name: str) -> None:
+        self._outer_job = self._on_loop.expiries.begin_call(name)
+        self._on_loop.turns.calling.add(self.task)
+
+    def end_call(self) -> None:
+        self._on_loop.turns.calling.discard(self.task)
+        self._on_loop.expiries.end_call(self._outer_job)
 
     async def repeat_timeouts(self, name: str) -> None:
         self._on_loop.expiries.begin_repeats(name)

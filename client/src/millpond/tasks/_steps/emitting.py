@@ -13,8 +13,7 @@ import logging
 import random
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+import weakref
 from typing import TYPE_CHECKING, Final
 
 from millpond.tasks._raised import RunningStep, running_step
@@ -103,19 +102,24 @@ class Emitter:
             if self._has_emitted:
                 self._writer.events.append(Called(step, after))
 
-    @contextmanager
-    def running(self, step: RunningStep) -> Iterator[None]:
-        """Surround one try of a step's function. What an earlier try has emitted is withdrawn."""
+    def begin_try(self, step: RunningStep) -> None:
+        """Note that a step's function begins. What an earlier try has emitted is withdrawn."""
         with self._lock:
             self._functions[step] = threading.get_ident() == self._stepper.environment.body_thread
             must_start = self._is_used and self._queue(Tried(step.name))
-        try:
-            if must_start:
-                self._start_writer()
-            yield
-        finally:
-            with self._lock:
-                del self._functions[step]
+        if must_start:
+            self._start_writer()
+
+    def end_try(self, step: RunningStep) -> None:
+        with self._lock:
+            self._functions.pop(step, None)
+
+    def let_go(self) -> bool:
+        """After the pass: stop keeping its `Stepper` alive, unless a writer may need that. True if done."""
+        if self._is_used:
+            return False
+        self._stepper = weakref.proxy(self._stepper)
+        return True
 
     def _step_of_caller(self, *, has_context: bool) -> str:
         """Return the step whose function emits, or the empty text for the body. Raises InvalidRequest."""

@@ -81,9 +81,8 @@ class Expiries:
         self.repeats: set[asyncio.Task[None]] = set()
         """A task for each stored expiry that is still to be repeated."""
 
-    @contextmanager
-    def calling(self, step: str) -> Iterator[None]:
-        """Surround a call."""
+    def begin_call(self, step: str) -> object:
+        """Note that a call begins. Returns the argument for `end_call`."""
         if not self.timers.are_seen:
             warn(self._stepper.call.task, "loop", UNSEEN % type(self.timers.loop).__name__)
         elif self._is_own_loop and not self._latest_step:
@@ -93,12 +92,12 @@ class Expiries:
             )
             warn(self._stepper.call.task, "loop", text)
         self._latest_step = step
-        self._changed_at = loop_time()
-        try:
-            with self.timers.calling():
-                yield
-        finally:
-            self._changed_at = loop_time()
+        self._changed_at = self.timers.loop.time()
+        return self.timers.begin_call()
+
+    def end_call(self, outer_job: object) -> None:
+        self.timers.end_call(outer_job)
+        self._changed_at = self.timers.loop.time()
 
     # --- timers that are due ----------------------------------------------------------------------------
 
@@ -211,7 +210,9 @@ class Expiries:
 
     def begin_repeats(self, step: str) -> None:
         """Start a task for each expiry that is stored under a step."""
-        entries = self._stepper.rules.history.expiries.get(step, ())
+        entries = self._stepper.rules.history.expiries.get(step)
+        if not entries:
+            return
         withdrawals = [replace(entry, index=0) for entry in entries if not _expiry_of(entry).count]
         for entry in entries:
             expiry = _expiry_of(entry)

@@ -57,6 +57,8 @@ THREAD_NEXT_PASS_MS: Final = 1000
 as long as the job has waited if that is longer.
 """
 
+_asyncio_log: Final = logging.getLogger("asyncio")
+
 
 def _is_no_suspension(record: logging.LogRecord) -> bool:
     """A filter for asyncio's log that drops Suspended. The loop logs the exception of a branch that nobody
@@ -128,14 +130,14 @@ class Stepper:
         environment: BodyEnvironment,
     ) -> None:
         """`delivery` is as `Current.delivery`."""
-        logging.getLogger("asyncio").addFilter(_is_no_suspension)  # adding it again does nothing
+        _asyncio_log.addFilter(_is_no_suspension)  # adding it again does nothing
         self.call = admission.delivery.call
         self.rules = Pass(admission, attempt, is_redelivery=delivery > 0, is_graceful=environment.is_graceful)
         self.session = session
         self.environment = environment
         self.activity = Activity()
         self.failures = Failures(self.rules, self.call.task, environment.body_thread)
-        self.undoing = _undoing_of(self)
+        self._undoing: Undoing | None = None
         self.emitter = Emitter(self)
         self.note = running_key(self.call, attempt), environment.limit_s
         """Where `session.slow_steps` names the functions of this pass."""
@@ -174,14 +176,38 @@ class Stepper:
     @property
     def order(self) -> Order:
         """The turns of this pass. Use it only once the history is loaded, since it is made from that."""
-        with self._lock:
-            self._order = self._order or Order(self.rules.history)
-            return self._order
+        if self._order is None:
+            with self._lock:
+                self._order = self._order or Order(self.rules.history)
+        return self._order
+
+    @property
+    def undoing(self) -> Undoing:
+        """It is made at its first use, which most passes never have."""
+        if self._undoing is None:
+            undoing = _undoing_of(self)
+            with self._lock:
+                self._undoing = self._undoing or undoing
+        return self._undoing
+
+    @property
+    def _has_refused(self) -> bool:
+        return self._undoing is not None and self._undoing.has_refused
+
+    @property
+    def may_undo(self) -> bool:
+        """Whether a call can raise JobCancelled, also if a deploy has removed `graceful_cancel`."""
+        return self.environment.is_graceful or self.is_job_cancelled
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether a worker that stops waits for this pass no longer."""
+        return self.environment.is_cancelled() and self.environment.is_worker_stopping()
 
     @property
     def is_job_cancelled(self) -> bool:
         """Whether the job is known to be cancelled gracefully (rule J13)."""
-        return self.rules.is_undoing or self.undoing.has_refused
+        return self.rules.is_undoing or self._has_refused
 
     @property
     def is_replaying(self) -> bool:
@@ -256,6 +282,10 @@ class Stepper:
         """
         self._note_stop(stop)
         self.raise_suspended()
+
+    def end_by(self, error: Exception) -> NoReturn:
+        """End the pass because a rule has raised."""
+        self.end(_stop_for(error))
 
     def note_error(self, error: Exception) -> None:
         """End the pass because a rule has raised in the background. The body learns it at its next call."""
@@ -404,7 +434,7 @@ class Stepper:
         """Whether this end of the body makes the job cancelled: a call has raised JobCancelled, and the body
         has returned, or has raised nothing else.
         """
-        if not self.undoing.has_refused:
+        if not self._has_refused:
             return False
         return error is None or _is_cancellation_of_job(error)
 
@@ -455,6 +485,16 @@ class Stepper:
             return ()
         return tuple(self.rules.unstored)
 
+    def let_go(self) -> None:
+        """After the attempt: cut the references that lead back here or to the job, unless something still
+        goes on. The pass is then freed at once, which costs far less than a garbage collection.
+        """
+        if self.is_over and not self.activity.open and self.emitter.let_go():
+            for on_loop in list(self.loops.values()):
+                on_loop.expiries.timers.on_due = None
+            self.loops = {}
+            self.environment = self.environment._replace(is_cancelled=bool, body_task=None)
+
     def hides_exception(self) -> bool:
         """Whether to swallow the body's exception, because the pass has ended early. If its steps have failed
         the attempt, this raises their error instead, so that the hooks see it.
@@ -475,14 +515,14 @@ class Stepper:
         try:
             return self.session.call(self.with_retries(work))
         except (Overtaken, MillpondError) as error:
-            self.end(_stop_for(error))
+            self.end_by(error)
 
     async def aask(self, work: Callable[[Jobs], Awaitable[T]]) -> T:
         """The same as `ask`, in a coroutine."""
         try:
             return await self.session.acall(self.with_retries(work))
         except (Overtaken, MillpondError) as error:
-            self.end(_stop_for(error))
+            self.end_by(error)
 
     def with_retries(self, work: Callable[[Jobs], Awaitable[T]]) -> Work[T]:
         """Return a work that runs a rule under the pass's lock, and again after each retriable error."""

@@ -22,7 +22,7 @@ from millpond.tasks._steps.activity import Activity
 from millpond.tasks._steps.branches import Busy, busy_branches
 from millpond.tasks._steps.expiries import Expiries
 from millpond.tasks._steps.stepper import Stepper
-from millpond.tasks._steps.turns import StartHelper, let_others_run, loop_time
+from millpond.tasks._steps.turns import StartHelper, let_others_run_shared, loop_time
 
 BRANCH_SECONDS: Final = 10.0
 """How long a pass that has got further than the last one waits for a branch that runs the program's own code
@@ -132,7 +132,7 @@ class Suspension:
         changes = -1
         quiet_since = 0.0
         while True:
-            await let_others_run()
+            await let_others_run_shared()
             if not self._waiting or stepper.has_ended:
                 return
             if self._wake_those_that_may_be_over():

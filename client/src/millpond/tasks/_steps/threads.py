@@ -12,7 +12,7 @@ import math
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
 from millpond._jobs.history import Cancellation, Entry
@@ -92,9 +92,8 @@ class ThreadBranch:
     def unseen_errors(self, code: object, _branches: list[object]) -> Iterable[BaseException]:
         return self._stepper.failures.spare_in_pools(code)
 
-    @asynccontextmanager
-    async def turn(self, turn: int, *, overlaps: bool) -> AsyncIterator[int]:
-        yield turn
+    async def deliver(self, turn: int, *, overlaps: bool) -> None:
+        self._stepper.order.deliver(turn)
 
     @asynccontextmanager
     async def new_turn(self, _at_ms: int, *, overlaps: bool) -> AsyncIterator[int]:
@@ -147,8 +146,11 @@ class ThreadBranch:
                     refreshed_at = time.monotonic()
                 time.sleep(QUIET_SECONDS / 5)
 
-    def watching_timeouts(self, _name: str) -> AbstractContextManager[None]:
-        return nullcontext()
+    def begin_call(self, _name: str) -> None:
+        pass
+
+    def end_call(self) -> None:
+        pass
 
     async def repeat_timeouts(self, _name: str) -> None:
         pass  # a thread has no timeouts of an event loop

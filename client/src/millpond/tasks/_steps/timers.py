@@ -122,11 +122,11 @@ class Timers:
         self.numbers = count()
         self.begun_calls = 0
         self.ended_calls = 0
-        self.on_due: Callable[[], None] = self.fire_due
-        """Is called when a timer is queued, and has to fire it."""
-        self._due = deque[Timer]()
-        self._timers = WeakValueDictionary[int, Timer]()
-        """The loop lets go of a timer that is cancelled."""
+        self.on_due: Callable[[], None] | None = None
+        """Is called when a timer is queued, and has to fire it. Without it, the timer fires at once."""
+        self._due: deque[Timer] = deque()
+        self._timers: WeakValueDictionary[int, Timer] | None = None
+        """Made for the first timer. The loop lets go of a timer that is cancelled."""
         self._after_stall: list[Timer] = []
         self._wrapped = _wrapped_loops.get(self.loop) or _wrap(self.loop)
         self._wrapped.passes[id(job)] = self
@@ -146,11 +146,15 @@ class Timers:
 
     def add(self, timer: Timer, handle: asyncio.TimerHandle) -> asyncio.TimerHandle:
         timer.handle = handle
+        if self._timers is None:
+            self._timers = WeakValueDictionary()
         self._timers[timer.number] = timer
         return handle
 
     def running(self) -> list[Timer]:
         """Return the timers that have not fired and are not cancelled, the oldest first."""
+        if self._timers is None:
+            return []
         return [timer for timer in self._timers.values() if timer.is_running]
 
     @property
@@ -160,17 +164,16 @@ class Timers:
     def is_sleep(self, timer: Timer) -> bool:
         return timer.kind in self._wrapped.kinds_of_sleep
 
-    @contextmanager
-    def calling(self) -> Iterator[None]:
-        """Surround a call of a step. The timers within it are not the body's."""
+    def begin_call(self) -> object:
+        """Note the start of a call, whose timers are not the body's. Returns the argument for `end_call`."""
         self.begun_calls += 1
-        outer = _calling_job.get()
+        outer_job = _calling_job.get()
         _calling_job.set(self.job)
-        try:
-            yield
-        finally:
-            _calling_job.set(outer)  # not `reset`, since the collector may close a call in another context
-            self.ended_calls += 1
+        return outer_job
+
+    def end_call(self, outer_job: object) -> None:
+        _calling_job.set(outer_job)  # not `reset`, since the collector may close a call in another context
+        self.ended_calls += 1
 
     def note_due(self, timer: Timer) -> None:
         if not timer.is_running:
@@ -179,7 +182,7 @@ class Timers:
             self._after_stall.append(timer)
         elif timer.has_run_beside_call or self.first_due():
             self._due.append(timer)
-            self.on_due()
+            (self.on_due or self.fire_due)()
         elif timer.seconds and self.loop.time() - timer.when > STALL_SECONDS:
             self._after_stall.append(timer)
             self._catch_up(TURNS_AFTER_STALL)
@@ -203,7 +206,7 @@ class Timers:
             return
         self._due += self._after_stall
         self._after_stall.clear()
-        self.on_due()
+        (self.on_due or self.fire_due)()
 
 
 class _WrappedLoop(NamedTuple):

@@ -28,6 +28,9 @@ POLL_SECONDS: Final = 0.01
 
 StartHelper = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
+_counting: Final[dict[asyncio.AbstractEventLoop, list[asyncio.Future[None]]]] = {}
+"""Those who have called `let_others_run_shared` in this turn of each loop."""
+
 
 def loop_time() -> float:
     """Return the seconds by the running loop's clock, which timeouts follow too."""
@@ -38,6 +41,26 @@ async def let_others_run() -> None:
     """Let the other tasks of the loop run until they have reacted to what has just happened."""
     for _ in range(LOOP_TURNS):
         await asyncio.sleep(0)
+
+
+def let_others_run_shared() -> asyncio.Future[None]:
+    """As `let_others_run`, but all who ask in one turn of the loop share the counting."""
+    loop = asyncio.get_running_loop()
+    if loop not in _counting:
+        _counting[loop] = []
+        loop.call_soon(lambda: _count_down(loop, _counting.pop(loop), LOOP_TURNS - 1))
+    future = loop.create_future()
+    _counting[loop].append(future)
+    return future
+
+
+def _count_down(loop: asyncio.AbstractEventLoop, futures: list[asyncio.Future[None]], turns: int) -> None:
+    if turns:
+        loop.call_soon(_count_down, loop, futures, turns - 1)
+        return
+    for future in futures:
+        if not future.done():
+            future.set_result(None)
 
 
 class _Waiter(NamedTuple):

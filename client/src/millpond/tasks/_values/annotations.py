@@ -7,7 +7,7 @@ import sys
 import typing
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any, Final
 
 import msgspec
@@ -52,8 +52,8 @@ def _return_annotation(function: Callable[..., Any]) -> Any:
         function = function.func
     if isinstance(function, type):
         return function
-    plain = inspect.unwrap(function)
-    if not inspect.isroutine(plain):
+    plain = inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+    if type(plain) is not FunctionType and not inspect.isroutine(plain):
         plain = type(plain).__call__
     returned = _annotations_of(plain).get("return", Any)
     if isinstance(returned, type) or returned is Any:

@@ -7,8 +7,7 @@ waits for it, and a quick one costs no write.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from millpond._jobs.backend_types import Put
@@ -44,20 +43,18 @@ class SlowSteps:
         """When each function began by this machine's clock, the earliest first."""
         self._has_writer = False
 
-    @contextmanager
-    def running(self, note: _Note, function: RunningFunction) -> Iterator[None]:
-        """Surround one try of a function, in any thread."""
+    def begin_try(self, note: _Note, function: RunningFunction) -> None:
+        """Note that a function begins, in any thread."""
         with self._lock:
             self._running[note, function] = self._session.now_ms()
             needs_writer = self._session.has_real_time and not self._has_writer
             self._has_writer |= needs_writer
-        try:
-            if needs_writer:
-                self._session.start(self._keep_notes, self._note_writer_ended)
-            yield
-        finally:
-            with self._lock:
-                self._running.pop((note, function), None)
+        if needs_writer:
+            self._session.start(self._keep_notes, self._note_writer_ended)
+
+    def end_try(self, note: _Note, function: RunningFunction) -> None:
+        with self._lock:
+            self._running.pop((note, function), None)
 
     def _note_writer_ended(self) -> None:
         self._has_writer = False

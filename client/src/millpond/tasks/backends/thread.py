@@ -58,8 +58,9 @@ class _Connection:
         self.thread = LoopThread.acquire()
         self.users = 0
         """How many calls are under way that cannot be repeated. `ThreadSession.close` waits for them."""
-        self.is_idle = threading.Condition()
-        """Guards `users`, and is notified when a call ends."""
+        self.counting = threading.RLock()
+        """Guards `users`."""
+        self.is_idle = threading.Condition(self.counting)
         self._app = app
         self.tasks = Tasks("app")
         self._opening: asyncio.Task[Jobs | Exception] | None = None
@@ -101,6 +102,21 @@ class _Connection:
             raise
         finally:
             self._running.discard(task)
+
+    def leave(self) -> None:
+        """Note the end of a call that counts in `users`."""
+        with self.counting:
+            self.users -= 1
+            if not self.users:
+                self.is_idle.notify_all()
+
+    async def run_and_leave(self, work: Work[T]) -> T:
+        try:
+            return await self.run(work)
+        except _Interrupted:
+            raise ClientClosed(what="app", outcome=Outcome.UNKNOWN) from None
+        finally:
+            self.leave()
 
     async def run_within(self, work: Work[T], seconds: float | None, spent_s: float) -> T:
         """Run a work that waits for `seconds`, of which `spent_s` have passed, and end it if it overruns
@@ -186,13 +202,7 @@ class ThreadSession(AppSession):
         If the connection closes during a call that `repeats`, this swallows the error, so the caller's `while
         True` tries again on a new connection.
         """
-        with _forking:
-            if self._connection is None:
-                self._connection = _Connection(self._app)
-                _open[self] = None
-            connection = self._connection
-            with connection.is_idle:
-                connection.users += not repeats
+        connection = self._use(users=0 if repeats else 1)
         try:
             yield connection
         except (_Interrupted, MillpondError) as error:
@@ -202,9 +212,18 @@ class ThreadSession(AppSession):
                 raise ClientClosed(what="app", outcome=Outcome.UNKNOWN) from None
             raise
         finally:
-            with connection.is_idle:
-                connection.users -= not repeats
-                connection.is_idle.notify_all()
+            if not repeats:
+                connection.leave()
+
+    def _use(self, *, users: int) -> _Connection:
+        with _forking:
+            if self._connection is None:
+                self._connection = _Connection(self._app)
+                _open[self] = None
+            connection = self._connection
+            with connection.counting:
+                connection.users += users
+        return connection
 
     def call(self, work: Work[T], *, repeats: bool = False) -> T:
         while True:
@@ -215,6 +234,14 @@ class ThreadSession(AppSession):
         while True:
             with self._used(repeats=repeats) as connection:
                 return await connection.thread.run_async(lambda: connection.run(work))
+
+    def submit(self, work: Work[T], tasks: Tasks) -> asyncio.Future[T]:
+        connection = self._use(users=1)
+        try:
+            return connection.thread.start_async(partial(connection.run_and_leave, work))
+        except BaseException:  # the work has not begun; all are raised again
+            connection.leave()
+            raise
 
     def start(self, work: Work[None], on_interrupt: Callable[[], None]) -> None:
         async def run() -> None:

@@ -20,7 +20,7 @@ import gc
 import logging
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -93,11 +93,6 @@ class InferredUndoing(Undoing):
         """Whether only a branch in the background has got JobCancelled, and nothing was undone."""
         return not (self.has_undone or self.refusals.may_body_know)
 
-    @property
-    def _may_be_cancelled(self) -> bool:
-        """Whether a call can raise JobCancelled, also if a deploy has removed `graceful_cancel`."""
-        return self._stepper.environment.is_graceful or self._stepper.is_job_cancelled
-
     def watch(self) -> None:
         pass  # a running function is not told of the cancellation
 
@@ -139,11 +134,8 @@ class InferredUndoing(Undoing):
             self._open_blocks -= 1
             _block_pass.reset(token)
 
-    def calling(self, task: Any, handled: BaseException | None) -> AbstractContextManager[None]:
-        return self._calling(task, handled) if self._may_be_cancelled else nullcontext()
-
     @contextmanager
-    def _calling(self, task: Any, handled: BaseException | None) -> Iterator[None]:
+    def calling(self, task: Any, handled: BaseException | None) -> Iterator[None]:
         """Surround a call, and find out whether its branch undoes steps."""
         parents = self._parents_of(task)
         caught = self._caught_by_starter(task, parents)
@@ -210,7 +202,7 @@ class InferredUndoing(Undoing):
     def note_raised(self, entry: Entry, error: BaseException, task: Any) -> None:
         if isinstance(error, JobCancelled):
             self._note_refused(entry, error, task)
-        elif self._may_be_cancelled:
+        elif self._stepper.may_undo:
             self._note_failure(task)
 
     def _parents_of(self, task: Any) -> list[Parent]:
