@@ -98,11 +98,13 @@ class LazyTable(Openable, Generic[K, V]):
         return (await self._read([key], version, self._connection.deadline(timeout)))[0]
 
     async def _read(
-        self, keys: Iterable[K], unless_version: int | None, deadline: Deadline
+        self, keys: Iterable[K], unless_version: int | None, deadline: Deadline, *, awaits_job: bool = False
     ) -> list[Entry[V] | None]:
         topic = await self._topic(deadline)
         bytes_max = topic.record_bytes_max
         calls = [RoutedCall(self._coding.key(key, bytes_max), unless_version) for key in keys]
+        for call in calls:
+            call.awaits_job = awaits_job
         what = "reading a key" if unless_version is None else "waiting for a change of a key"
         await self._streams.run(topic, calls, deadline, what)
         return [self._coding.entry(call.key, call.result, topic.partition_for) for call in calls]

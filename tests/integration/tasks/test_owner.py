@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import subprocess
 import sys
+import weakref
 from contextlib import ExitStack, closing
 
 import pytest
 
 import millpond
 from millpond.errors import Forbidden
-from millpond.tasks import App, JobFailed
+from millpond.tasks import App, JobFailed, current
 from millpond.testing import LocalCluster
 from tests.integration.tasks import legacy_shop
 from tests.integration.tasks.conftest import working
@@ -42,6 +44,43 @@ async def test_a_restarted_broker_fires_timers_without_a_command_and_protects_it
             await until(is_produced)
             with pytest.raises(Forbidden, match="taken over"):
                 await client.table("tasks.shop.state", lazy=True).set(b"job:later", b"{}")
+
+
+async def test_whoever_waits_for_a_result_gets_no_earlier_status(name, millpond_cluster):
+    """Rule K2."""
+    with closing(App(name, bootstrap=millpond_cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
+        job = await app.task(name="waits")(lambda: current().wait("go")).using(id="one").aenqueue()
+        waiting = asyncio.ensure_future(
+            app.session.acall(lambda jobs: jobs.port.wait_for_end("job:one", 0, WAIT_SECONDS))
+        )
+        async with app.running():
+            await job.asignal("go", 7)
+            assert json.loads((await waiting).value)["result"] == 7
+
+
+def test_passes_are_freed_without_the_garbage_collector(real):
+    passes = []
+
+    @real.app.task(name="sleeps")
+    async def sleeps() -> int:
+        await current().astep("step", asyncio.sleep, 0)
+        passes.append(weakref.ref(current().stepper))
+        return await current().await_signal("go")
+
+    real.start()
+    gc.disable()
+    try:
+        for _ in range(3):
+            job = sleeps.enqueue()
+            real.until_state(job, "scheduled")
+            job.signal("go", 7)
+            assert job.result(WAIT_SECONDS) == 7
+        # The first job may have started tasks of the session, whose contexts keep it.
+        block_until(
+            lambda: any(it() is None for it in passes[::2]) and any(it() is None for it in passes[1::2])
+        )
+    finally:
+        gc.enable()
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """The queues of one app, as the owners of its jobs reach them: producing, finding and withdrawing messages.
 
 A record names a lane, never a topic. The topic follows from the name of the app's state topic (rule J8).
-`service` makes a `Lanes` for each owner, whose effects reach it through `leader`.
+`service` makes a `Lanes` for each app. The effects of its owners reach it through `leader`.
 """
 
 from __future__ import annotations

@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from millpond._jobs.call import encode
-from millpond._jobs.host import JobOwner
+from millpond._jobs.host import AGAIN_MS, JobOwner
 from millpond._jobs.owner.change import Partition as Records
 from millpond._jobs.owner.change import Write
 from millpond._jobs.owner.commands import Answer, Command, Finish, decode_answer
 from millpond._jobs.sizes import VALUE_BYTES_MAX, value_bytes_max_in
-from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome, TooManyKeys
+from millpond.wire.errors import BrokerNotReady, Outcome, TooManyKeys
 from millpond.wire.jobs import CATALOG_LEVEL, LARGE_VALUES_LEVEL
 from millpond.wire.partitioner import KEY_HASHES
 from millpond_broker.core.keys.admission import KeyRules
@@ -70,6 +70,7 @@ class PartitionJobs:
             no_room=self._no_room,
             check_space=keys.partition.check_space,
         )
+        keys.unfinished_jobs = self._records.unfinished
         self.only_reads: Final = self._partition.options.read_only is not None
         """Whether the owner was started in a cluster that takes no writes, and so has no timers (rule M1)."""
         self.owner: Final = JobOwner(self)
@@ -78,10 +79,6 @@ class PartitionJobs:
     def fits_role(self) -> bool:
         """Whether the cluster's role still asks for the kind of owner that this is."""
         return self.only_reads == (self._partition.options.read_only is not None)
-
-    async def stop(self, error: MillpondError) -> None:
-        await self.owner.stop(error)
-        await self.lanes.stop()
 
     def new_id(self) -> str:
         return self._new_id().hex()
@@ -112,9 +109,17 @@ class PartitionJobs:
                 # Earlier writes for these commands may be in the log. Their senders ask again.
                 raise BrokerNotReady(reason="the cluster has stopped taking writes", outcome=Outcome.UNKNOWN)
             now_ms = self.now_ms()
+            # The owner begins their effects by itself, so its timer need not find these records.
+            self._records.index.postponed_early = {
+                version: now_ms + AGAIN_MS
+                for version, write in enumerate(writes, arrived_at + 1)
+                if write.effects
+            }
             offset = self._partition.append_keys(batch_of(writes, now_ms), changes_of(writes, now_ms))
             self._records.appended(writes, offset)
-            self.keys.note_latest(offset + len(writes), writes[-1].value)
+            for version, write in enumerate(writes, offset + 1):
+                if write.mark is None or write is writes[-1]:  # a result has no mark
+                    self.keys.note_latest(version, write.value)
         return self.keys.committed(arrived_at)
 
     async def preload(self, version: int, size_bytes: int) -> None:

@@ -136,7 +136,7 @@ class JobOwners:
         rules = keys.partition.options.keys
         if name is None or rules is None:
             raise InvalidRequest(reason=f"topic {keys.partition.name.topic!r} has the state of no app")
-        lanes = Lanes(name[1], lambda: self._metadata.image, self._clock, self._ask)
+        lanes = self._lanes_of(keys) or Lanes(name[1], lambda: self._metadata.image, self._clock, self._ask)
         jobs = self._led[keys] = PartitionJobs(
             keys,
             rules,
@@ -154,7 +154,17 @@ class JobOwners:
 
     async def _stop(self, keys: PartitionKeys) -> None:
         reason = f"this broker no longer owns the jobs of {keys.partition.name}"
-        await self._led.pop(keys).stop(BrokerNotReady(reason=reason, outcome=Outcome.UNKNOWN))
+        jobs = self._led.pop(keys)
+        await jobs.owner.stop(BrokerNotReady(reason=reason, outcome=Outcome.UNKNOWN))
+        if self._lanes_of(keys) is not jobs.lanes:
+            await jobs.lanes.stop()
+
+    def _lanes_of(self, keys: PartitionKeys) -> Lanes | None:
+        """Return the lanes of the app's other owners here. With them, their messages share appends."""
+        topic_id = keys.partition.topic_id
+        return next(
+            (jobs.lanes for led, jobs in self._led.items() if led.partition.topic_id == topic_id), None
+        )
 
     def find(self, topic_id: bytes, number: int) -> PartitionJobs:
         """Return a partition's owner, and start it if necessary. Raises as `Keys.find`, BrokerNotReady, and

@@ -11,7 +11,7 @@ owners of jobs in `jobs`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial
 from typing import Final, Protocol
@@ -52,6 +52,8 @@ _TIMER_SECONDS_MAX: Final = 60.0
 """The longest time for which a waiting read sleeps before it checks its key's expiry again. The wall clock
 may be corrected meanwhile.
 """
+_LATEST_JOBS: Final = 32
+"""How many values `PartitionKeys.latest` has in the state of an app. Elsewhere it has one."""
 _LATEST_BYTES_MAX: Final = 4 << 10
 """The largest value that `PartitionKeys.latest` keeps."""
 
@@ -78,10 +80,17 @@ function that gets the result.
 class Read:
     """A read that is not answered yet."""
 
-    __slots__ = ("client", "digest", "id", "key", "keys", "log_end", "timer", "unless_version")
+    __slots__ = ("awaits_job", "client", "digest", "id", "key", "keys", "log_end", "timer", "unless_version")
 
     def __init__(
-        self, client: Client, keys: PartitionKeys, read_id: int, key: bytes, unless_version: int | None
+        self,
+        client: Client,
+        keys: PartitionKeys,
+        read_id: int,
+        key: bytes,
+        unless_version: int | None,
+        *,
+        awaits_job: bool = False,
     ) -> None:
         self.client: Final = client
         self.keys: Final = keys
@@ -90,6 +99,8 @@ class Read:
         self.digest: Final = digest_of(key)
         self.unless_version: Final = unless_version
         """The read waits while the key has this version. None if it waits for no change."""
+        self.awaits_job: Final = awaits_job
+        """Whether it also waits while the key is known to have an unfinished job."""
         self.log_end = 0
         """The end of the log when the read arrived."""
         self.timer: asyncio.TimerHandle | None = None
@@ -131,13 +142,15 @@ class PartitionKeys:
         """Set while the partition has an owner of jobs (rule J9)."""
         self.on_written: Callable[[Sequence[KeyWrite]], None] | None = None
         """If set, it gets the writes of clients that were appended."""
+        self.unfinished_jobs: Collection[int] = ()
+        """Some of the versions that are records of unfinished jobs. The owner of jobs sets it."""
         self._has_work = has_work
         self._is_state_of_app = is_state_of_app(partition.name.topic)
         self._is_cold = False
         """Whether the last step had to stop at a record that is not in the page cache."""
-        self.latest = 0, b""
-        """The version and the value of a recent write, so that readers who have waited for it need no read of
-        the log.
+        self.latest: Final[dict[int, bytes]] = {}
+        """The values of some recent writes by version, so that readers who have waited for them need no read
+        of the log.
         """
         self.partition: Final = partition
         self.index: Final = index
@@ -336,7 +349,8 @@ class PartitionKeys:
         for read in reads:
             entry = index.entries.get(read.digest)
             is_locked = index.is_locked(read.digest) or entry[0] in index.jobs.tentative
-            if is_locked or entry[0] == read.unless_version:
+            is_unfinished = read.awaits_job and entry[0] in self.unfinished_jobs
+            if is_locked or is_unfinished or entry[0] == read.unless_version:
                 may_expire = not (is_locked or entry[1] == NEVER or self._is_read_only)
                 self._park(read, entry[1] - now_ms if may_expire else None)
             else:
@@ -384,9 +398,15 @@ class PartitionKeys:
     def _retry_changed(self) -> None:
         changed = self.index.changed
         self.index.changed = {}
-        self._retry_parked(self._waiting if self.has_ended else changed)
+        self._retry_parked(self._waiting if self.has_ended else filter(self._has_news, changed))
         if self._waiting:
             self.partition.watch(self)
+
+    def _has_news(self, digest: bytes) -> bool:
+        """Whether the change of a key may end the wait of a read."""
+        if not self.unfinished_jobs or self.index.entries.get(digest)[0] not in self.unfinished_jobs:
+            return True
+        return not all(read.awaits_job for read in self._waiting.get(digest, ()))
 
     def _retry_parked(self, digests: Iterable[bytes]) -> None:
         """Decide anew the reads that wait for these keys."""
@@ -455,9 +475,11 @@ class PartitionKeys:
             self._retry_changed()  # now, so that the commit answers the waiting readers too
 
     def note_latest(self, version: int, value: bytes | None) -> None:
-        """Keep the value of the last record that was just appended as `latest`, unless it is large."""
-        if len(value or b"") <= _LATEST_BYTES_MAX:
-            self.latest = version, value or b""
+        """Keep the value of a record that was just appended in `latest`, unless it is large."""
+        if value is not None and len(value) <= _LATEST_BYTES_MAX:
+            self.latest[version] = value
+            if len(self.latest) > (_LATEST_JOBS if self._is_state_of_app else 1):
+                del self.latest[next(iter(self.latest))]
 
     def _passes_to_owner(self, client: Client, result: KeyResult, write: KeyWrite) -> bool:
         """Let the owner of jobs decide a conditional write that was refused because its key is protected

@@ -83,27 +83,33 @@ class KeySession:
 
     # --- requests ---------------------------------------------------------------------------------------
 
-    def read(self, calls: Calls, reads: Iterable[tuple[bytes, int | None]]) -> None:
-        """Read keys. Each comes with a version or None, and its read waits while the key has that version."""
+    def read(self, calls: Calls, reads: Iterable[tuple[bytes, int | None, bool]]) -> None:
+        """Read keys. Each comes with the `unless_version` and the `awaits_job` of its `Read`."""
         if not self._waiting.keys().isdisjoint(range(calls.first_id, calls.first_id + calls.size)):
             raise InvalidRequest(reason="a read has the id of one that waits")
         wanted = list(reads)
-        if self._is_cold(calls, (key for key, _ in wanted)):
+        if self._is_cold(calls, (key for key, *_ in wanted)):
             self._delayed.append(partial(self._read_later, calls, wanted))
         else:
             self._read(calls, wanted)
 
-    async def _read_later(self, calls: Calls, reads: Sequence[tuple[bytes, int | None]]) -> None:
+    async def _read_later(self, calls: Calls, reads: Sequence[tuple[bytes, int | None, bool]]) -> None:
         try:
-            await self._preload(calls, (key for key, _ in reads))
+            await self._preload(calls, (key for key, *_ in reads))
         except MillpondError as error:
             self.refuse(calls, error)
         else:
             self._read(calls, reads)
 
-    def _read(self, calls: Calls, reads: Sequence[tuple[bytes, int | None]]) -> None:
+    def _read(self, calls: Calls, reads: Sequence[tuple[bytes, int | None, bool]]) -> None:
         def serve(keys: PartitionKeys) -> None:
-            keys.read(self, [Read(self, keys, at, *read) for at, read in enumerate(reads, calls.first_id)])
+            keys.read(
+                self,
+                [
+                    Read(self, keys, at, key, version, awaits_job=awaits_job)
+                    for at, (key, version, awaits_job) in enumerate(reads, calls.first_id)
+                ],
+            )
 
         self._serve(calls, serve)
 
@@ -294,9 +300,9 @@ class KeySession:
                 and not (reader and reader.cost_bytes >= left_bytes)
             ):
                 version = results[0].version
-                if keys is not None and version == keys.latest[0]:
-                    taken.append(results.popleft()._replace(value=keys.latest[1]))
-                    left_bytes -= len(keys.latest[1])
+                if keys is not None and version in keys.latest:
+                    taken.append(results.popleft()._replace(value=keys.latest[version]))
+                    left_bytes -= len(keys.latest[version])
                     continue
                 if (
                     keys

@@ -200,9 +200,9 @@ def _admit(
     return True
 
 
-def _decode_read(read: pb.KeyRead) -> tuple[bytes, int | None]:
+def _decode_read(read: pb.KeyRead) -> tuple[bytes, int | None, bool]:
     unless_version = read.unless_version if read.HasField("unless_version") else None
-    return read.key, unless_version
+    return read.key, unless_version, read.awaits_job
 
 
 def _decode_write(write: pb.KeyWrite) -> KeyWrite:
@@ -222,20 +222,22 @@ def _responses(session: KeySession, call_gate: Gate | None) -> Messages:
             meter = None if call_gate is None else call_gate.caller.meter
             if meter is not None:
                 meter.take(READ_RATE, sum(len(result.value) for result in results))
-            yield pb.KeyResponse(results=map(_encode_result, results)).SerializeToString()
+            yield _encode_response(results)
             if not session.has_response:
                 continue
             session.wake()  # values take time to read, so others get a turn between two responses
         yield None
 
 
-def _encode_result(result: KeyResult) -> pb.KeyResult:
-    return pb.KeyResult(
-        id=result.id,
-        more=result.more,
-        outcome=result.outcome,  # type: ignore[arg-type]  # it has the same numbers
-        version=result.version,
-        value=result.value,
-        expires_ms=result.expires_ms,
-        error=None if result.error is None else error_detail(result.error),
-    )
+def _encode_response(results: list[KeyResult]) -> bytes:
+    response = pb.KeyResponse()
+    add = response.results.add
+    for result in results:
+        added = add(id=result.id, outcome=int(result.outcome), value=result.value)
+        if result.version or result.more or result.expires_ms:
+            added.version = result.version
+            added.more = result.more
+            added.expires_ms = result.expires_ms
+        if result.error is not None:
+            added.error.CopyFrom(error_detail(result.error))
+    return response.SerializeToString()

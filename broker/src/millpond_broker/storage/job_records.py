@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from typing import Final, Protocol
 
 from millpond._jobs.owner.change import Cold, KeyValue, LogSlice, Write
@@ -16,7 +17,7 @@ from millpond.wire.batch import Batch, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.errors import CorruptBatch, TooManyKeys, UnsupportedFormat
 from millpond.wire.header import Attributes
-from millpond.wire.jobs import JOB, MARK
+from millpond.wire.jobs import JOB, MARK, UNIQUE, Mark
 from millpond.wire.needs import Need
 from millpond.wire.record import Headers
 from millpond.wire.slices import Slices
@@ -31,6 +32,7 @@ PRELOADED_MAX: Final = 4096
 SLICE_BYTES: Final = 128 << 10
 """How much of the log the catalog of jobs reads in one step."""
 _JOB: Final = JOB.encode()
+_header_of: Final = lru_cache(maxsize=64)(Mark.__bytes__)
 _RECORD_BYTES: Final = 200
 """What each recent record takes besides its value."""
 
@@ -73,11 +75,13 @@ class JobRecords:
         self._is_cached = is_cached
         self._no_room = no_room
         self._reader = RecordReader(read)
-        self._recent: OrderedDict[str, tuple[int, bytes]] = OrderedDict()
-        """By key, the version and the value of the records that the owner has written last, oldest first."""
+        self._recent: OrderedDict[str, KeyValue] = OrderedDict()
+        """By key, the records that the owner has written last, oldest first."""
         self._recent_keys: dict[int, str] = {}
         """Their keys by version."""
         self._recent_bytes = 0
+        self.unfinished: Final[set[int]] = set()
+        """The versions of those that are records of owned jobs which have not ended."""
         self._preloaded: dict[int, None] = {}
         """The versions that `note_brought` has named, oldest first. It is used as an ordered set."""
 
@@ -90,14 +94,15 @@ class JobRecords:
         return self._version(key) > 0
 
     def read(self, key: str) -> KeyValue | None:
+        recent = self._recent.get(key)
+        if recent is not None and self.index.is_protected(recent.version):  # only a current record is
+            return recent
         version = self._version(key)
         if not version:
             return None
-        value: bytes | None
-        if version in self._recent_keys:
-            _, value = self._recent[self._recent_keys[version]]
-        else:
-            value = self._reader_of(version).value(version)
+        if recent is not None and recent.version == version:
+            return recent
+        value = self._reader_of(version).value(version)
         if value is None:
             return None
         return KeyValue(value, self.index.is_protected(version), version)
@@ -167,19 +172,23 @@ class JobRecords:
 
     def appended(self, writes: Sequence[Write], offset: int) -> None:
         """Note that a batch of `batch_of` is in the log from this offset on."""
-        for version, write in enumerate(writes, offset + 1):
+        for version, (key, value, ttl_ms, mark, status, _) in enumerate(writes, offset + 1):
             # A key that is written often, such as a job's output, must not push the others out.
-            self._forget(write.key)
-            if write.mark is not None and write.value is not None:
-                self._recent[write.key] = version, write.value
-                self._recent_keys[version] = write.key
-                self._recent_bytes += len(write.value) + _RECORD_BYTES
+            self._forget(key)
+            is_read_again = mark is not None or (ttl_ms is None and key.startswith(UNIQUE))
+            if is_read_again and value is not None:
+                self._recent[key] = KeyValue(value, mark is not None and mark.is_protected, version)
+                self._recent_keys[version] = key
+                self._recent_bytes += len(value) + _RECORD_BYTES
+                if status is not None and status.ends_by_owner:
+                    self.unfinished.add(version)
         while self._recent_bytes > RECENT_BYTES_MAX:
             self._forget(next(iter(self._recent)))
 
     def _forget(self, key: str) -> None:
         if key in self._recent:
-            version, value = self._recent.pop(key)
+            value, _, version = self._recent.pop(key)
+            self.unfinished.discard(version)
             del self._recent_keys[version]
             self._recent_bytes -= len(value) + _RECORD_BYTES
 
@@ -192,7 +201,7 @@ def batch_of(writes: Sequence[Write], now_ms: int) -> Batch:
         if write.ttl_ms is not None:
             items += ((EXPIRES, b"%d" % (now_ms + write.ttl_ms)),)
         if write.mark is not None:
-            items += ((MARK, bytes(write.mark)),)
+            items += ((MARK, _header_of(write.mark)),)
         headers.append(Headers.from_items(items))
     keys = [write.key.encode() for write in writes]
     return encode_batch([write.value for write in writes], now_ms, keys=keys, headers=headers)
@@ -201,8 +210,8 @@ def batch_of(writes: Sequence[Write], now_ms: int) -> Batch:
 def changes_of(writes: Sequence[Write], now_ms: int) -> Changes:
     """Return the changes that the index would read from `batch_of(writes, now_ms)`."""
     changes = []
-    for key, value, ttl_ms, mark in writes:
+    for key, value, ttl_ms, mark, _, _ in writes:
         expires_ms = NEVER if ttl_ms is None else now_ms + ttl_ms
-        header = None if mark is None else bytes(mark)
+        header = None if mark is None else _header_of(mark)
         changes.append((key.encode(), None if value is None else expires_ms, header))
     return changes

@@ -315,6 +315,8 @@ type KeyRead struct {
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The read waits for as long as the key has this version.
 	UnlessVersion *uint64 `protobuf:"varint,2,opt,name=unless_version,json=unlessVersion,proto3,oneof" json:"unless_version,omitempty"`
+	// The read may also wait while the key has the record of an owned job that has not ended. A broker can ignore this.
+	AwaitsJob     bool `protobuf:"varint,3,opt,name=awaits_job,json=awaitsJob,proto3" json:"awaits_job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -361,6 +363,13 @@ func (x *KeyRead) GetUnlessVersion() uint64 {
 		return *x.UnlessVersion
 	}
 	return 0
+}
+
+func (x *KeyRead) GetAwaitsJob() bool {
+	if x != nil {
+		return x.AwaitsJob
+	}
+	return false
 }
 
 // One round of a writer in a partition. It is sent once, after the previous round has ended.
@@ -711,10 +720,12 @@ const file_millpond_v1_keys_proto_rawDesc = "" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x19\n" +
 	"\bfirst_id\x18\x03 \x01(\x04R\afirstId\x12*\n" +
-	"\x05reads\x18\x04 \x03(\v2\x14.millpond.v1.KeyReadR\x05reads\"Z\n" +
+	"\x05reads\x18\x04 \x03(\v2\x14.millpond.v1.KeyReadR\x05reads\"y\n" +
 	"\aKeyRead\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12*\n" +
-	"\x0eunless_version\x18\x02 \x01(\x04H\x00R\runlessVersion\x88\x01\x01B\x11\n" +
+	"\x0eunless_version\x18\x02 \x01(\x04H\x00R\runlessVersion\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"awaits_job\x18\x03 \x01(\bR\tawaitsJobB\x11\n" +
 	"\x0f_unless_version\"\xd5\x01\n" +
 	"\tKeyWrites\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\fR\atopicId\x12\x1c\n" +

@@ -311,8 +311,9 @@ def check_call(call: TaskCall, bytes_max: int) -> None:
         raise ValueError(f"{call.lane!r:.300} is not the name of a queue")
     if len(call.arguments) > bytes_max:
         raise ValueError(f"its arguments have more than {bytes_max} bytes")
-    if not all(0 <= (at_ms or 0) < _TIME_MS_MAX for at_ms in (call.due_ms, call.expires_ms, call.keep_ms)):
-        raise ValueError("one of its times is out of range")
+    for at_ms in (call.due_ms, call.expires_ms, call.keep_ms):
+        if at_ms and not 0 < at_ms < _TIME_MS_MAX:
+            raise ValueError("one of its times is out of range")
 
 
 def is_id(text: object) -> bool:

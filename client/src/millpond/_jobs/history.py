@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Final, Literal, TypeAlias
 
 from msgspec import Raw, Struct, field, json
@@ -188,11 +189,16 @@ def run_of(call: TaskCall) -> str:
     """Return the name of a job's history. All messages of the job share it, and a later job with the same id
     has another.
     """
-    return digest_of(call.id, call.enqueued_ms)
+    return _digest_of_run(call.id, call.enqueued_ms)
+
+
+_digest_of_run: Final = lru_cache(maxsize=1024)(digest_of)
 
 
 def first_chunk_of(entries: Sequence[Entry]) -> Sequence[Entry]:
     """Return as many of the first entries as fit one chunk, but at least one."""
+    if len(entries) == 1:
+        return entries
     size_bytes = 0
     for count, entry in enumerate(entries):
         size_bytes += len(encode(entry))

@@ -25,11 +25,12 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from millpond._background import Tasks
 from millpond._jobs.owner.catalog import current_catalog
 from millpond._jobs.owner.change import Change, Cold, Partition, Rights, Write, allow_all
-from millpond._jobs.owner.commands import Answer, Command, Later, Refused, Watched
-from millpond._jobs.owner.effects import Effect, Produce
+from millpond._jobs.owner.commands import Answer, Command, Later, MemberEnded, Refused, Watched
+from millpond._jobs.owner.effects import Effect, Produce, Send
 from millpond._jobs.owner.machine import (
     Outcome,
     Performed,
+    Produced,
     Tick,
     Unsure,
     checks_for,
@@ -56,6 +57,8 @@ BUSY_MAX: Final = 2000
 """For how many jobs effects are under way at once. The others stay due."""
 AGAIN_MS: Final = 1000
 """When a record is due again if its effects have not changed it."""
+RECEIPT_SECONDS: Final = 0.05
+"""How long an outcome for which nobody waits may lie in the inbox, to share the next command's write."""
 DUE_TOGETHER: Final = 200
 """How many due records are taken from the index at once."""
 TIMER_SECONDS: Final = (0.02, 1.0)
@@ -127,7 +130,7 @@ class _Input:
 class _Planned(NamedTuple):
     """The effects of a record, and the commit that they have to wait for."""
 
-    effects: list[Effect]
+    effects: Sequence[Effect]
     committed: asyncio.Future[None]
 
 
@@ -143,7 +146,7 @@ class _Batch:
 
     def __init__(self) -> None:
         self.inputs: list[_Input] = []
-        self.effects: dict[str, list[Effect]] = {}
+        self.effects: dict[str, Sequence[Effect]] = {}
         """The effects of each record that was written or due, by its key."""
         self.tokens: dict[str, str] = {}
         self.written: list[str] = []
@@ -158,6 +161,7 @@ class JobOwner:
         self._tasks = Tasks("owner")
         self._inbox: deque[_Input] = deque()
         self._has_input = asyncio.Event()
+        self._receipts_timer: asyncio.TimerHandle | None = None
         self._parked: dict[str, list[_Input]] = {}
         """By key: the commands whose answer was `Later`. They are decided again when that key is written."""
         self._parked_count = 0
@@ -170,7 +174,9 @@ class JobOwner:
         self._planned: dict[str, _Planned | None] = {}
         """The keys whose effects are under way, each with the effects to do after those, if there are any."""
         self._partition: Partition | None = None
-        self._has_changed = asyncio.Event()
+        self._awaited_ms = NEVER_MS
+        """The time for which `_fire_timers` waits."""
+        self._is_due_sooner = asyncio.Event()
         self._has_failed = False
         """Whether an effect or a timer has failed since the last search for due records."""
         self._error: MillpondError | None = None
@@ -201,8 +207,14 @@ class JobOwner:
         if len(self._inbox) + self._parked_count >= INPUTS_MAX:
             done(BrokerNotReady(reason=f"{INPUTS_MAX} commands wait for the owner of these jobs"))
             return
-        work = partial(decide, given=command, rights=rights)
-        self._add(_Input(work, done, command.key, self._loop.time() + LATER_SECONDS))
+        self._add(
+            _Input(
+                lambda change: decide(change, command, rights),
+                done,
+                command.key,
+                self._loop.time() + LATER_SECONDS,
+            )
+        )
 
     async def ask(self, commands: Sequence[Command]) -> list[Answer]:
         """Return the answers to commands that need no rights. Raises MillpondError."""
@@ -227,20 +239,28 @@ class JobOwner:
 
     async def _decide_inputs(self) -> None:
         while True:
-            self._has_input.clear()
-            while self._inbox:
-                batch = _Batch()
-                try:
-                    committed = await self._host.apply(partial(self._decide_batch, batch))
-                except MillpondError as error:
-                    self._fail(batch, error)
-                except asyncio.CancelledError:
-                    self._inbox.extend(batch.inputs)  # so that `stop` gives them its error
-                    raise
-                else:
-                    self._follow_up(batch, committed)
-                await asyncio.sleep(0)
             await self._has_input.wait()
+            self._has_input.clear()
+            if self._receipts_timer is not None:
+                self._receipts_timer.cancel()
+                self._receipts_timer = None
+            if not self._inbox:
+                continue
+            batch = _Batch()
+            try:
+                committed = await self._host.apply(partial(self._decide_batch, batch))
+            except MillpondError as error:
+                self._fail(batch, error)
+            except asyncio.CancelledError:
+                self._inbox.extend(batch.inputs)  # so that `stop` gives them its error
+                raise
+            else:
+                self._follow_up(batch, committed)
+            finally:
+                if self._inbox:
+                    self._has_input.set()
+            if self._has_input.is_set():
+                await asyncio.sleep(0)
 
     def _fail(self, batch: _Batch, error: MillpondError) -> None:
         """Give an error to the inputs of a change. If the change could not even begin, all that
@@ -270,7 +290,8 @@ class JobOwner:
             given.is_outdated = change.written.get(given.key) is not write
         batch.written = list(change.written)
         batch.tokens = change.tokens
-        for key in (*batch.written, *self._due_keys):
+        batch.effects = {key: write.effects for key, write in change.written.items()}
+        for key in self._due_keys:
             with suppress(Cold, ValueError, MillpondError):  # the record stays due
                 batch.effects[key] = effects_for(change, key)
         return change.writes()
@@ -280,7 +301,8 @@ class JobOwner:
         its commit.
         """
         for key in batch.written:
-            self._unpark(key)
+            if key in self._parked:
+                self._unpark(key)
         answered = []
         for given in batch.inputs:
             if isinstance(given.result, Cold):
@@ -292,12 +314,14 @@ class JobOwner:
                     self._park(given)
             else:
                 answered.append(given)
-        committed.add_done_callback(partial(_hand_out_results, answered))
-
-        for key, effects in batch.effects.items():
-            self._plan(key, effects, committed, batch.tokens.get(key))
-        if batch.written:
-            self._has_changed.set()
+        keys = [
+            key
+            for key, effects in batch.effects.items()
+            if self._plan(key, effects, committed, batch.tokens.get(key))
+        ]
+        committed.add_done_callback(partial(self._after_commit, answered, keys))
+        if self._partition is not None and self._partition.index.next_due_ms < self._awaited_ms:
+            self._is_due_sooner.set()
 
     async def _add_when_cached(self, given: _Input, cold: Cold) -> None:
         """Load the part of the log that an input needs, and then decide the input again."""
@@ -332,12 +356,13 @@ class JobOwner:
     # --- effects ----------------------------------------------------------------------------------------
 
     def _plan(
-        self, key: str, effects: list[Effect], committed: asyncio.Future[None], token: str | None
-    ) -> None:
+        self, key: str, effects: Sequence[Effect], committed: asyncio.Future[None], token: str | None
+    ) -> bool:
         """Let a record's effects follow the commit. They replace those that an earlier version has planned
-        and not begun. `token` is the one that this change has made for the job, if any.
+        and not begun. `token` is the one that this change has made for the job, if any. Returns whether
+        the record needs a task for them.
         """
-        if not any(isinstance(effect, Produce) for effect in effects):
+        if not effects or Produce not in map(type, effects):
             self._fresh_tokens.pop(key, None)
         elif token is not None:
             self._fresh_tokens[key] = token
@@ -345,7 +370,14 @@ class JobOwner:
             self._planned[key] = _Planned(effects, committed)
         elif effects and len(self._planned) < BUSY_MAX:
             self._planned[key] = _Planned(effects, committed)
-            self._tasks.start(self._do_effects(key), "effects")
+            return True
+        return False
+
+    def _after_commit(self, answered: list[_Input], keys: list[str], committed: asyncio.Future[None]) -> None:
+        _hand_out_results(answered, committed)
+        if self._error is None:
+            for key in keys:
+                self._tasks.start(self._do_effects(key), "effects")
 
     async def _do_effects(self, key: str) -> None:
         """Do the planned effects of one record, until it has no further ones."""
@@ -371,11 +403,25 @@ class JobOwner:
                 outcome = await perform(self._host, effect)
             if isinstance(outcome, Later):
                 return False
-            has_written = await self._run(partial(_has_written, Performed(key, effect, outcome)))
+            has_written = await self._store_outcome(Performed(key, effect, outcome))
         except MillpondError:
             self._has_failed = True
             return False
         return has_written or outcome == Watched("ended")
+
+    async def _store_outcome(self, performed: Performed) -> bool:
+        """Decide the outcome of an effect, and return whether that has changed any record."""
+        future = self._loop.create_future()
+        given = _Input(partial(_has_written, performed), partial(_resolve, future))
+        if self._error is None and _is_mere_receipt(performed):
+            self._inbox.append(given)
+            if self._receipts_timer is None:
+                self._receipts_timer = self._loop.call_later(RECEIPT_SECONDS, self._has_input.set)
+        else:
+            self._add(given)
+        self._unpark(performed.key)  # so that the same change answers the commands that wait for it
+        has_written: bool = _value_or_raise(await future)
+        return has_written
 
     async def _produce(self, key: str, request: Produce) -> Outcome:
         """Produce a message, unless that may have happened before (rule J3)."""
@@ -405,21 +451,22 @@ class JobOwner:
         after = 0
         last_ms = 0
         while True:
-            self._has_changed.clear()
+            self._is_due_sooner.clear()
             was_set_back = self._host.now_ms() < last_ms - AGAIN_MS
             last_ms = self._host.now_ms()
             if was_set_back:
                 with suppress(MillpondError):
                     await self._run(lambda change: change.partition.index.make_postponed_due())
             due_ms = 0 if self._partition is None else self._partition.index.next_due_ms
+            self._awaited_ms = due_ms
             left_s = (due_ms - self._host.now_ms()) / 1000
             if left_s > 0:
                 timeout_s = None if due_ms == NEVER_MS else min(left_s, most_s)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(timeout_s):
-                        await self._has_changed.wait()
+                        await self._is_due_sooner.wait()
                 # A busy partition changes all the time, and must not cause a search for each change.
-                await asyncio.sleep(least_s if self._has_changed.is_set() else 0)
+                await asyncio.sleep(least_s if self._is_due_sooner.is_set() else 0)
                 continue
             try:
                 versions = await self._run(partial(self._take_due, after))
@@ -593,6 +640,14 @@ def _or_none(read: Callable[..., T], *given: object) -> T | None:
     with suppress(MillpondError, ValueError):
         return read(*given)
     return None
+
+
+def _is_mere_receipt(performed: Performed) -> bool:
+    """Whether an outcome only says that its effect need not be repeated, so that no job waits for it."""
+    _, effect, outcome = performed
+    if isinstance(effect, Produce):
+        return effect.passes_depth and isinstance(outcome, Produced)
+    return isinstance(effect, Send) and isinstance(effect.commands[0], MemberEnded)
 
 
 def _has_written(performed: Performed, change: Change) -> bool:

@@ -10,6 +10,7 @@ import hashlib
 from typing import Final
 
 from millpond._jobs.status import JOB
+from millpond.wire.jobs import UNIQUE as UNIQUE  # noqa: PLC0414 - ids are placed by it
 from millpond.wire.partitioner import partition_for
 
 STATE_PARTITIONS: Final = 6
@@ -21,8 +22,6 @@ NEIGHBOURS: Final = 1000
 
 GRACEFUL: Final = "graceful:"
 """The prefix of the key in which a partition has the names of the tasks with `graceful_cancel`."""
-UNIQUE: Final = "unique:"
-"""The prefix of unique keys in the state topic."""
 
 _SUFFIXES: Final = tuple(b"%02x" % number for number in range(256))
 
@@ -41,6 +40,13 @@ def beside_key(job: str, key: str) -> str:
     both keys in one batch.
     """
     return placed(job[:-2], partition_for((UNIQUE + key).encode(), STATE_PARTITIONS))
+
+
+def beside_members(batch: str) -> str:
+    """Change the new id of a batch so that its continuation shares a partition with its first members. One
+    owner then stores a member's end and counts it in one batch.
+    """
+    return placed(batch[:30], (int(batch[:30], 16) + 1) % STATE_PARTITIONS)
 
 
 def id_of_named_batch(name: str) -> str:

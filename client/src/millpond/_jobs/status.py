@@ -156,6 +156,11 @@ class Status(Struct, frozen=True, omit_defaults=True):
         return self.phase in FINAL
 
     @property
+    def ends_by_owner(self) -> bool:
+        """Whether the job is unfinished, and has an owner that will write its end whatever its queue does."""
+        return self.owned is not None and self.phase not in FINAL
+
+    @property
     def may_still_run(self) -> bool:
         """Whether the job has neither ended nor used up its attempts."""
         return self.phase in ("held", "open")

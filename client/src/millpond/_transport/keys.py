@@ -14,6 +14,7 @@ import math
 import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from contextvars import Context
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
@@ -39,6 +40,8 @@ KEYS: Final = pb.DESCRIPTOR.services_by_name["KeyService"]
 
 PING_SECONDS: Final = 2.0
 """After this long without a response, a broker that owes one is asked for a sign of life."""
+TICK_SECONDS: Final = 1 / 128
+"""Deadlines are rounded up to a multiple of this, so that calls of one moment share a timer."""
 PINGS_MAX: Final = 3
 """After this many unanswered pings, the stream is replaced. A quota or a schema check delays an
 answer less.
@@ -67,6 +70,32 @@ class _Stream:
         self.is_ping_due = False
 
 
+class _Caller:
+    """Waits for some calls. It is called when one of them has its result."""
+
+    __slots__ = ("calls", "done", "left", "timeout", "topic", "what")
+
+    def __init__(
+        self,
+        calls: Sequence[RoutedCall],
+        done: asyncio.Future[None],
+        what: str,
+        topic: str,
+        deadline: Deadline,
+    ) -> None:
+        self.calls = calls
+        self.left = len(calls)
+        self.done = done
+        self.what = what
+        self.topic = topic
+        self.timeout = deadline.timeout
+
+    def __call__(self) -> None:
+        self.left -= 1
+        if not self.left and not self.done.done():
+            self.done.set_result(None)
+
+
 class KeyStreams:
     """Takes the calls of one client to the leaders of their partitions."""
 
@@ -80,6 +109,8 @@ class KeyStreams:
         """The view that the router has; None before the first call."""
         self._is_send_due = False
         self._timer: asyncio.TimerHandle | None = None
+        self._deadlines: dict[float, tuple[dict[_Caller, None], asyncio.TimerHandle]] = {}
+        """By their rounded deadline: the callers that wait, and their timer."""
         self._turns = WeakValueDictionary[tuple[str, bytes], asyncio.Lock]()
         """The lock of each key that is being updated, by topic and key. It goes with its last user."""
 
@@ -116,23 +147,9 @@ class KeyStreams:
         """
         if not calls:
             return
-        done = self._loop.create_future()
-        left = len(calls)
-
-        def count_down() -> None:
-            nonlocal left
-            left -= 1
-            if not left and not done.done():
-                done.set_result(None)
-
-        def withdraw() -> None:
-            late = OperationTimeout(what=f"{what} in topic {topic.name!r}", timeout=deadline.timeout)
-            for call in calls:
-                self._router.withdraw(call, late)
-            self._send_soon()
-
+        caller = _Caller(calls, self._loop.create_future(), what, topic.name, deadline)
         for call in calls:
-            call.on_done = count_down
+            call.on_done = caller
         # The first call starts following the view.
         if self._view is None:
             self._view_changed()
@@ -142,13 +159,33 @@ class KeyStreams:
         else:
             self._router.adopt(topic, calls[0], lost)
         self._send_soon()
-        timer = self._loop.call_at(deadline.at, withdraw)
+        tick = deadline.at + -deadline.at % TICK_SECONDS if deadline.at < math.inf else math.inf
+        if tick not in self._deadlines:
+            self._deadlines[tick] = {}, self._loop.call_at(tick, self._time_out, tick, context=Context())
+        callers, timer = self._deadlines[tick]
+        callers[caller] = None
         try:
-            await done
+            await caller.done
         finally:
-            timer.cancel()
-            if left:  # the caller was cancelled
-                withdraw()
+            del callers[caller]
+            if not callers and not timer.cancelled():
+                timer.cancel()
+                del self._deadlines[tick]
+            if caller.left:  # it was cancelled
+                self._withdraw(caller)
+            caller.calls = ()  # which ends a cycle
+
+    def _time_out(self, tick: float) -> None:
+        callers, timer = self._deadlines.pop(tick)
+        timer.cancel()  # which tells them that it is gone
+        for caller in callers:
+            self._withdraw(caller)
+
+    def _withdraw(self, caller: _Caller) -> None:
+        late = OperationTimeout(what=f"{caller.what} in topic {caller.topic!r}", timeout=caller.timeout)
+        for call in caller.calls:
+            self._router.withdraw(call, late)
+        self._send_soon()
 
     def _view_changed(self, _changed: object = None) -> None:
         """Follow the new view, and wait for the next change. If the connection has closed, fail all calls."""
@@ -272,7 +309,7 @@ def _encode(message: Message) -> bytes:
     for topic_id, partition, first_id, calls in message.reads:
         add_read = request.reads.add(topic_id=topic_id, partition=partition, first_id=first_id).reads.add
         for call in calls:
-            add_read(key=call.key, unless_version=call.unless_version)
+            add_read(key=call.key, unless_version=call.unless_version, awaits_job=call.awaits_job)
     for topic_id, partition, first_id, calls in message.commands:
         commands = [call.command for call in calls]
         request.commands.add(topic_id=topic_id, partition=partition, first_id=first_id, commands=commands)

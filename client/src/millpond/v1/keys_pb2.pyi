@@ -63,12 +63,14 @@ class KeyReads(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., first_id: _Optional[int] = ..., reads: _Optional[_Iterable[_Union[KeyRead, _Mapping]]] = ...) -> None: ...
 
 class KeyRead(_message.Message):
-    __slots__ = ("key", "unless_version")
+    __slots__ = ("key", "unless_version", "awaits_job")
     KEY_FIELD_NUMBER: _ClassVar[int]
     UNLESS_VERSION_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_JOB_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     unless_version: int
-    def __init__(self, key: _Optional[bytes] = ..., unless_version: _Optional[int] = ...) -> None: ...
+    awaits_job: bool
+    def __init__(self, key: _Optional[bytes] = ..., unless_version: _Optional[int] = ..., awaits_job: bool = ...) -> None: ...
 
 class KeyWrites(_message.Message):
     __slots__ = ("topic_id", "partition", "first_id", "writer_id", "round", "writes", "lost")

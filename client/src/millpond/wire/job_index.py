@@ -58,6 +58,8 @@ class JobIndex:
         """No record is due before this time."""
         self.tentative: set[int] = set()
         """The versions of the records that readers must not see yet."""
+        self.postponed_early: dict[int, int] = {}
+        """By version: until when records that are about to be added are postponed, as by `postpone`."""
         self.catalog: JobCatalog | None = None
         """The owner creates the catalog for the first list or count, and adds jobs to it. This class only
         removes them.
@@ -104,6 +106,11 @@ class JobIndex:
             self._blocks.append(_Block())
             self._starts.append(versions[0])
         block = self._blocks[-1]
+        if self.postponed_early:
+            for at, version in enumerate(versions):
+                if not dues[at] and version in self.postponed_early:
+                    dues[at] = self.postponed_early.pop(version)
+                    flags[at] |= _POSTPONED
         block.versions.fromlist(versions)
         block.dues.fromlist(dues)
         block.flags += flags

@@ -7,6 +7,7 @@ means a version of the SDK from before owners, which still has to work beside th
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import Forbidden
@@ -31,6 +32,8 @@ LARGE_VALUES_LEVEL: Final = 23
 JOB: Final = "job:"
 """The prefix of the keys under which the statuses of jobs are stored."""
 
+UNIQUE: Final = "unique:"
+"""The prefix of unique keys in the state topic."""
 MARK: Final = "millpond-job"
 """The header of a record that the owner has written. No client can write it."""
 
@@ -84,6 +87,7 @@ class Mark(NamedTuple):
         return text
 
 
+@lru_cache(maxsize=64)  # most records have one of a few marks
 def mark_in(header: bytes) -> Mark | None:
     """Decode the value of the header. None if it is not a mark."""
     if (found := _FORM.match(header)) is None:

@@ -15,6 +15,7 @@ from millpond._jobs.ownership import Request
 from millpond._jobs.selection import Selection
 from millpond._jobs.status import JOB, status_in
 from millpond.errors import BrokerNotReady, InvalidRequest, QueueFull, StorageFailed
+from millpond.tasks._steps.turns import let_others_run
 from millpond.tasks.backends._memory_owner import MemoryKeys, MemoryOwner
 from millpond.tasks.backends.memory import Clock, MemoryPort
 from millpond.wire.errors import Outcome
@@ -46,9 +47,11 @@ class Host(MemoryOwner):
             raise error
         return await super().produce(request)
 
-    def enqueue(self, job, queue="default"):
+    def enqueue(self, job, queue="default", **options):
         call = call_of(TaskInfo(name="task", queue=queue, keep=60), b"{}", Options(), job, self.now_ms())
-        return asyncio.ensure_future(self.owner.ask([Enqueue(job, call, Request(job, is_named=True))]))
+        return asyncio.ensure_future(
+            self.owner.ask([Enqueue(job, call, Request(job, is_named=True, **options))])
+        )
 
     def status(self, job):
         return status_in(self.keys.get(JOB + job))
@@ -92,6 +95,21 @@ async def test_the_next_owner_produces_a_new_token_without_a_command(host):
     host.owner.start_timers()
     await until(lambda: host.status("job").phase == "open")
     assert [token] != host.produced == [host.status("job").call.token]
+
+
+async def test_an_outcome_for_which_nobody_waits_shares_the_next_change(host, monkeypatch):
+    """Rule J2."""
+    monkeypatch.setattr(job_owner, "RECEIPT_SECONDS", 3600)
+    host.commit.set_result(None)
+    await host.enqueue("first", passes_depth=True)
+    await until(lambda: host.produced)
+    await let_others_run()
+    assert host.status("first").is_to_be_produced
+    monkeypatch.setattr(job_owner, "RECEIPT_SECONDS", 0.01)
+    await host.enqueue("last", passes_depth=True)
+    assert host.status("first").has_message
+    await until(lambda: host.status("last").has_message)
+    assert len(host.produced) == 2
 
 
 async def test_a_full_queue_refuses_its_own_new_job_and_leaves_no_record(host):

@@ -34,3 +34,12 @@ def test_the_index_has_the_marks_of_the_current_records(seed, monkeypatch):
         assert index.checked_after(after, 5) == [each for each, it in later.items() if it.is_checked][:5]
         assert index.is_protected(after) == (after in marks and marks[after].is_protected)
         assert (index.count, index.checked) == (len(marks), sum(it.is_checked for it in marks.values()))
+
+
+def test_a_record_that_is_postponed_early_is_due_later_or_when_the_clock_is_set_back():
+    index = JobIndex()
+    index.postponed_early = {1: 500}
+    index.add(1, Mark(True, due_ms=0))
+    assert (index.next_due_ms, index.due(499, 10), index.due(500, 10)) == (500, [], [1])
+    index.make_postponed_due()
+    assert index.due(0, 10) == [1]

@@ -54,7 +54,7 @@ broker is right, the client's view will change, and `Router.follow` fails the ca
 """
 
 
-class Kind(enum.Enum):
+class Kind(enum.IntEnum):
     """The kinds of routes."""
 
     READ = enum.auto()
@@ -74,6 +74,7 @@ class RoutedCall:
     """
 
     __slots__ = (
+        "awaits_job",
         "command",
         "id",
         "key",
@@ -97,6 +98,8 @@ class RoutedCall:
         self.unless_version: Final = unless_version
         self.write: Final = write
         self.command: Final = command
+        self.awaits_job = False
+        """Whether a read may skip the records of an unfinished job."""
         self.was_sent = False
         self.was_sent_again = False
         self.on_done: Callable[[], None] = _nothing

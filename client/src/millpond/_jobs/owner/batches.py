@@ -147,7 +147,7 @@ def member_ended(change: Change, command: MemberEnded) -> Answer:
     wakes_before = steps.head.wakes
     entry = command.entry
     if entry is None:
-        steps.count(BATCH, watcher.member.index, command.ended)
+        steps.count(watcher.step, group, watcher.member.index, command.ended)
     elif steps.head.size_bytes + len(entry.value) <= HISTORY_BYTES_MAX:
         steps.append([entry])
     elif not steps.head.is_overfull:  # the next pass fails the job
@@ -158,10 +158,8 @@ def member_ended(change: Change, command: MemberEnded) -> Answer:
     awaits_batch = owned_of(status).awaits_batch and not status.is_final
     if steps.head.wakes > wakes_before and status.is_suspended:
         save(change, woken(change, status))
-    elif watcher.step == BATCH and awaits_batch:
-        group = steps.group(BATCH)
-        if group is not None and group.counted == group.size:
-            save(change, continued(change, status))
+    elif watcher.step == BATCH and awaits_batch and group.counted == group.size:
+        save(change, continued(change, status))
     return Done()
 
 

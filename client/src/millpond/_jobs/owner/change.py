@@ -6,7 +6,7 @@ The handlers of commands read and write only through a `Change`. `_jobs.host` an
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol, TypeAlias
 
 from millpond.wire.job_index import JobIndex
@@ -15,6 +15,8 @@ from millpond.wire.needs import Need
 
 if TYPE_CHECKING:  # an embedded queue imports this module, and has no other use for msgspec
     from millpond._jobs.call import TaskCall
+    from millpond._jobs.owner.effects import Effect
+    from millpond._jobs.status import Status
 
 Right: TypeAlias = Literal["start", "send", "consume", "administer"]
 """What a command does to a job's queue. `start` is a `send` for which the queue has to exist now."""
@@ -59,6 +61,10 @@ class Write(NamedTuple):
     value: bytes | None
     ttl_ms: int | None = None
     mark: Mark | None = None
+    status: Status | None = None
+    """For the record of a job: what `value` has, so that nobody decodes what was just encoded."""
+    effects: Sequence[Effect] = ()
+    """What follows from that status. The owner begins it after the commit."""
 
 
 class Partition(Protocol):
@@ -111,9 +117,14 @@ class Change:
         self.partition = partition
         self.now_ms = now_ms
         self.new_id = new_id
+        self.value_bytes_max = partition.value_bytes_max()
         self.require: Rights = allow_all
         """The rights of the command that is being decided."""
         self.written: dict[str, Write] = {}
+        self.loaded: dict[str, Status | None] = {}
+        """The statuses that were read from the partition, by their keys."""
+        self.savepoint = 0
+        """Marks the writes so far, for `roll_back` and `keys_since`. It grows with each write."""
         self.size_bytes = 0
         """About how much was read and written, which bounds a batch and the time to decide it."""
         self.tokens: dict[str, str] = {}
@@ -146,26 +157,27 @@ class Change:
     def write(
         self, key: str, value: bytes | None, ttl_ms: int | None = None, mark: Mark | None = None
     ) -> None:
+        self.add(Write(key, value, ttl_ms, mark))
+
+    def add(self, write: Write) -> None:
+        key = write.key
         self._undo.append((key, self.written.get(key)))
-        self.written[key] = Write(key, value, ttl_ms, mark)
-        self.size_bytes += len(key) + len(value or b"")
+        self.savepoint += 1
+        self.written[key] = write
+        self.size_bytes += len(key) + len(write.value or b"")
 
     def delete(self, key: str) -> None:
         if self.has(key):
             self.write(key, None)
 
-    @property
-    def savepoint(self) -> int:
-        """Marks the writes so far, for `roll_back` and `keys_since`. It grows with each write."""
-        return len(self._undo)
-
     def keys_since(self, savepoint: int) -> list[str]:
         """Return the keys that were written since a savepoint, each once."""
-        return list(dict.fromkeys(key for key, _ in self._undo[savepoint:]))
+        return list(dict(self._undo[savepoint:]))
 
     def roll_back(self, savepoint: int) -> None:
         """Take back the writes since a savepoint."""
-        while len(self._undo) > savepoint:
+        while self.savepoint > savepoint:
+            self.savepoint -= 1
             key, before = self._undo.pop()
             if before is None:
                 del self.written[key]

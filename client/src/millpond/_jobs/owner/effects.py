@@ -138,9 +138,9 @@ def timer_of(status: Status, owned: Owned) -> int:
 def owed_effects(status: Status, owned: Owned) -> list[Effect]:
     """Return the effects that have to happen before another job may replace this record."""
     call = status.call
-    effects: list[Effect] = [Discard(message) for message in owned.stale]
+    effects: list[Effect] = [*map(Discard, owned.stale)] if owned.stale else []
     if owned.application is not None:
-        effects.append(Send((_next_question(call, owned.application),)))
+        effects.append(Send((next_question(call, owned.application),)))
     elif owned.stage == "posting":
         message = Outgoing(call.lane, owned.token, message_of(call, owned.token), call.priority)
         effects.append(
@@ -156,9 +156,12 @@ def owed_effects(status: Status, owned: Owned) -> list[Effect]:
             debounced_ms = call.enqueued_ms if call.is_debounced else None
             free = Free(call.id, call.key, owned.grant, status.finished_ms or 0, debounced_ms)
             effects.append(Send((free,)))
-        effects += [
-            Send((_end_for(status, watcher),)) for watcher in owned.watchers if counts_for(status, watcher)
-        ]
+        if owned.watchers:
+            effects += [
+                Send((_end_for(status, watcher),))
+                for watcher in owned.watchers
+                if counts_for(status, watcher)
+            ]
     return effects
 
 
@@ -169,7 +172,7 @@ def counts_for(status: Status, watcher: Watcher) -> bool:
     return status.phase == "done"
 
 
-def _next_question(call: TaskCall, application: Application) -> Command:
+def next_question(call: TaskCall, application: Application) -> Command:
     """Return the command that takes an application for a unique key one step further (rule J5)."""
     request = application.request
     key = call.key

@@ -42,7 +42,7 @@ from millpond._jobs.owner.records import (
     without_message,
     woken,
 )
-from millpond._jobs.owner.steps import Steps
+from millpond._jobs.owner.steps import Steps, may_have_history
 from millpond._jobs.ownership import Children, Watcher
 from millpond._jobs.status import FAILED_MS, Status, cancelled, concluded, kept_ms, stamp_of
 
@@ -59,7 +59,7 @@ def void_key(job: str) -> str:
 
 def is_void(change: Change, job: str, watcher: Watcher) -> bool:
     """Whether the parent has cancelled the round in which it enqueues this child."""
-    value = change.value(void_key(job))
+    value = change.value(void_key(job)) if watcher.step else None
     if value is None:
         return False
     cancelled_round = int(value) if value.isdigit() else 0
@@ -77,8 +77,7 @@ def end(change: Change, status: Status) -> Status:
     status = with_owned(status, wake_ms=None, stage="sent", is_refusable=False)
     if status.has_waiting_edit:  # the edit must not wait for a worker's clock
         status = replace(status, finished_ms=min(status.finished_ms or 0, change.now_ms))
-    steps = Steps.of(change, status)
-    if steps.exists:
+    if may_have_history(status) and (steps := Steps.of(change, status)).exists:
         # The history is due a second after the record has expired.
         steps.head.remove_ms = change.now_ms + (kept_ms(status, change.now_ms) or 0) + 1000
         steps.save()

@@ -7,7 +7,7 @@ uses no clock, randomness or I/O besides what the `Change` offers. An input that
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
@@ -114,8 +114,10 @@ def decide(change: Change, given: Input, rights: Rights = allow_all) -> Answer:
     """
     savepoint = change.savepoint
     try:
+        if not isinstance(given, (Performed, Tick)):
+            _check(given, change.value_bytes_max)
         answer = _decide_one(change, given, rights)
-        has_decided_more = _decide_local_effects(change, savepoint)
+        has_decided_more = change.savepoint > savepoint and _decide_local_effects(change, savepoint)
         if has_decided_more and isinstance(answer, Later):  # what the command waits for may be done now
             answer = _decide_one(change, given, rights)
     except Cold:
@@ -134,8 +136,6 @@ def decide(change: Change, given: Input, rights: Rights = allow_all) -> Answer:
 
 
 def _decide_one(change: Change, given: Input, rights: Rights) -> Answer:
-    if not isinstance(given, Performed | Tick):
-        _check(given, change.partition.value_bytes_max())
     change.require = rights
     try:
         return _HANDLERS[type(given)](change, given) or c.Done()
@@ -163,7 +163,7 @@ def _decide_local_effects(change: Change, savepoint: int) -> bool:
         keys = change.keys_since(savepoint)
         savepoint = change.savepoint
         for key in keys:
-            for effect in effects_for(change, key):
+            for effect in change.written[key].effects:
                 if isinstance(effect, Send) and _is_local(change, effect):
                     has_decided |= _decide_locally(change, key, effect)
         if change.savepoint == savepoint:
@@ -184,26 +184,24 @@ def _decide_locally(change: Change, key: str, effect: Send) -> bool:
         return False
     savepoint = change.savepoint
     try:
+        _check(effect.commands[0], change.value_bytes_max)
         answer = _decide_one(change, effect.commands[0], allow_all)
     except (MillpondError, ValueError, Cold):  # the effect stays, and is sent as to any other owner
         change.roll_back(savepoint)
         return False
     has_claim = isinstance(answer, c.Occupied) and answer.claim is not None
-    if has_claim or isinstance(answer, Later | c.Unchecked):  # `performing` takes the further steps
+    if has_claim or isinstance(answer, (Later, c.Unchecked)):  # `performing` takes the further steps
         return False
     _performed(change, Performed(key, effect, answer))
     return True
 
 
-def effects_for(change: Change, key: str) -> list[Effect]:
+def effects_for(change: Change, key: str) -> Sequence[Effect]:
     """Return what is to be done now for the record with this key. Raises Cold and ValueError."""
+    if key in change.written:
+        return change.written[key].effects
     if not key.startswith(JOB):
         return []
-    write = change.written.get(key)
-    if write is not None:  # its mark says whether it has effects, which spares decoding it
-        is_due_now = write.mark is not None and write.mark.due_ms == 0
-        if not is_due_now:
-            return []
     status = load(change, key.removeprefix(JOB))
     if status is None:
         return []
@@ -306,7 +304,7 @@ def _performed(change: Change, performed: Performed) -> None:
             _after_withdrawal(change, status, effect, outcome)
         case Find() if isinstance(outcome, Searched):
             _after_search(change, status, effect, outcome.sighting)
-        case Send() if not isinstance(outcome, Produced | Unsure | Searched):
+        case Send() if not isinstance(outcome, (Produced, Unsure, Searched)):
             _after_send(change, status, effect, outcome)
 
 
@@ -373,8 +371,9 @@ def _after_send(change: Change, status: Status, effect: Send, answer: Answer) ->
         if isinstance(answer, c.Unknown):
             batches.member_missing(change, status, command, was_sent=effect.was_sent)
         return
-    current_effects, _ = effects_of(change, status)
-    if effect not in current_effects:  # the job has changed since the command was sent
+    if effect not in effects_for(
+        change, JOB + status.call.id
+    ):  # the job has changed since the command was sent
         return
     match command:
         case c.Take() | c.Offer() if owned.application is not None:

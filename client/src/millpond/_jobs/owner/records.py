@@ -10,13 +10,13 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from millpond._jobs.call import NULL, TaskCall
+from millpond._jobs.call import NULL, TaskCall, encode
 from millpond._jobs.history import run_of
-from millpond._jobs.owner.change import Change
+from millpond._jobs.owner.change import Change, Write
 from millpond._jobs.owner.commands import Described
 from millpond._jobs.owner.effects import effects_of, message_name, owed_effects
 from millpond._jobs.ownership import Owned, Watcher
-from millpond._jobs.status import JOB, Status, decode_status, put_of
+from millpond._jobs.status import JOB, STATUS_BYTES_MAX, Status, decode_status, kept_ms, put_of
 from millpond.wire.jobs import NEVER_MS, NO_MESSAGE, Mark
 
 HEAD: Final = "steps:"
@@ -33,6 +33,15 @@ def load(change: Change, job: str) -> Status | None:
     Any client can write an unprotected record, so the owner's part of such a record is left out, unless the
     job is closed and nothing can follow from it.
     """
+    key = JOB + job
+    if key in change.written:
+        return change.written[key].status or _read_status(change, job)
+    if key not in change.loaded:
+        change.loaded[key] = _read_status(change, job)
+    return change.loaded[key]
+
+
+def _read_status(change: Change, job: str) -> Status | None:
     record = change.read(JOB + job)
     if record is None:
         return None
@@ -57,7 +66,7 @@ def save(change: Change, status: Status) -> Status:
     """Write a status with its mark, and return the status as it is stored. The record does not expire while
     the owner still has something to do for it.
     """
-    if _has_outdated_history(change, status):
+    if status.has_history_inside and change.has(HEAD + run_of(status.call)):  # it is a key of its own again
         status = with_owned(status, journal=NULL)
     if status.owned is not None and status.may_still_run:
         # After a conflict, a legacy SDK takes its write for done if the fields that it knows are as it
@@ -67,10 +76,14 @@ def save(change: Change, status: Status) -> Status:
     effects, due_ms = effects_of(change, status)
     if effects:
         due_ms = 0
-    mark = _mark_of(status, due_ms)
-    put = put_of(status, 0, change.now_ms)
-    ttl_ms = put.ttl_ms if due_ms == NEVER_MS else None
-    change.write(put.key, put.value, ttl_ms, mark)
+    value = encode(status)
+    stored = status
+    if len(value) > STATUS_BYTES_MAX:  # it may lose some of its parts
+        value = put_of(status, 0, change.now_ms).value or b""
+        stored = decode_status(value)
+        effects, _ = effects_of(change, stored)
+    ttl_ms = kept_ms(status, change.now_ms) if due_ms == NEVER_MS else None
+    change.add(Write(JOB + status.call.id, value, ttl_ms, _mark_of(status, due_ms), stored, effects))
     return status
 
 
@@ -83,17 +96,12 @@ def _mark_of(status: Status, due_ms: int) -> Mark | None:
         if due_ms == NEVER_MS:
             return None
         return Mark(is_protected=False, due_ms=due_ms)
-    if is_closed(status) and due_ms == NEVER_MS:
+    if status.phase == "done" and due_ms == NEVER_MS:  # it is closed, since it has no effects and no edit
         return None
     waits_for_other_jobs = owned.stage == "asleep" and owned.has_groups
     depends_on_others = owned.stage == "sent" or waits_for_other_jobs
     is_checked = depends_on_others and not status.is_final
     return Mark(True, is_checked, due_ms, status.is_tentative)
-
-
-def _has_outdated_history(change: Change, status: Status) -> bool:
-    """Whether the history in a job's record has become a key of its own again."""
-    return status.has_history_inside and change.has(HEAD + run_of(status.call))
 
 
 def described(status: Status) -> Described:
@@ -127,7 +135,7 @@ def owned_of(status: Status) -> Owned:
 
 def with_owned(status: Status, **changes: Any) -> Status:
     """Change the owner's part of a status. A job without an owner gets one."""
-    return replace(status, owned=replace(owned_of(status), **changes))
+    return replace(status, owned=replace(status.owned or owned_of(status), **changes))
 
 
 def with_watcher(status: Status, watcher: Watcher) -> Status:

@@ -71,7 +71,7 @@ from millpond._jobs.owner.records import (
     woken,
 )
 from millpond._jobs.owner.starting import apply_again, request_note_key, take_note, with_waiting_edit
-from millpond._jobs.owner.steps import Steps
+from millpond._jobs.owner.steps import Steps, first_page
 from millpond._jobs.ownership import Request
 from millpond._jobs.status import Status, View, cancelled, has_expired, remembered_ms
 from millpond.wire.errors import Forbidden, InvalidRequest, RecordTooLarge
@@ -125,14 +125,18 @@ def _may_change(status: Status, delivery: Delivery) -> bool:
 
 def _held_by(status: Status, delivery: Delivery) -> Status:
     """Return the status of a job that this delivery has begun."""
+    if status.has_begun and status.holder_id == delivery.id:
+        return status
     return replace(status, has_begun=True, holder=(*delivery.rank, delivery.id))
 
 
 def _with_steps(status: Status, trace: tuple[str, str] | None, baggage: str = "") -> Status:
     """Return the status of a job that gets a history, and so an owner."""
     owned = owned_of(status)
-    if not owned.trace:
+    if not owned.trace and (trace or baggage != owned.baggage):
         owned = replace(owned, trace=trace, baggage=baggage)
+    if status.has_steps and owned is status.owned:
+        return status
     return replace(status, has_steps=True, owned=owned)
 
 
@@ -144,7 +148,7 @@ def begin(change: Change, command: Begin) -> Answer:
     job's status.
     """
     delivery = command.delivery
-    if note := take_note(change, request_note_key(delivery.id)):
+    if delivery.is_redriven and (note := take_note(change, request_note_key(delivery.id))):
         return note
     stored, status = _statuses_for(change, delivery)
     if status is None:
@@ -174,12 +178,13 @@ def begin(change: Change, command: Begin) -> Answer:
 
     # A job that undoes its steps goes on with that, even if a deploy has removed `graceful_cancel`.
     is_graceful = command.is_graceful or (status.is_undoing and owned_of(status).is_graceful)
-    if not status.is_plain or is_graceful:
+    is_noted = status.owned is not None and status.owned.is_graceful == is_graceful
+    if not is_noted and (is_graceful or not status.is_plain):
         status = with_owned(status, is_graceful=is_graceful)
     stores_start = status.owned is not None or command.stores_start
     if stores_start and not is_repeat:
         stored = save(change, _held_by(_without_unbegun_attempts(change, status, command), delivery))
-    return Admitted(stored and without_values(stored), Steps.of(change, status).page(status, 0))
+    return Admitted(stored and without_values(stored), first_page(change, status))
 
 
 def _ended_before_start(change: Change, status: Status, command: Begin) -> Status | None:
@@ -411,7 +416,7 @@ def continue_as(change: Change, command: Continue) -> Answer:
     """Give a job a new run. It keeps its record, and so its id, its unique key and its watchers."""
     delivery = command.delivery
     successor = command.successor
-    check_call(successor, change.partition.value_bytes_max())
+    check_call(successor, change.value_bytes_max)
     _, status = _statuses_for(change, delivery)
     if status is None:
         return Done()
@@ -488,7 +493,7 @@ def message(change: Change, command: Message) -> Answer:
     """Add a message to a channel, and wake the job if it waits for that channel."""
     if not is_id(command.channel):
         raise ValueError("it names no channel")
-    if len(command.value) > (bytes_max := change.partition.value_bytes_max()):
+    if len(command.value) > (bytes_max := change.value_bytes_max):
         raise RecordTooLarge(size_bytes=len(command.value), limit_bytes=bytes_max)
     stored = load(change, command.job)
     status = stored or _plain(command.call)
@@ -535,7 +540,7 @@ def signal(change: Change, command: Signal) -> Answer:
     """
     name = command.name
     value = command.value
-    if len(value) > (bytes_max := change.partition.value_bytes_max()):
+    if len(value) > (bytes_max := change.value_bytes_max):
         raise RecordTooLarge(size_bytes=len(value), limit_bytes=bytes_max)
     stored = load(change, command.job)
     status = stored or _plain(command.call)

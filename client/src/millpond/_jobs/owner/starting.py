@@ -26,13 +26,14 @@ from millpond._jobs.owner.commands import (
     Recall,
     Refused,
     Retry,
+    Take,
     Taken,
     Unchecked,
     Unknown,
     Vacated,
     decode_answer,
 )
-from millpond._jobs.owner.effects import Edit, edit_key, edit_of, message_name, owed_effects
+from millpond._jobs.owner.effects import Edit, edit_key, edit_of, message_name, next_question, owed_effects
 from millpond._jobs.owner.finalizing import end, is_undecided, is_void
 from millpond._jobs.owner.records import (
     described,
@@ -47,7 +48,7 @@ from millpond._jobs.owner.records import (
     without_message,
 )
 from millpond._jobs.owner.steps import Steps
-from millpond._jobs.owner.unique import free, has_overlapped
+from millpond._jobs.owner.unique import free, has_overlapped, take
 from millpond._jobs.ownership import Application, Owned, Request, Watcher
 from millpond._jobs.status import DONE_MS_MIN, JOB, Status, cancelled
 from millpond.wire.errors import InvalidRequest
@@ -135,6 +136,10 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
     call = command.call
     request = command.request
     change.require("start", call)
+    status = load(change, call.id)
+    is_own = status is not None and owned_of(status).request == request.id  # this request has made the job
+    if status is not None and is_own and not call.is_debounced:  # so no note has another answer
+        return Later() if is_undecided(status) else Accepted(call.id, is_new=True)
     note = take_note(change, _note_key(call, request), keeps=_is_note_kept(call, request))
     if note is None:
         note = take_note(change, f"refusal:{request.id}")
@@ -143,11 +148,10 @@ def _enqueue(change: Change, command: Enqueue) -> Answer:
     if request.found:  # the note leads the watcher's checks to that job
         return _note(change, call, request, Accepted(request.found))
 
-    status = load(change, call.id)
     if status is not None:
         if is_undecided(status):
             return Later()
-        if owned_of(status).request == request.id:  # this very request has made the job
+        if is_own:
             return Accepted(call.id, is_new=True)
         if _has_later_edit(status, call, request):
             return _note(change, call, request, Accepted(call.id))
@@ -277,7 +281,14 @@ def _create(change: Change, call: TaskCall, request: Request) -> None:
         end(change, cancelled(status, change.now_ms, may_have_run=False))
     elif call.key:
         application = Application("enqueue", request, call.former_keys)
-        save(change, with_owned(status, stage="applying", application=application))
+        question = next_question(call, application)
+        status = with_owned(status, stage="applying", application=application)
+        if isinstance(question, Take) and change.partition.is_local(question.key):
+            answer = take(change, question)
+            if isinstance(answer, Taken):  # as for most calls; any other answer has changed nothing
+                application_answered(change, status, application, answer)
+                return
+        save(change, status)
     else:
         save(change, planned(change, status, _wake_ms(change, call, request)))
 

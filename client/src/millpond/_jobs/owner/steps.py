@@ -146,6 +146,7 @@ class Group(Struct, omit_defaults=True):
         return -(-self.size // MEMBERS_PER_CHUNK)
 
 
+_NO_HISTORY: Final = Head("")
 _decode_head: Final = json.Decoder(Head).decode
 _decode_signals: Final = json.Decoder(dict[str, SignalState]).decode
 _decode_group: Final = json.Decoder(Group).decode
@@ -257,7 +258,8 @@ class Steps:
         if entry.state == "drop":
             self.head.generation = max(self.head.generation, entry.index + 1)
         if entry.state == "child":
-            return entry.name in self.head.groups and self.count(entry.name, entry.index, "")
+            group = self.group(entry.name)
+            return group is not None and self.count(entry.name, group, entry.index, "")
         if entry.kind == "jobs" and entry.state == "waiting":
             has_children = entry.index > 0
             if has_children and entry.name not in self.head.groups:
@@ -269,7 +271,6 @@ class Steps:
     def page(self, status: Status, start: int, value_bytes_max: int | None = None) -> Page:
         """Return the chunks from this number on, as far as they fit a page and are in memory."""
         head = self.head
-        owned = owned_of(status)
         chunks: list[Raw] = []
         size_bytes = read_bytes = 0
         if head.size_bytes <= WHOLE_BYTES:
@@ -288,20 +289,7 @@ class Steps:
             size_bytes += len(chunk)
             if size_bytes >= PAGE_BYTES or read_bytes >= READ_BYTES:
                 break
-        return Page(
-            now_ms=self._change.now_ms,
-            slots=tuple(chunks),
-            length=head.slots,
-            wakes=head.wakes,
-            advanced_at=head.advanced_at,
-            is_overfull=head.is_overfull,
-            has_legacy_steps=owned.has_legacy_steps,
-            signals=head.signals,
-            unread=head.unread,
-            retries=owned.retries,
-            is_undoing=bool(owned.undoing),
-            has_output=owned.output is not None,
-        )
+        return _page_of(self._change, status, head, chunks)
 
     # --- signals ----------------------------------------------------------------------------------------
 
@@ -404,26 +392,27 @@ class Steps:
         """
         return _decode_member_chunk(self.read(self._member_chunk_part(name, number)) or b"{}")
 
-    def count(self, name: str, index: int, job: str) -> bool:
+    def count(self, name: str, group: Group, index: int, job: str) -> bool:
         """Count a member as ended. Returns False if it was counted before, or the group has no such member.
 
         A step's group is removed when it is complete. A batch stays, since its continuation reads the
         members.
         """
-        group = self.group(name)
         number = index // MEMBERS_PER_CHUNK
-        assert group is not None, "the caller has found it"
         chunk = self.member_chunk(name, number)
         if index in chunk or not 0 <= index < group.size:
             return False
-        self.write(self._member_chunk_part(name, number), chunk | {index: job})
         group.counted += 1
-        while len(self.member_chunk(name, group.first_chunk)) == MEMBERS_PER_CHUNK:
-            group.first_chunk += 1
-        self.write(self._group_part(name), group)
         if name != BATCH and group.counted == group.size:
             self._remove_group(name)
             self.head.wakes += 1
+            return True
+        chunk[index] = job
+        self.write(self._member_chunk_part(name, number), chunk)
+        if len(chunk) == MEMBERS_PER_CHUNK:
+            while len(self.member_chunk(name, group.first_chunk)) == MEMBERS_PER_CHUNK:
+                group.first_chunk += 1
+        self.write(self._group_part(name), group)
         return True
 
     def first_uncounted(self, name: str, group: Group) -> int | None:
@@ -505,6 +494,36 @@ class Steps:
         else:  # the job was retried, and its next end sets the time again
             head.remove_ms = NEVER_MS
         self.save()
+
+
+def may_have_history(status: Status) -> bool:
+    """False if a job certainly has no history. An owner notes its first entry in the record."""
+    return status.has_steps or status.call.is_continuation or not status.has_owned_message
+
+
+def first_page(change: Change, status: Status) -> Page:
+    """Return the start of a job's history, which may be empty."""
+    if may_have_history(status):
+        return Steps.of(change, status).page(status, 0)
+    return _page_of(change, status, _NO_HISTORY, ())
+
+
+def _page_of(change: Change, status: Status, head: Head, chunks: Sequence[Raw]) -> Page:
+    owned = owned_of(status)
+    return Page(
+        now_ms=change.now_ms,
+        slots=tuple(chunks),
+        length=head.slots,
+        wakes=head.wakes,
+        advanced_at=head.advanced_at,
+        is_overfull=head.is_overfull,
+        has_legacy_steps=owned.has_legacy_steps,
+        signals=head.signals,
+        unread=head.unread,
+        retries=owned.retries,
+        is_undoing=bool(owned.undoing),
+        has_output=owned.output is not None,
+    )
 
 
 def _without_large(chunk: bytes, value_bytes_max: int) -> bytes:

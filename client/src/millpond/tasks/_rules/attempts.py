@@ -323,6 +323,8 @@ class Attempts:
                 others.append(ended)
         if not others:
             await self._finish_plain(plain)
+        elif not plain:
+            await self._finish_by_owners(others)
         else:  # side by side, so that an error with one kind does not hold up the other
             await self._port.together([self._finish_plain(plain), self._finish_by_owners(others)])
 
@@ -356,7 +358,8 @@ class Attempts:
             is_done = isinstance(answer, Described) and answer.status.phase == "done"
             if isinstance(answer, Described) and answer.unread:
                 self._on_unread(ended.call, answer.unread)
-            if is_done and ended.call.member is None:  # a member may have to be counted first
+            member = ended.call.member
+            if is_done and (member is None or member.is_watched):  # a legacy member has to be counted first
                 ended.lease.ack()
             else:
                 settlements.append(self._after_finish(ended, answer))

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from millpond._jobs.backend_types import ABSENT, Put, Stored
 from millpond._jobs.call import Member, TaskCall, encode, is_id
-from millpond._jobs.ids import id_of_member, id_of_named_batch
+from millpond._jobs.ids import beside_members, id_of_member, id_of_named_batch
 from millpond._jobs.owner.commands import Accepted, Hold, Keep, Recall
 from millpond._jobs.status import DONE_MS_MIN, FAILED_MS, FINAL, JOB, status_in
 from millpond.tasks._legacy.notes import found_key
@@ -103,7 +103,7 @@ def plan(
     calls: Sequence[TaskCall], then: TaskCall | None, *, name: str, collects: bool, token: str, now_ms: int
 ) -> Planned:
     """Give calls their ids and places in a batch. `token` is a new id."""
-    batch = id_of_named_batch(name) if name else token
+    batch = id_of_named_batch(name) if name else beside_members(token)
     size = len(calls)
     all_calls = list(calls)
     if then is not None:

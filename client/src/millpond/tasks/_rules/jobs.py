@@ -143,21 +143,22 @@ class Jobs:
         chosen. `noted_ms`: how long to remember which other job stands for a call.
         """
 
-        def command_for(call: TaskCall) -> Enqueue:
-            is_noted = is_stored or noted_ms > 0
+        def command_for(call: TaskCall, shared: Request, at: int) -> Enqueue:
             member = call.member
             watcher = None
             if member is not None and member.is_watched:
                 watcher = Watcher(member.batch, member)
-            options = {"is_named": call.id in named, "is_stored": is_noted, "noted_ms": noted_ms}
-            return Enqueue(call.id, call, self.request(watcher=watcher, **options))
+            request = replace(shared, id=f"{shared.id}-{at}", is_named=call.id in named, watcher=watcher)
+            return Enqueue(call.id, call, request)
 
         enqueued: list[Enqueued] = []
         for start in range(0, len(calls), TOGETHER):
             part = calls[start : start + TOGETHER]
             needs_owners = any(call.key or call.member or call.id in named for call in part)
             if is_stored or needs_owners:
-                enqueued += await self.enqueue_owned([command_for(call) for call in part])
+                shared = self.request(is_stored=is_stored or noted_ms > 0, noted_ms=noted_ms)
+                commands = [command_for(call, shared, at) for at, call in enumerate(part)]
+                enqueued += await self.enqueue_owned(commands)
             else:
                 await self.send(part)
                 enqueued += [Enqueued(call.id, is_new=True) for call in part]

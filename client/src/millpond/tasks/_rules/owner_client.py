@@ -39,7 +39,10 @@ async def ask_all(port: Port, commands: Sequence[OfClient]) -> list[Answer]:
 
 async def ask(port: Port, command: OfClient) -> Answer:
     """Return the answer to a command, or raise its refusal."""
-    (answer,) = await ask_all(port, [command])
+    (encoded,) = await port.ask([(command.key, encode(command))])
+    answer = decode_answer(encoded)
+    if isinstance(answer, Refused):
+        raise answer.error
     return answer
 
 

@@ -129,6 +129,9 @@ class Port(Protocol):
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         """Return a key's value as soon as it has another version, or None after `seconds`."""
 
+    async def wait_for_end(self, key: str, version: int, seconds: float) -> Stored | None:
+        """As `wait`, for the key of a job. It may skip the statuses that have `ends_by_owner`."""
+
     async def owners(self) -> list[str]:
         """Return for each owner of jobs an id that belongs to its partition."""
 

@@ -31,7 +31,7 @@ async def wait(
     until_ms: int | None,
     *,
     is_coming: bool = False,
-    is_enough: Callable[[Status], bool] = lambda _: False,
+    is_enough: Callable[[Status], bool] | None = None,
 ) -> View:
     """Return a job when it has ended, or as it is at `until_ms`. With a `lane`, the job is known to exist,
     unless it `is_coming` from an outbox. An unfinished job is returned as soon as its status `is_enough`.
@@ -39,6 +39,8 @@ async def wait(
     view: View | None = None
     if lane is None:
         view = await jobs.inspect(job)
+    next_status = jobs.port.wait_for_end if is_enough is None else jobs.port.wait
+    is_enough = is_enough or (lambda _: False)
     version = 0
     polls = 0
     answered_ms = jobs.port.now_ms()
@@ -54,7 +56,7 @@ async def wait(
         if left_s == 0 and has_current_view:
             break
         try:
-            stored = await jobs.port.wait(JOB + job, version, min(poll_s, left_s)) if left_s else None
+            stored = await next_status(JOB + job, version, min(poll_s, left_s)) if left_s else None
             if stored is None:
                 polls += 1
             else:
@@ -64,7 +66,7 @@ async def wait(
                     if status.is_forgotten(answered_ms - max(0, jobs.port.skew_ms())):
                         raise UnknownJob(id=job)
                     return View(status)
-                if status is not None and _ends_by_owner(status):  # so the queue need not be asked
+                if status is not None and status.ends_by_owner:  # so the queue need not be asked
                     if is_enough(status):
                         return View(status)
                     is_outdated = True
@@ -81,11 +83,6 @@ async def wait(
                 raise
     assert view is not None, "the loop ends only with a view"
     return view
-
-
-def _ends_by_owner(status: Status) -> bool:
-    """Whether a job is unfinished, and has an owner that will write its end whatever its queue does."""
-    return status.owned is not None and not status.is_final
 
 
 def _is_transient(error: MillpondError, *, may_be_unsent: bool) -> bool:

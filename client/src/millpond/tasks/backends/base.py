@@ -95,6 +95,9 @@ class RealPort:
     def trace(self) -> TraceContext | None:
         return None
 
+    async def wait_for_end(self: Port, key: str, version: int, seconds: float) -> Stored | None:
+        return await self.wait(key, version, seconds)
+
     async def together(self, works: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
         if len(works) == 1:
             return [await works[0]]

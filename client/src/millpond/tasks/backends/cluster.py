@@ -460,25 +460,24 @@ class ClusterPort(RealPort):
             await self._wait_for_level(STEPS_LEVEL, "all but enqueueing and finishing a plain job")
         if connection.view.feature_level < OUTPUT_LEVEL and any(_is_emit(command) for _, command in commands):
             await self._wait_for_level(OUTPUT_LEVEL, "the output of a job")
-        await self._allow(command for _, command in commands)
+        if self._sizes.is_raised:
+            await self._allow(command for _, command in commands)
         for lane in list(self._half_made):
             await self._create_queue(lane)
+        ask = self._table._ask  # noqa: SLF001 - it is not for programs
+        answers = await self._creating(None, partial(ask, commands))
+        if not any(map(_unknown_topic_in, answers)):
+            return answers
         deadline = connection.deadline(None)
-        answers = [b""] * len(commands)
-        unanswered = list(range(len(commands)))
         while True:
-            sent = [commands[index] for index in unanswered]
-            asking = partial(self._table._ask, sent)  # noqa: SLF001 - it is not for programs
-            missing: dict[int, str] = {}  # the topic that each refused command lacks
-            for index, answer in zip(unanswered, await self._creating(None, asking), strict=True):
-                answers[index] = answer
-                if (topic := _unknown_topic_in(answer)) is not None:
-                    missing[index] = topic
+            missing = {at: topic for at, topic in enumerate(map(_unknown_topic_in, answers)) if topic}
             if not missing or deadline.expired(connection.loop.time()):
                 return answers
             for topic in sorted(set(missing.values())):
                 await self._create_for_owner(topic)
-            unanswered = list(missing)
+            asking = partial(ask, [commands[at] for at in missing])
+            for at, answer in zip(missing, await self._creating(None, asking), strict=True):
+                answers[at] = answer
 
     async def _wait_for_level(self, level: int, feature: str) -> None:
         """Wait for a feature level, which rises some seconds after the last broker was upgraded. Raises
@@ -509,14 +508,18 @@ class ClusterPort(RealPort):
                 await catch_up(connection, connection.deadline(None))
                 await asyncio.sleep(BEHIND_SECONDS)
 
-    async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
+    async def wait(
+        self, key: str, version: int, seconds: float, *, awaits_job: bool = False
+    ) -> Stored | None:
+        read = partial(self._table._read, [key.encode()], version, awaits_job=awaits_job)  # noqa: SLF001 - it is not for programs
         try:
-            entry = await self._creating(
-                None, lambda: self._table.wait(key.encode(), version, timeout=seconds)
-            )
+            (entry,) = await self._creating(None, lambda: read(self._connection.deadline(seconds)))
         except OperationTimeout:  # if the cluster is away, the caller's next question says so
             return None
         return stored_of(entry)
+
+    async def wait_for_end(self, key: str, version: int, seconds: float) -> Stored | None:
+        return await self.wait(key, version, seconds, awaits_job=True)
 
     async def owners(self) -> list[str]:
         connection = self._client.connection

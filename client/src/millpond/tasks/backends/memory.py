@@ -321,6 +321,9 @@ class MemoryPort:
     async def ask(self, commands: list[tuple[str, bytes]]) -> list[bytes]:
         return [encode(self.owner.ask(decode_client_command(command))) for _, command in commands]
 
+    async def wait_for_end(self, key: str, version: int, seconds: float) -> Stored | None:
+        return await self.wait(key, version, seconds)
+
     async def wait(self, key: str, version: int, seconds: float) -> Stored | None:
         """Run jobs, and let time pass, until the key changes."""
         until_ms = self.now_ms() + round(seconds * 1000)
