@@ -32,7 +32,7 @@ now. Keys of open transactions do not count, since an index that has stopped wou
 """
 STEP_BYTES: Final = 256 << 10
 """How much a reader of single records reads between two pauses."""
-_FEED_BYTES: Final = (16 << 10, 512 << 10)
+_FEED_BYTES: Final = (16 << 10, 256 << 10)
 """The least and the most of the log that an index is given at a time."""
 _FEED_BATCHES: Final = 64
 """Between these bounds, it is given about this many batches, by the size of the last ones."""

@@ -37,7 +37,7 @@ assert array(_I64).itemsize == 8, "the type code means 64 bits here"
 _LENGTH: Final = struct.Struct("<I")
 _TWO_LENGTHS: Final = struct.Struct("<II")
 _WITH_KEYS: Final = Attributes.COLUMNS | Attributes.KEYS
-_COLUMNS_BESIDES_VALUES: Final = (
+COLUMNS_BESIDES_VALUES: Final = (
     Attributes.KEYS
     | Attributes.NULL_KEYS
     | Attributes.NULL_VALUES
@@ -166,7 +166,7 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
 
 def decode_columns(flags: int, count: int, body: bytes) -> Columns:
     """Decode the columns of `count` records. Raises CorruptBatch unless the body has exactly these."""
-    if count == 1 and flags & _COLUMNS_BESIDES_VALUES == Attributes.KEYS and len(body) >= _TWO_LENGTHS.size:
+    if count == 1 and flags & COLUMNS_BESIDES_VALUES == Attributes.KEYS and len(body) >= _TWO_LENGTHS.size:
         value_bytes, key_bytes = _TWO_LENGTHS.unpack_from(body)
         # A fast path for one record with a key, such as a single job.
         if (value_at := _TWO_LENGTHS.size + key_bytes) + value_bytes == len(body):
@@ -287,7 +287,7 @@ def decode_values(flags: int, count: int, body: bytes, positions: Sequence[int])
 
     Raises CorruptBatch as `decode_columns`.
     """
-    if flags & _COLUMNS_BESIDES_VALUES:
+    if flags & COLUMNS_BESIDES_VALUES:
         values = decode_columns(flags, count, body).values
         return [values[position] for position in positions]
     reader = _Reader(body)

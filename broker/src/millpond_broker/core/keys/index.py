@@ -20,16 +20,17 @@ from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import Attributes, BatchHeader
 from millpond.wire.job_index import JobIndex
 from millpond.wire.jobs import MARK
-from millpond.wire.slices import Slices
+from millpond.wire.slices import Slices, few_keys_with_headers
 from millpond_broker.core.keys.entries import DELETED, DIGEST_BYTES, NEVER, KeyEntries
 from millpond_broker.core.transactions.log import LogTransactions, Transaction, is_commit_marker
 
 STEP_RECORDS: Final = 256
 """The records of one step, which takes about a millisecond."""
-_BATCH_RECORDS: Final = 8
+_BATCH_RECORDS: Final = 4
 """The fixed cost of applying a batch, counted in records."""
 _LOCKED_WEIGHT: Final = 8
 """A key in an open transaction takes the memory of this many others."""
+_OF_TRANSACTION: Final = Attributes.TRANSACTIONAL | Attributes.CONTROL
 _EXPIRES: Final = EXPIRES.encode()
 _MARK: Final = MARK.encode()
 _EXPIRY_DIGITS_MAX: Final = 18
@@ -132,33 +133,40 @@ class KeyIndex:
             self._steps = None
 
     def _apply(self, batches: Sequence[Batch], transactions: LogTransactions) -> Iterator[None]:
-        """Apply batches, and yield after each step."""
+        """Apply batches, and yield after each step. The records of a step enter together."""
         done = 0
+        gathered: list[_Change] = []
         for batch in batches:
             header = batch.header
             undecided = None
+            if header.attributes & _OF_TRANSACTION:  # it has to see what was written before it
+                self._change(gathered)
+                gathered = []
             if header.attributes & Attributes.CONTROL:
                 changes = self._changes_at_marker(header)
             elif transactions.is_aborted(header):
                 changes = iter(())
             else:
                 changes = _changes_of(batch)
-                name = Transaction(header.producer_id, header.producer_epoch)
-                if header.attributes & Attributes.TRANSACTIONAL and name in transactions.open:
-                    undecided = self._undecided.setdefault(name, {})
-            if (done := done + _BATCH_RECORDS) >= STEP_RECORDS:
-                done = 0
-                yield
-            while part := list(islice(changes, STEP_RECORDS - done)):
+                if header.attributes & Attributes.TRANSACTIONAL:
+                    name = Transaction(header.producer_id, header.producer_epoch)
+                    undecided = self._undecided.setdefault(name, {}) if name in transactions.open else None
+            done += _BATCH_RECORDS
+            while True:
+                part = list(islice(changes, max(0, STEP_RECORDS - done)))
                 if undecided is None:
-                    self._change(part)
+                    gathered += part
                 else:
                     undecided |= {digest: (version, expires_ms) for digest, version, expires_ms, _ in part}
-                if (done := done + len(part)) >= STEP_RECORDS:
-                    done = 0
-                    yield
+                if (done := done + len(part)) < STEP_RECORDS:
+                    break
+                self._change(gathered)
+                gathered = []
+                done = 0
+                yield
             self.end = header.next_offset
             self.jobs.latest_ms = max(self.jobs.latest_ms, header.max_timestamp)
+        self._change(gathered)
 
     def _changes_at_marker(self, header: BatchHeader) -> Iterator[_Change]:
         """End a transaction, and return the changes that take effect: its records at a commit, none at an
@@ -205,6 +213,10 @@ def _stored_expiry(expires_ms: int | None) -> int:
     return expires_ms if expires_ms < _EXPIRY_MS_LIMIT else NEVER
 
 
+def _expiry_in(text: bytes) -> int:
+    return int(text) if text.isdigit() and len(text) <= _EXPIRY_DIGITS_MAX else NEVER
+
+
 def _changes_of(batch: Batch) -> Iterator[_Change]:
     """Return the changes in a batch.
 
@@ -212,6 +224,11 @@ def _changes_of(batch: Batch) -> Iterator[_Change]:
     had an index, and no table has such records.
     """
     try:
+        if (few := few_keys_with_headers(batch)) is not None:
+            return (
+                (digest_of(key), version, _expiry_in(headers.get(_EXPIRES, b"")), headers.get(_MARK))
+                for version, (key, headers) in enumerate(few, batch.header.base_offset + 1)
+            )
         records = Slices(batch)
         offsets = records.offsets()
     except (CorruptBatch, UnsupportedFormat):
@@ -219,8 +236,7 @@ def _changes_of(batch: Batch) -> Iterator[_Change]:
     keys = records.keys()
     expiries = [NEVER] * len(keys)
     for position, text in records.header(_EXPIRES).items():
-        if text.isdigit() and len(text) <= _EXPIRY_DIGITS_MAX:
-            expiries[position] = int(text)
+        expiries[position] = _expiry_in(text)
     for position in records.valueless:
         expiries[position] = DELETED
     marks = map(records.header(_MARK).get, range(len(keys)))

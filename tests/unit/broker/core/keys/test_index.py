@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from millpond._jobs.owner.change import Write
-from millpond.wire.batch import Producer, encode_batch
+from millpond.wire.batch import Batch, Producer, encode_batch
 from millpond.wire.companions import EXPIRES
 from millpond.wire.jobs import MARK, Mark, mark_in
 from millpond.wire.record import Headers
@@ -105,6 +105,18 @@ def test_an_index_has_the_marks_of_the_latest_records_however_they_are_batched(b
     assert jobs.checked == sum(mark.is_checked for mark in marks.values())
     assert jobs.due(4, 1500) == [at for at in marks if marks[at].due_ms <= 4]
     assert jobs.tentative == {at for at in marks if marks[at].is_tentative}
+
+
+@pytest.mark.parametrize("length", range(5))
+@pytest.mark.parametrize("wrong", [0, 2, (1 << 32) - 1])
+def test_a_small_batch_with_a_wrong_length_is_skipped(length, wrong):
+    log, batch = Log(), encode_batch([b"v"], 0, keys=[b"k"], headers=[Headers([("n", b"c")])])
+    data = bytearray(batch.data)
+    at = data.index(b"kvnc") - 4 * (length + 1)
+    data[at : at + 4] = wrong.to_bytes(4, "little")
+    log.append(Batch(batch.header, bytes(data)))
+    index = log.apply_to(KeyIndex(0))
+    assert (index.end, index.entries.count) == (1, 0)
 
 
 def test_a_large_batch_is_applied_in_steps():
