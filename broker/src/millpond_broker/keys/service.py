@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator
+from operator import attrgetter
 from typing import Final
 
 from millpond.wire.errors import InvalidConfig, MillpondError
@@ -29,6 +30,7 @@ EXPIRY_SECONDS: Final = 0.25
 """How often expired keys that nobody asks for get their tombstones."""
 REPLICAS_SECONDS: Final = 2.0
 """How often all replicas are searched for those of topics with an index."""
+_UNREAD: Final = attrgetter("unread")
 
 
 class Keys:
@@ -77,6 +79,9 @@ class Keys:
     async def run(self) -> None:
         """Build the indexes and expire keys, until cancelled. The indexes take turns, and each step is
         followed by a turn of the event loop.
+
+        Of those that are being built, only the one with the least to read has turns, unless it waits for the
+        disk. So each serves as early as it can, and its table stays in the processor's cache.
         """
         while True:
             self._added.clear()
@@ -85,11 +90,14 @@ class Keys:
             self._last_error_codes = {
                 keys: code for keys, code in self._last_error_codes.items() if not keys.has_ended
             }
-            busy = list(self._led.values())
+            later = sorted(filter(_UNREAD, self._led.values()), key=_UNREAD, reverse=True)
+            busy = [keys for keys in self._led.values() if not keys.unread]
             until = self._clock.monotonic() + EXPIRY_SECONDS
-            while busy and self._clock.monotonic() < until and not self._added.is_set():
+            while (busy or later) and self._clock.monotonic() < until and not self._added.is_set():
+                if later and not any(map(_UNREAD, busy)):
+                    busy.append(later.pop())
                 busy = [keys for keys in busy if await self._step(keys)]
-            if not busy:
+            if not (busy or later):
                 await event_or_tick(self._added, EXPIRY_SECONDS if self._arrivals else REPLICAS_SECONDS)
 
     def _note_arrivals(self) -> None:

@@ -64,14 +64,16 @@ class Slices:
     def header(self, name: bytes) -> dict[int, bytes]:
         """Return the last value of the header with this name, by the position of each record that has it."""
         layout = self._layout
-        if self._body.find(name, layout.names_at, layout.contents_at) < 0:
+        if not (found_count := self._body.count(name, layout.names_at, layout.contents_at)):
             return {}
         counts = layout.header_counts
         positions: Iterable[int] = range(len(counts))
         if counts.count(1) < len(counts):
             positions = chain.from_iterable(map(repeat, positions, counts))
-        names = self._split(layout.name_lengths, layout.names_at)
         contents = self._split(layout.content_lengths, layout.contents_at)
+        if found_count == len(layout.name_lengths) == layout.name_lengths.count(len(name)):  # no other name
+            return dict(zip(positions, contents, strict=True))
+        names = self._split(layout.name_lengths, layout.names_at)
         pairs = zip(positions, names, contents, strict=True)
         return {position: content for position, found, content in pairs if found == name}
 

@@ -24,6 +24,8 @@ _ENTRY: Final = struct.Struct(f"<{DIGEST_BYTES}sqq")
 _DIGEST_AND_REST: Final = struct.Struct(f"{DIGEST_BYTES}s{_ENTRY.size - DIGEST_BYTES}s")
 _BUCKET_ENTRIES: Final = 32
 """The average size of a bucket. Larger ones take longer to search, and smaller ones more memory."""
+_RESERVED_BUCKETS_MAX: Final = 1 << 14
+"""So many empty buckets take a megabyte, and two milliseconds to make."""
 _STEP_BUCKETS: Final = 256
 """How many buckets `expired` searches between two pauses."""
 
@@ -40,6 +42,14 @@ class KeyEntries:
         self._expiries = array("q", [NEVER])
         # The least 2**n - 1 that covers the numbers of all buckets.
         self._mask = 0
+
+    def reserve(self, count: int) -> None:
+        """Give an empty table the buckets for so many keys, which saves splitting them one by one."""
+        size = min(count // _BUCKET_ENTRIES, _RESERVED_BUCKETS_MAX)
+        if not self.count and (more := size - len(self._buckets)) > 0:
+            self._buckets += [bytearray() for _ in range(more)]
+            self._expiries.extend([NEVER] * more)
+            self._mask = (1 << (size - 1).bit_length()) - 1
 
     def get(self, digest: bytes) -> tuple[int, int]:
         """Return the version and the expiry of a key; 0 and NEVER if it is absent."""
