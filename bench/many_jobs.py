@@ -1,22 +1,33 @@
 """Lists, memory and recovery beside many results and many sleeping jobs: `python -m bench.many_jobs`.
 
-One broker leads all partitions. The records are made as workers make them, but without messages, which would
-take far longer. Recovery is the time from the broker's readiness after a kill until new jobs have their
-results. A new leader does the same work: it builds the indexes of the app's state.
+The records are made as workers make them, but without messages, which would take far longer. They lie in
+large batches, as after compaction. The parts:
+
+- results, sleepers: lists and memory on one broker, and the time from its readiness after a kill until new
+  jobs have their results.
+- restart: that time behind the sleepers, beside the broker of the last release.
+- kill: the time from the kill of one of three brokers until new jobs have results, behind many sleepers and
+  behind few. The controller is spared, since its election would hide the difference.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import os
+import shutil
+import sys
+import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
-from statistics import median
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from pathlib import Path
+from statistics import median, mode
 from typing import Final
 
 from msgspec import Raw
 
+from bench.failover import BROKERS, settled
 from bench.mqtt import memory_kb
 from bench.steps import seconds_of
 from millpond._jobs.call import Pause, TaskCall
@@ -28,12 +39,15 @@ from millpond.tasks import App
 from millpond.tasks._rules.owner_client import ask_all
 from millpond.tasks._rules.port import Port
 from millpond.testing import LocalCluster
+from tests.support.history import RELEASED, extract_source
+from tests.upgrade.cluster import UpgradedCluster
 
 TOGETHER: Final = 1000
 DAY_MS: Final = 86_400_000
 WAIT_SECONDS: Final = 300.0
 FEW: Final = 10_000
 LISTED: Final = 100
+PARTS: Final = ("results", "sleepers", "restart", "kill")
 
 Store = Callable[[Port, list[TaskCall]], Awaitable[object]]
 
@@ -57,7 +71,7 @@ def store_sleepers(port: Port, calls: list[TaskCall]) -> Awaitable[object]:
 
 
 class Shop:
-    """An app on a broker of its own."""
+    """An app on a cluster of its own."""
 
     def __init__(self, cluster: LocalCluster, app: App) -> None:
         self._cluster = cluster
@@ -76,20 +90,54 @@ class Shop:
                 ],
             )
 
-        for _ in range(count // TOGETHER // 2):
+        for left in range(count // TOGETHER, 0, -2):
             await asyncio.gather(
-                *(self.app.session.acall(lambda jobs: fill_part(jobs.port)) for _ in range(2))
+                *(self.app.session.acall(lambda jobs: fill_part(jobs.port)) for _ in range(min(2, left)))
             )
 
-    async def recovery_seconds(self) -> float:
-        self._cluster.kill(0)
+    async def run_new_jobs(self) -> None:
+        jobs = [await self.plain.aenqueue() for _ in range(50)]  # some for each partition
+        for job in jobs:
+            await job.aresult(WAIT_SECONDS)
+
+    async def restart_seconds(self) -> tuple[float, float]:
+        """Start the killed broker. Return the time until new jobs end: from its start, and its readiness."""
+        self._read_logs()
+        started = time.perf_counter()
         await self._cluster.aio.restart(0)
-        began = time.perf_counter()
+        ready = time.perf_counter()
         async with self.app.running():
-            jobs = [await self.plain.aenqueue() for _ in range(50)]  # some for each partition
-            for job in jobs:
-                await job.aresult(WAIT_SECONDS)
-            return time.perf_counter() - began
+            await self.run_new_jobs()
+            ended = time.perf_counter()
+        return ended - started, ended - ready
+
+    def _read_logs(self) -> None:
+        """Bring the logs into the page cache, which they may have left while another cluster had its turn."""
+        for path in self._cluster.data_dir.rglob("*.log"):
+            with suppress(FileNotFoundError), path.open("rb") as file:
+                while file.read(1 << 20):
+                    pass
+
+    def kill(self) -> None:
+        self._cluster.kill(0)
+
+    async def recovery_seconds(self) -> float:
+        self.kill()
+        return (await self.restart_seconds())[1]
+
+    async def failover_seconds(self) -> float:
+        async with self._cluster.client() as client, self.app.running():
+            await settled(client)
+            await client.admin.elect_leaders()
+            await self.run_new_jobs()
+            controller = await settled(client)
+            state = await client.admin.describe_topic("tasks.bench.state")
+            lost = mode(it.leader for it in state.partitions if it.leader not in (None, controller)) - 1
+            await asyncio.to_thread(self._read_logs)
+            self._cluster.kill(lost)
+            seconds = await seconds_of(self.run_new_jobs())
+        await self._cluster.aio.restart(lost)
+        return seconds
 
     def memory_bytes(self) -> int:
         return memory_kb(self._cluster._broker(0).pid) << 10
@@ -103,14 +151,14 @@ class Shop:
 
 
 @asynccontextmanager
-async def new_shop() -> AsyncIterator[Shop]:
-    async with LocalCluster() as cluster:
+async def new_shop(cluster: LocalCluster) -> AsyncIterator[Shop]:
+    async with cluster:
         with closing(App("bench", bootstrap=cluster.bootstrap, timeout=WAIT_SECONDS)) as app:
             yield Shop(cluster, app)
 
 
 async def beside_results(count: int) -> None:
-    async with new_shop() as shop:
+    async with new_shop(LocalCluster()) as shop:
         for _ in range(LISTED):
             await (await shop.plain.aenqueue()).acancel()
         async with shop.app.running():
@@ -132,7 +180,7 @@ async def beside_results(count: int) -> None:
 
 
 async def beside_sleepers(count: int) -> None:
-    async with new_shop() as shop:
+    async with new_shop(LocalCluster()) as shop:
         print(f"recovery without jobs: {await shop.recovery_seconds():.1f} s", flush=True)
         empty_bytes = shop.memory_bytes()
         await shop.fill(store_sleepers, count)
@@ -147,12 +195,77 @@ async def beside_sleepers(count: int) -> None:
         print("bytes for each: {} as they fell asleep, {} after the recovery, {} after a count".format(*each))
 
 
+async def stored_sleepers(directory: Path, brokers: int, count: int) -> Path:
+    """Return the data of a cluster of the last release with so many sleepers. They are made only once."""
+    data = directory / f"{brokers}-{count}"
+    if not data.exists():
+        async with new_shop(UpgradedCluster(directory, brokers, data)) as shop:
+            await shop.fill(store_sleepers, count)
+    return data
+
+
+async def compare_restarts(directory: Path, count: int, rounds: int) -> None:
+    data = await stored_sleepers(directory, 1, count)
+    if not (copy := data.with_suffix(".today")).exists():
+        shutil.copytree(data, copy)
+        os.sync()
+    clusters = {"today": LocalCluster(data_dir=copy), RELEASED[-1]: UpgradedCluster(directory, 1, data)}
+    times: dict[str, list[tuple[float, float]]] = {name: [] for name in clusters}
+    async with AsyncExitStack() as stack:
+        shops = {}
+        for name, cluster in clusters.items():
+            shops[name] = await stack.enter_async_context(new_shop(cluster))
+            shops[name].kill()
+        for _ in range(rounds):
+            for name, shop in shops.items():
+                times[name].append(await shop.restart_seconds())
+                shop.kill()
+                print(name, times[name][-1], file=sys.stderr)
+    for at, since in enumerate(("start", "readiness")):
+        seconds = {name: [it[at] for it in found] for name, found in times.items()}
+        print_ratio(f"from a broker's {since} until new jobs end, behind {count:,} sleepers", seconds)
+
+
+async def compare_kills(directory: Path, count: int, rounds: int) -> None:
+    async with AsyncExitStack() as stack:
+        shops = {}
+        for sleepers in (count, TOGETHER):
+            cluster = LocalCluster(BROKERS, data_dir=await stored_sleepers(directory, BROKERS, sleepers))
+            shops[f"behind {sleepers:,} sleepers"] = await stack.enter_async_context(new_shop(cluster))
+        seconds: dict[str, list[float]] = {name: [] for name in shops}
+        for _ in range(rounds):
+            for name, shop in shops.items():
+                seconds[name].append(await shop.failover_seconds())
+                print(name, seconds[name][-1], file=sys.stderr)
+    print_ratio("from the kill of one of three brokers until new jobs end", seconds)
+
+
+def print_ratio(what: str, seconds: dict[str, list[float]]) -> None:
+    first, second = map(median, seconds.values())
+    cells = [f"{name} {median(it):.2f} s ({min(it):.2f} to {max(it):.2f})" for name, it in seconds.items()]
+    print(f"{what}: {', '.join(cells)}; ratio {first / second:.2f}", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.many_jobs", description=__doc__)
-    parser.add_argument("--jobs", type=int, default=1_000_000, help="a multiple of 2,000")
-    count = parser.parse_args().jobs
-    asyncio.run(beside_results(count))
-    asyncio.run(beside_sleepers(count))
+    add = parser.add_argument
+    add("--jobs", type=int, default=1_000_000, help="a multiple of 10,000; `kill` has three tenths of them")
+    add("--only", nargs="+", choices=PARTS, default=PARTS, help="only these parts")
+    add("--rounds", type=int, default=3, help="of `restart` and `kill`")
+    add("--data", type=Path, help="keeps the sleepers of `restart` and `kill` for runs within a day")
+    given = parser.parse_args()
+    if "results" in given.only:
+        asyncio.run(beside_results(given.jobs))
+    if "sleepers" in given.only:
+        asyncio.run(beside_sleepers(given.jobs))
+    with tempfile.TemporaryDirectory() as temporary:
+        directory = (given.data or Path(temporary)).absolute()
+        if {"restart", "kill"}.intersection(given.only):
+            extract_source(RELEASED[-1], directory)
+        if "restart" in given.only:
+            asyncio.run(compare_restarts(directory, given.jobs, given.rounds))
+        if "kill" in given.only:
+            asyncio.run(compare_kills(directory, given.jobs * 3 // 10, given.rounds))
 
 
 if __name__ == "__main__":
