@@ -38,7 +38,8 @@ def main() -> int:
     def take_snapshots() -> None:
         for voter in voters:
             voter.request_snapshot()
-        for host in hosts:
+        leading = [host for host in hosts if host.is_leading]
+        for host in sorted(leading, key=lambda host: host.partition.log.size_bytes)[-1:]:
             host._event_bytes += 1 << 40
             host._may_need_snapshot.set()
 

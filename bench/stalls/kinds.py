@@ -159,7 +159,7 @@ async def backup(stage: Stage) -> Work:
 
 
 async def snapshots(stage: Stage) -> Work:
-    """Of the metadata and of every coordinator, on one broker after the other."""
+    """Of the metadata and of the largest coordinator, on one broker after the other."""
     await stage.grow_state()
     return partial(stage.signal_each, SNAPSHOT)
 

@@ -17,7 +17,7 @@ import millpond
 
 TOPIC: Final = "light"
 PARTITIONS: Final = 3
-BETWEEN_SECONDS: Final = 0.005
+BETWEEN_SECONDS: Final = 0.01
 
 
 async def main(bootstrap: str) -> None:
@@ -34,7 +34,7 @@ async def main(bootstrap: str) -> None:
                 sends.append(asyncio.create_task(send_ms(partition)))
                 await asyncio.sleep(BETWEEN_SECONDS)
 
-        for number in range(300):  # until the streams have moved to direct connections
+        for number in range(150):  # until the streams have moved to direct connections
             await send_ms(number % PARTITIONS)
         gc.disable()
         sending = asyncio.create_task(keep_sending())
