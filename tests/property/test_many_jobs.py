@@ -181,6 +181,23 @@ def test_lists_and_counts_of_ended_jobs_go_on_after_a_restart(monkeypatch):
     play(story, 1, 1)
 
 
+def test_a_first_count_takes_a_large_batch_in_slices_while_its_jobs_change(monkeypatch):
+    """Rule J10."""
+    monkeypatch.setattr("millpond_broker.storage.job_records.SLICE_RECORDS", 3)
+
+    async def story(world, client):
+        async with TaskAdmin(client, "shop") as tasks:
+            port, now_ms = tasks._port, tasks._port.now_ms()
+            await send(tasks, ["waiting"])
+            calls = [TaskCall(f"job-{each}", "mail", "default", NULL, now_ms, 10**8) for each in range(300)]
+            await port.put([put_of(Status(call).ended("cancelled", now_ms), 0, now_ms) for call in calls])
+            await asyncio.gather(tasks.counts(), *(tasks.retry(call.id) for call in calls[::30]))
+            counts = await tasks.counts()
+            assert (counts["cancelled"], counts["queued"]) == (290, 11)
+
+    play(story, 1, 1)
+
+
 def test_a_job_that_was_seen_as_failed_is_in_the_list():
     """Rule J10."""
 

@@ -16,8 +16,24 @@ T = TypeVar("T")
 
 RESTARTS_MAX: Final = 1000
 """The most restarts of one task, because a program may cancel all tasks in a loop until none is left."""
+WAY_TURNS: Final = 24
+"""About the turns of the event loop that a few requests take from their sockets to their answers."""
+WAY_SECONDS_MAX: Final = 0.003
+"""How long `give_way` lasts on a busy loop, so that the work still advances there."""
 
 _log: Final = logging.getLogger("millpond")
+
+
+async def give_way() -> None:
+    """Let requests finish between two slices of long work. With `sleep(0)`, a request would wait for a slice
+    in each of its turns. On an idle loop, this takes next to no time.
+    """
+    now = asyncio.get_running_loop().time
+    until = now() + WAY_SECONDS_MAX
+    for _ in range(WAY_TURNS):
+        await asyncio.sleep(0)
+        if now() >= until:
+            return
 
 
 class Tasks:

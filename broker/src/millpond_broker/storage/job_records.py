@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
-from typing import Final, Protocol
+from itertools import islice
+from typing import Final, NamedTuple, Protocol
 
 from millpond._jobs.owner.change import Cold, KeyValue, LogSlice, Write
 from millpond._jobs.sizes import VALUE_BYTES_CEILING
@@ -30,11 +31,23 @@ RECENT_BYTES_MAX: Final = 2 << 20
 PRELOADED_MAX: Final = 4096
 """How many of the records that a thread has preloaded last are taken to be in the page cache."""
 SLICE_BYTES: Final = 128 << 10
-"""How much of the log the catalog of jobs reads in one step."""
+"""How much of the log the catalog of jobs reads in one step at most."""
+SLICE_RECORDS: Final = 64
+"""How many records it takes in one step while nothing is appended: about a millisecond of work."""
+_JOB_BYTES: Final = 512
+"""About the size of a job's record in the log."""
 _JOB: Final = JOB.encode()
 _header_of: Final = lru_cache(maxsize=64)(Mark.__bytes__)
 _RECORD_BYTES: Final = 200
 """What each recent record takes besides its value."""
+
+
+class _ReadJobs(NamedTuple):
+    """The records of jobs between two offsets, as `_jobs_in` yields them."""
+
+    start: int
+    end: int
+    records: Iterator[tuple[int, bytes, bytes]]
 
 
 class CheckSpace(Protocol):
@@ -84,6 +97,9 @@ class JobRecords:
         """The versions of those that are records of owned jobs which have not ended."""
         self._preloaded: dict[int, None] = {}
         """The versions that `note_brought` has named, oldest first. It is used as an ordered set."""
+        self._rest: _ReadJobs | None = None
+        """What was read for the catalog's last slice, and did not fit into it."""
+        self._end_at_last_slice = 0
 
     def _version(self, key: str) -> int:
         """Return the version of a key, or 0 if it is absent."""
@@ -116,40 +132,33 @@ class JobRecords:
         return key
 
     def jobs_after(self, version: int) -> LogSlice:
-        offset = max(version, self._log_start())
-        if offset >= self.keys.end:
-            return LogSlice([], offset, is_last=True)
-        if not (offset + 1 in self._preloaded or self._is_cached(offset, SLICE_BYTES)):
-            raise Cold(offset + 1, SLICE_BYTES)
-        batches = [stored.batch for stored in self._read(offset, SLICE_BYTES)]
-        records = [
-            (job_version, value)
-            for batch in batches
-            for job_version, value in self._current_jobs(batch)
-            if job_version > version
-        ]
-        if batches:
-            end = batches[-1].header.next_offset
+        end = max(version, self._log_start())
+        # A slice grows with what was appended since the last one, so that the catalog gains on any writer.
+        count = SLICE_RECORDS + 2 * (self.keys.end - (self._end_at_last_slice or self.keys.end))
+        rest = self._rest
+        self._rest = None
+        if rest is None or rest.start != end:
+            if end >= self.keys.end:
+                return LogSlice([], end, is_last=True)
+            rest = self._read_jobs(end, min(SLICE_BYTES, count * _JOB_BYTES))
+        self._end_at_last_slice = self.keys.end
+        taken = list(islice(rest.records, count))
+        if len(taken) == count:
+            end, _, _ = taken[-1]
+            self._rest = rest._replace(start=end)
         else:
-            end = self.keys.end
-        return LogSlice(records, end, is_last=end >= self.keys.end)
+            end = rest.end
+        latest = self.keys.entries.get
+        current = [(its, value) for its, key, value in taken if latest(digest_of(key))[0] == its]
+        return LogSlice(current, end, is_last=end >= self.keys.end)
 
-    def _current_jobs(self, batch: Batch) -> Iterator[tuple[int, bytes]]:
-        """Yield the version and the value of each record in a batch that is the latest one of a job."""
-        if batch.header.attributes & Attributes.CONTROL:
-            return
-        try:
-            records = Slices(batch)
-            offsets = records.offsets()
-        except (CorruptBatch, UnsupportedFormat):  # the key index has left it out too
-            return
-        for position, key in enumerate(records.keys()):
-            if key is None or not key.startswith(_JOB):
-                continue
-            version = offsets[position] + 1
-            latest_version, _ = self.keys.entries.get(digest_of(key))
-            if version == latest_version:
-                yield version, records.value(position)
+    def _read_jobs(self, offset: int, bytes_max: int) -> _ReadJobs:
+        """Read at least one batch. Raises Cold."""
+        if not (offset + 1 in self._preloaded or self._is_cached(offset, bytes_max)):
+            raise Cold(offset + 1, SLICE_BYTES)
+        batches = [stored.batch for stored in self._read(offset, bytes_max)]
+        end = batches[-1].header.next_offset if batches else self.keys.end
+        return _ReadJobs(offset, end, (job for batch in batches for job in _jobs_in(batch, offset)))
 
     def _reader_of(self, version: int) -> RecordReader:
         """Return the reader, if it can read this version without waiting for the disk. Raises Cold."""
@@ -191,6 +200,21 @@ class JobRecords:
             self.unfinished.discard(version)
             del self._recent_keys[version]
             self._recent_bytes -= len(value) + _RECORD_BYTES
+
+
+def _jobs_in(batch: Batch, start: int) -> Iterator[tuple[int, bytes, bytes]]:
+    """Yield the version, the key and the value of each record of a job from this offset on."""
+    if batch.header.attributes & Attributes.CONTROL:
+        return
+    try:
+        records = Slices(batch)
+        offsets = records.offsets()
+    except (CorruptBatch, UnsupportedFormat):  # the key index has left it out too
+        return
+    for position, key in enumerate(records.keys()):
+        is_job = key is not None and key.startswith(_JOB) and position not in records.valueless
+        if is_job and offsets[position] >= start:
+            yield offsets[position] + 1, key or b"", records.value(position)
 
 
 def batch_of(writes: Sequence[Write], now_ms: int) -> Batch:

@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from millpond._background import Tasks
+from millpond._background import Tasks, give_way
 from millpond._jobs.owner.catalog import current_catalog
 from millpond._jobs.owner.change import Change, Cold, Partition, Rights, Write, allow_all
 from millpond._jobs.owner.commands import Answer, Command, Later, MemberEnded, Refused, Watched
@@ -308,7 +308,9 @@ class JobOwner:
             if isinstance(given.result, Cold):
                 self._tasks.start(self._add_when_cached(given, given.result), "preloading")
             elif isinstance(given.result, Later) and self._loop.time() < given.until:
-                if given.is_outdated or given.result.is_reading:
+                if given.result.is_reading:
+                    self._add_after_others(given)
+                elif given.is_outdated:
                     self._add(given)
                 else:
                     self._park(given)
@@ -334,6 +336,11 @@ class JobOwner:
             self._inbox.append(given)  # so that `stop` gives it its error
             raise
         self._add(given)
+
+    def _add_after_others(self, given: _Input) -> None:
+        """Let an input read its next slice of the log once other requests have had their turns."""
+        # Also if `stop` cancels the task, `_add` gives the input its error.
+        self._tasks.start(give_way(), "catalog").add_done_callback(lambda _task: self._add(given))
 
     def _park(self, given: _Input) -> None:
         """Let a command wait until its key is written, but no longer than LATER_SECONDS."""
@@ -548,7 +555,7 @@ class JobOwner:
             if self._partition is not None and self._partition.index.catalog is not None:
                 with suppress(MillpondError):
                     while await self._run(current_catalog) is None:
-                        pass
+                        await give_way()
 
     # --- checks -----------------------------------------------------------------------------------------
 
