@@ -21,6 +21,7 @@ from contextlib import suppress
 from copy import copy
 from typing import Final, Protocol
 
+from millpond._background import give_way
 from millpond.wire.batch import decode_batch
 from millpond.wire.compacted import is_lost
 from millpond.wire.errors import (
@@ -401,7 +402,7 @@ class MachineHost:
         for records in snapshot_slices:
             self._append_snapshot_batch(snapshot_batch(taken_at, records, self._clock.now_ms()))
             size += sum(map(len, records))
-            await asyncio.sleep(0)
+            await give_way()
         end_marker = snapshot_batch(taken_at, (), self._clock.now_ms())
         end = self._append_snapshot_batch(end_marker)
         self._event_bytes -= replaced_bytes  # the events that came between the slices still count

@@ -59,8 +59,8 @@ TURN_GROUPS: Final = 50
 """Groups that keep their result are cheap, so the monitor yields only once for this many groups."""
 WARNING_MS_MAX: Final = 10 * DAY_MS
 """For how much uptime brokers warn before a group expires; at most for half of its retention."""
-QUERY_POSITIONS_MAX: Final = 1000
-"""The maximum number of positions in one request."""
+QUERY_POSITIONS_MAX: Final = 200
+"""The maximum number of positions in one request. Encoding them takes about a millisecond."""
 ASK_SECONDS_MAX: Final = 3.0
 """The timeout of one request to another broker."""
 SILENT_BROKER_BACKOFF: Final = Backoff.fixed(30.0)

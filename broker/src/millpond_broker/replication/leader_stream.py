@@ -45,6 +45,8 @@ PARTITION_BYTES_MAX: Final = 2 << 20
 """The limit for one partition, which leaves room for the others."""
 PUSH_BYTES_MAX: Final = 1 << 20
 """The limit for one push, so that other tasks can run in between."""
+CATCH_UP_BYTES_MIN: Final = 256 << 10
+"""The size of a throttled push that is on time. The pushes of other partitions wait behind it."""
 URGENT_DEBT_SECONDS: Final = 1.0
 """A partition that refuses writes is copied without a throttle, but its bytes are charged to the throttle of
 the other copies. That stops at a wait of this long, so they resume soon after it, however large it was.
@@ -104,6 +106,12 @@ class CatchUpThrottle:
         if self.left_bytes <= 0:
             return 0.0
         return self._throttle.wait_ms(self._clock.monotonic() * 1000) / 1000
+
+    def push_bytes(self) -> int:
+        """Return the size for the next push. It grows if pushes are late, as on a busy broker, where small
+        ones could not reach the rate.
+        """
+        return CATCH_UP_BYTES_MIN + 3 * self._throttle.unused_bytes(self._clock.monotonic() * 1000)
 
     def took(self, size_bytes: int) -> None:
         """Charge pushed bytes to the catch-up rate."""
@@ -248,12 +256,19 @@ class StreamToFollower:
                     return  # the pushes go on when credit is returned
                 if self._defer_if_throttled(turn.key):
                     continue
-                size_bytes = self._push(turn.key, turn.bytes_max)
+                size_bytes = self._push(turn.key, min(turn.bytes_max, self._turn_bytes(turn.key)))
                 if size_bytes is not None:
                     left_bytes -= size_bytes + PUSH_COST_BYTES
         except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
             self._failure = error
             self._stream.close()
+
+    def _turn_bytes(self, key: Key) -> int:
+        """Return how much a partition may push in one turn."""
+        partition = self._find(key)
+        if partition is None or partition.is_in_sync(self._member.broker_id) or _refuses_writes(partition):
+            return PUSH_BYTES_MAX
+        return self._throttle.push_bytes()
 
     def _defer_if_throttled(self, key: Key) -> bool:
         """Whether a catching-up partition must wait for its throttle. If so, it is scheduled again."""

@@ -32,7 +32,7 @@ from millpond_broker.storage.segments import SegmentInfo
 
 PIECE_BYTES: Final = 32 << 10
 """How much is read and compared between two calls of the `Pace`: a millisecond of work, or less."""
-SYNC_BYTES: Final = 4 << 20
+SYNC_BYTES: Final = 1 << 20
 """How much is written between two syncs, so that syncs of other files never wait for long."""
 
 SPARE_BYTES: Final = 4 << 20

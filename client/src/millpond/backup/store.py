@@ -32,6 +32,8 @@ there, the snapshot is not removed.
 """
 BESIDE: Final = ".new"
 """The suffix of a file until it is completely written."""
+_SYNC_BYTES: Final = 4 << 20
+"""How much is written between two syncs. A broker on the same disk would wait for that of a whole file."""
 _OURS: Final = frozenset((SNAPSHOTS, FILES, UNFINISHED, LOCK, UNFINISHED + BESIDE))
 _SYSTEM_ENTRIES: Final = frozenset(
     ("lost+found", ".DS_Store", "Thumbs.db", "@eaDir", "#recycle", "#snapshot", ".snapshot", ".zfs")
@@ -200,9 +202,10 @@ class DirectoryStore:
         try:
             descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
             with os.fdopen(descriptor, "wb") as file:
-                file.write(data)
-                file.flush()
-                _system.sync_file(descriptor)
+                for start in range(0, max(1, len(data)), _SYNC_BYTES):
+                    file.write(memoryview(data)[start : start + _SYNC_BYTES])
+                    file.flush()
+                    _system.sync_file(descriptor)
             beside.replace(path)
             _sync_directory(path.parent)
         except OSError as error:

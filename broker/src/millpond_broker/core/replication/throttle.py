@@ -26,6 +26,10 @@ class Throttle:
         """Return how long the next transfer must wait."""
         return max(0.0, self._free_at_ms - now_ms)
 
+    def unused_bytes(self, now_ms: float) -> int:
+        """Return how many bytes the rate would have allowed since the last wait has ended."""
+        return int(max(0.0, now_ms - self._free_at_ms) * self.bytes_per_second / 1000)
+
     def took(self, size_bytes: int, now_ms: float) -> None:
         """Charge transferred bytes to the rate, which delays the next transfer."""
         self._free_at_ms = max(self._free_at_ms, now_ms) + size_bytes * 1000 / self.bytes_per_second

@@ -16,6 +16,12 @@ def test_the_throttle_waits_after_too_many_bytes() -> None:
     assert throttle.wait_ms(505) == 0
 
 
+def test_the_rate_is_unused_from_the_end_of_a_wait() -> None:
+    throttle = Throttle(1000)
+    throttle.took(500, 0)
+    assert [throttle.unused_bytes(now_ms) for now_ms in (100, 500, 700)] == [0, 0, 200]
+
+
 @given(st.lists(st.tuples(st.integers(0, 5000), st.integers(0, 3000)), max_size=60))
 def test_the_rate_holds_but_for_the_last(takes: list[tuple[int, int]]) -> None:
     throttle, now_ms, taken = Throttle(1000), 0.0, 0
