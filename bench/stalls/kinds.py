@@ -62,7 +62,9 @@ class Stage:
         if mark.exists():
             return
         await self.client.admin.create_topic("wide", partitions=GROUP_PARTITIONS)
-        positions = [GroupPosition(topic="wide", partition=each, next_offset=0) for each in range(GROUP_PARTITIONS)]
+        positions = [
+            GroupPosition(topic="wide", partition=each, next_offset=0) for each in range(GROUP_PARTITIONS)
+        ]
         for group in range(GROUPS):
             await set_positions(self.client.connection, f"group-{group}", positions, {})
         async with self.client.producer() as producer:
