@@ -188,6 +188,7 @@ async def count(stage: Stage) -> Work:
         async with app.running(log_jobs=False):  # once new jobs end, every partition has loaded its keys
             for job in [await plain.aenqueue() for _ in range(50)]:
                 await job.aresult(WAIT_SECONDS)
+    await asyncio.sleep(10)  # the other work of a start would spoil the quiet times
     return count_jobs
 
 
