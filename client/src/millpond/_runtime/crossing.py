@@ -93,8 +93,12 @@ class Crossing:
 
     def _begin(self, call: _CrossingCall) -> None:
         if self._uses_task_factory:
-            call.task = call.context.run(self._loop.create_task, call.work)
-        else:
+            try:
+                call.task = call.context.run(self._loop.create_task, call.work)
+            except Exception as error:  # the program's factory has failed, which only this caller must learn
+                call.work.close()
+                call.work = _raise(error)
+        if call.task is None:
             call.task = asyncio.Task(call.work, loop=self._loop, context=call.context)  # owned by its caller
         call.task.add_done_callback(partial(self._note_end, call))
 
@@ -111,6 +115,10 @@ class Crossing:
         for loop, calls in ended.items():
             with suppress(RuntimeError):  # that loop is closed, so nobody waits
                 loop.call_soon_threadsafe(_settle, calls)
+
+
+async def _raise(error: Exception) -> None:
+    raise error
 
 
 def _cancel(call: _CrossingCall) -> None:

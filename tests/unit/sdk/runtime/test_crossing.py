@@ -59,3 +59,20 @@ async def test_a_call_to_a_closed_loop_is_refused(other):
     with pytest.raises(ClientClosed):
         await Crossing(other).run(work)
     work.close()
+
+
+async def test_a_task_factory_that_raises_fails_only_its_call():
+    loop = asyncio.get_running_loop()
+    usual = loop.get_task_factory()
+
+    def failing_once(*_, **__):
+        loop.set_task_factory(usual)
+        raise LookupError
+
+    crossing = Crossing(loop, uses_task_factory=True)
+    loop.set_task_factory(failing_once)
+    first, second = (crossing.start(asyncio.sleep(0, number)) for number in (1, 2))
+    async with asyncio.timeout(30):
+        assert await second == 2
+        with pytest.raises(LookupError):
+            await first

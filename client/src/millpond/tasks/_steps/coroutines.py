@@ -146,6 +146,8 @@ class TaskBranch:
                         await ended
             except asyncio.CancelledError as cancellation:
                 if is_rule and self._cancellation and self._stepper.is_given_up:  # the program is ending
+                    # Its error would otherwise be logged as never retrieved.
+                    future.add_done_callback(lambda done: done.cancelled() or done.exception())
                     raise
                 self._causes = self._causes or self._on_loop.expiries.firing
                 self._cancellation = self._cancellation or cancellation

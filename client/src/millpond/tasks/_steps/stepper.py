@@ -489,6 +489,8 @@ class Stepper:
         """After the attempt: cut the references that lead back here or to the job, unless something still
         goes on. The pass is then freed at once, which costs far less than a garbage collection.
         """
+        if self.is_given_up:  # a rule may still run, and ends only if it sees the cancellation
+            return
         if self.is_over and not self.activity.open and self.emitter.let_go():
             for on_loop in list(self.loops.values()):
                 on_loop.expiries.timers.on_due = None
