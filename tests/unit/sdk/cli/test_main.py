@@ -63,6 +63,7 @@ def test_the_help_lists_exactly_the_commands_of_this_version() -> None:
     assert leaves == {
         *(f"mirror {name}" for name in ("run", "status", "promote", "retire", "reset", "reopen")),
         *("broker", "cert", "init", "export", "apply", "work", "up"),
+        *("issuer add", "issuer list", "issuer remove", "whoami"),
         "topic create",
         "topic list",
         "topic describe",

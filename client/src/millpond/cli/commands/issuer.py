@@ -56,7 +56,7 @@ def add(common: CommonOptions, name: str, url: str, provider_ca: BinaryIO | None
     them some with `millpond acl`.
 
     Examples:
-      millpond issuer add corp https://login.example.com --audience millpond --name-claim email
+      millpond issuer add corp https://login.example.com --name-claim email --audience millpond
       millpond issuer add k8s --kubernetes --audience millpond
     """
     if bool(url) == options["kubernetes"]:

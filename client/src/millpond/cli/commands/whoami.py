@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from millpond.cli.app import Command
 from millpond.cli.output import print_table
 from millpond.cli.session import CommonOptions, common, with_client
 
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     from millpond.client import Client
 
 
-@click.command("whoami")
+@click.command("whoami", cls=Command)
 @common
 def command(common: CommonOptions) -> None:
     """Show the name under which the cluster knows you, with your groups, roles and rights.
