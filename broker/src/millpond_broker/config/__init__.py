@@ -261,7 +261,7 @@ class LimitsConfig:
     """The maximum number of open streams. A client opens several, and each stream takes memory and tasks."""
     partitions_max: int = _integer_setting(1, 100_000, default=4096)
     """The maximum number of partitions of all topics. Each takes memory, some milliseconds at startup,
-    and an open file while it is written."""
+    and an open file while it is written. A value above 50,000 counts as 50,000."""
     idempotency_bytes_max: int = _integer_setting(1 << 20, 1 << 40, default=256 << 20)
     """The memory for the idempotency keys of all replicas on this broker; by default seven million keys.
     Beyond it, the partitions that have the most forget their oldest early, and the broker warns."""
