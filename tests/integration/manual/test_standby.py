@@ -117,8 +117,8 @@ def orders(cluster: LocalCluster) -> list[str]:
 
 
 def test_a_source_that_went_back_is_replaced_refused_retired_and_reset(drill: Drill) -> None:
-    assert "has gone back in time" in go_back(drill)
-    assert "has gone back in time" in drill.follow(recipe("failover.md", "--dry-run"))
+    assert "has lost data" in go_back(drill)
+    assert "has lost data" in drill.follow(recipe("failover.md", "--dry-run"))
     assert f"mirror retire -b {drill.east.bootstrap}" in drill.follow(recipe("failover.md", "is not asked"))
     assert orders(drill.west) == ["done", "waiting", "lost"]
 

@@ -74,7 +74,7 @@ async def test_a_mirror_stops_until_the_loss_is_accepted(source, standby, count)
     await lose_two_orders(source, standby)
     async with source.running() as client:
         await send(client, "orders", *[b"new"] * count)
-        with pytest.raises(InvalidRequest, match="gone back in time: orders-0") as stopped:
+        with pytest.raises(InvalidRequest, match="lost data: orders-0") as stopped:
             await mirror.run(client, standby)
         status = await mirror.status(standby)
         assert status.problem.endswith(f"--accept-loss {status.loss}")
@@ -145,7 +145,7 @@ async def test_a_mirror_stops_for_a_source_that_has_lost_only_whole_topics(
     async with source.running() as client:
         for number in range(new_topics):
             await client.admin.create_topic(f"t{number}", partitions=1)
-        with pytest.raises(InvalidRequest, match="gone back in time: its metadata"):
+        with pytest.raises(InvalidRequest, match="lost data: its metadata"):
             await mirror.run(client, standby)
     assert await values(standby, "t0") == [b"only here"]
 

@@ -6,7 +6,7 @@ reads its records.
 - `_running` has the loop, and `_roles` decides which cluster may become what.
 - `_following` copies one moment, `_staging` keeps it in the standby, and `_applying` brings it into the
   topics.
-- `_losses` stops a mirror whose source has gone back in time.
+- `_losses` stops a mirror whose source has lost data.
 - `_topics`, `_schemas` and `_rights` make those things as the source has them.
 - `_promoting` opens a standby, and `_draining` closes its source before. `_celery` asks Celery's workers
   what they run.

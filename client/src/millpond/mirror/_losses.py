@@ -1,4 +1,4 @@
-"""Stops a mirror whose source has gone back in time, until an operator has decided (rule M3).
+"""Stops a mirror whose source has lost data, until an operator has decided (rule M3).
 
 The standby may then be the only place that has the lost records. The head keeps the loss, so the mirror stays
 stopped also when the source no longer shows it.
@@ -17,7 +17,7 @@ from millpond._transport.connection import Connection
 from millpond.mirror._staging import Staging
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 
-GONE_BACK: Final = "the source has gone back in time"
+LOST_DATA: Final = "the source has lost data"
 
 
 class LossGuard:
@@ -69,7 +69,7 @@ class LossGuard:
 
     async def _stop(self, loss: Loss) -> NoReturn:
         reason = (
-            f"{GONE_BACK}: {loss.evidence}. The mirror has stopped, and the standby keeps what it has."
+            f"{LOST_DATA}: {loss.evidence}. The mirror has stopped, and the standby keeps what it has."
             " Either promote the standby, or give up what only it has:"
             f" start the mirror with --accept-loss {loss.id}"
         )

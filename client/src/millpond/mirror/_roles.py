@@ -18,7 +18,7 @@ from millpond._transport.backup.calls import read_metadata
 from millpond._transport.backup.standby import ClusterRole
 from millpond._transport.connection import Connection
 from millpond.client import Client
-from millpond.mirror._losses import GONE_BACK
+from millpond.mirror._losses import LOST_DATA
 from millpond.mirror._staging import Staging
 from millpond.mirror._topics import Topics
 from millpond.wire.errors import InvalidRequest, MillpondError, MirrorFenced, UnsupportedFormat
@@ -36,7 +36,7 @@ _OTHER_SOURCE: Final = (
 def is_final(error: MillpondError) -> bool:
     """Whether a mirror has to end with this error, because trying again cannot help."""
     if isinstance(error, InvalidRequest):
-        return error.reason == _OTHER_SOURCE or error.reason.startswith(GONE_BACK)
+        return error.reason == _OTHER_SOURCE or error.reason.startswith(LOST_DATA)
     return isinstance(error, MirrorFenced | UnsupportedFormat)
 
 

@@ -58,7 +58,7 @@ async def run(
 
     Both clients need the right to administer their cluster, and `standby` must not be used for anything else
     meanwhile. Raises InvalidRequest if the standby is neither empty nor this source's, or if the source has
-    gone back in time; and MirrorFenced once the standby is promoted, or another mirror has begun.
+    lost data; and MirrorFenced once the standby is promoted, or another mirror has begun.
     """
     every_s = seconds(every, "every")
     if not 0 < every_s < math.inf:

@@ -37,7 +37,7 @@ class MirrorStatus(AsDict):
     why it made no progress then. During a long copy, it has `copied_records` of `wanted_records`. `gaps`
     counts the times that the source has deleted records before they were copied. `held_share` is the share of
     the time for which the mirror holds the source's commits. `loss` is an id from when the source is found to
-    have gone back in time, until the standby has followed it. `warning` is a text if the source requires
+    have lost data, until the standby has followed it. `warning` is a text if the source requires
     credentials, and the standby does not.
     """
 

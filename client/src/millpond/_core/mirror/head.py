@@ -51,7 +51,7 @@ class Mark(NamedTuple):
 
 
 class Loss(NamedTuple):
-    """The source has gone back in time since the last complete moment."""
+    """The source has lost data since the last complete moment."""
 
     id: str
     """By which an operator accepts it."""

@@ -269,7 +269,7 @@ def status(common: CommonOptions, *, max_age: float | None) -> int:
     if is_recent:
         return 0
     if found.loss:
-        say("millpond: the source has gone back in time since the last recovery point")
+        say("millpond: the source has lost data since the last recovery point")
     elif found.age is None:
         say("millpond: this cluster is not a standby, or has no recovery point yet")
     else:
