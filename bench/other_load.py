@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 CORES_MAX: Final = 0.1
 """A run is *disturbed* if others took more than this on average."""
+ATTEMPTS: Final = 3
 _KERNEL_THREAD: Final = 0x200000
+T = TypeVar("T")
 
 
 class OtherLoad:
@@ -23,6 +26,17 @@ class OtherLoad:
         """Return how many cores others have used on average, including a hypervisor's other guests."""
         seconds = (_ticks_of_others() - self._ticks) / os.sysconf("SC_CLK_TCK")
         return round(max(0.0, seconds) / (time.monotonic() - self._began), 3)
+
+
+def undisturbed(measure: Callable[[], T]) -> tuple[T, float]:
+    """Repeat a disturbed measurement a few times. Return its last result, and the cores that others took."""
+    for _ in range(ATTEMPTS):
+        others = OtherLoad()
+        result = measure()
+        if (cores := others.cores()) <= CORES_MAX:
+            break
+        print(f"Disturbed: other programs took {cores} cores.", flush=True)
+    return result, cores
 
 
 def _ticks_of_others() -> int:

@@ -28,7 +28,7 @@ from bench import mqtt, mqtt_queues, schedules
 from bench.failover import Acknowledged, check, kill_one, settled, write
 from bench.groups import GROUP, join_and_leave, stable
 from bench.metadata import at
-from bench.other_load import OtherLoad
+from bench.other_load import undisturbed
 from bench.replicated import brokers_cpu_seconds
 from bench.serving import resident_mb, timed, values
 from millpond.client import Client
@@ -350,13 +350,10 @@ WORKS: Final = {
 }
 
 
-async def measure(names: list[str]) -> list[Target]:
-    """Measure these targets, one after the other."""
-    found = []
-    for name in names:
-        others = OtherLoad()
-        found += [replace(each, other_cores=others.cores()) for each in await WORKS[name]()]
-    return found
+def measure(name: str) -> list[Target]:
+    """Measure the targets of one work."""
+    found, other_cores = undisturbed(lambda: asyncio.run(WORKS[name]()))
+    return [replace(each, other_cores=other_cores) for each in found]
 
 
 def main() -> None:
@@ -366,7 +363,7 @@ def main() -> None:
     names = parser.parse_args().names
     if unknown := [name for name in names if name not in WORKS]:
         parser.error(f"{unknown[0]} is not one of {', '.join(WORKS)}")
-    found = asyncio.run(measure(names or list(WORKS)))
+    found = [each for name in names or WORKS for each in measure(name)]
     table = Table()
     for heading in ("asked for", "measured", "", "how", "cores of others"):
         table.add_column(heading)

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import count
 from pathlib import Path
 from statistics import median
@@ -26,7 +27,7 @@ from bench.compare.settings import MEMBERS, WORKS, Setting, Work
 from bench.compare.slow_disk import slowed
 from bench.compare.system import Skipped
 from bench.compare.systems import load
-from bench.other_load import OtherLoad
+from bench.other_load import undisturbed
 
 SECONDS: Final = 1.5
 """For which records are sent in one round, unless `BYTES_MAX` of them are sent sooner."""
@@ -172,23 +173,29 @@ def measure(
             except Skipped as reason:
                 skipped[f"{name} ({setting})"] = str(reason)
         for name in setting.works:
-            work = WORKS[name]
-            others = OtherLoad()
-            found = {each: [] for each in contenders if hasattr(each.system.client, work.call)}
-            for _ in range(rounds):
-                for each, its in list(found.items()):
-                    try:
-                        if each.system.needs_warming and not its:
-                            each.round(work, SECONDS if work.rate else WARMING_SECONDS)
-                        syncs = each.disk.syncs
-                        its.append(each.round(work, SECONDS))
-                        if setting.sync_ms and work.is_latency and each.disk.syncs == syncs:
-                            raise Failed("none of its syncs was slowed")
-                    except Failed as reason:  # what the others have measured is worth keeping
-                        skipped[f"{each.name} ({setting}, {name})"] = f"FAILED: {reason}"
-                        del found[each]
+            found, other_cores = undisturbed(partial(_take_turns, setting, name, contenders, rounds, skipped))
             for each, its in found.items():
-                yield _measured(setting, name, each, its, others.cores())
+                yield _measured(setting, name, each, its, other_cores)
+
+
+def _take_turns(
+    setting: Setting, name: str, contenders: Sequence[Contender], rounds: int, skipped: dict[str, str]
+) -> dict[Contender, list[Found]]:
+    work = WORKS[name]
+    found = {each: [] for each in contenders if hasattr(each.system.client, work.call)}
+    for _ in range(rounds):
+        for each, its in list(found.items()):
+            try:
+                if each.system.needs_warming and not its:
+                    each.round(work, SECONDS if work.rate else WARMING_SECONDS)
+                syncs = each.disk.syncs
+                its.append(each.round(work, SECONDS))
+                if setting.sync_ms and work.is_latency and each.disk.syncs == syncs:
+                    raise Failed("none of its syncs was slowed")
+            except Failed as reason:  # what the others have measured is worth keeping
+                skipped[f"{each.name} ({setting}, {name})"] = f"FAILED: {reason}"
+                del found[each]
+    return found
 
 
 def _measured(

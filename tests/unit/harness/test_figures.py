@@ -1,9 +1,11 @@
 """`make figures` publishes only an undisturbed run."""
 
+import itertools
 import json
 
 import pytest
 
+from bench import other_load
 from bench.compare import page
 
 
@@ -17,3 +19,14 @@ def test_one_disturbed_row_keeps_all_figures_from_the_manual(tmp_path, monkeypat
     (tmp_path / "targets.json").write_text("[]")
     with pytest.raises(SystemExit, match=r"Nothing was written.*\n  0.40 cores: 1 node, read$"):
         page.main()
+
+
+@pytest.mark.parametrize(
+    ("loads", "expected"), [([0.0], (1, 0.0)), ([0.4, 0.05], (2, 0.05)), ([0.4, 0.3, 0.2, 0.0], (3, 0.2))]
+)
+def test_only_a_disturbed_row_is_repeated_and_at_most_twice(monkeypatch, loads, expected):
+    remaining = iter(loads)
+    monkeypatch.setattr(other_load.OtherLoad, "__init__", lambda _: None)
+    monkeypatch.setattr(other_load.OtherLoad, "cores", lambda _: next(remaining))
+    attempts = itertools.count(1)
+    assert other_load.undisturbed(lambda: next(attempts)) == expected
