@@ -66,6 +66,11 @@ class Caller:
         is_refused = self.credential == ANONYMOUS and self.gateway.clusters.refuses_anonymous
         return self.sign_in is not None or is_refused
 
+    @property
+    def has_jwt_ended(self) -> bool:
+        """Whether brokers no longer accept the client's JWT. Its requests in progress then fail."""
+        return self.credential.shared is not None and self.cluster.is_refused
+
     def use_credential(self, credential: Credential) -> None:
         """Give the client the rights of this credential. If the cluster refuses the credential, `await
         caller.cluster.client()` raises Unauthenticated. Raises the errors of `Pool.use`.

@@ -240,7 +240,7 @@ class Connection:
             raise Malformed("the client has not finished signing in")
         if self._loop.time() >= self._caller.session_ends_at and not api.before_login:
             raise Unauthenticated(reason="its token has expired")
-        if self._caller.credential.shared and self._caller.cluster.is_refused and not api.before_login:
+        if self._caller.has_jwt_ended and not api.before_login:
             raise Unauthenticated(reason="its credential has ended")
         types = types_of(header.key, header.version)
         request = await self._decode(pending, partial(types.read, frame, header.end))
@@ -301,8 +301,9 @@ class Connection:
         if answer is None:
             self._complete_answer(pending, b"")
             return
-        # Clients give up for good at this code in an ordinary answer. After a close, they sign in again.
+        # Clients give up for good at these codes in an ordinary answer. After a close, they sign in again.
         has_ended = ErrorCode.sasl_authentication_failed in REASONS.get()
+        has_ended |= ErrorCode.unknown_server_error in REASONS.get() and self._caller.has_jwt_ended
         if has_ended and self._caller.credential != ANONYMOUS and not self._apis[header.key].before_login:
             raise Unauthenticated(reason="its credential has ended")
         call.gateway.refusals.answered(str(self._caller), call.request, answer, REASONS.get())
