@@ -1,33 +1,30 @@
-# Three brokers on one machine: `make up`, `make down`. For docker-compose 1.29 and docker compose v2, which is why
-# limits stand at the service (v1 ignores `deploy:`) and there is no `version:` (v2 complains of one).
+# Three brokers, and a gateway with the console, MQTT and Kafka: docker compose up -d --wait
+# The guide is docs/operate/docker.md. All ports are published on loopback only.
 #
-# Two networks, because brokers and clients are two trusts, and so that `make chaos` can cut one without the other.
-# `peers` has no way out of it; the ports of clients and of HTTP are published on this machine's loopback only.
+#   from the host                          127.0.0.1:7070,127.0.0.1:7080,127.0.0.1:7090
+#   from the network `millpond_clients`    broker-1:7070,broker-2:7080,broker-3:7090
 #
-# A broker tells its clients one address. By default that is 127.0.0.1:7070, :7080, :7090, which programs on this
-# machine can reach (in a container: one with `--network host`). For programs in containers on the network
-# `millpond_clients`, say `make up NAMES=1`: brokers are then broker-1:7070, broker-2:7080, broker-3:7090.
-x-broker: &broker
+# This file also works with Compose 1.29, so limits are not under `deploy:`, and the project name is in `.env`.
+x-container: &container
   image: ${MILLPOND_IMAGE:-millpond:local}
-  build:
-    context: .
-    dockerfile: deploy/docker/Dockerfile
-    args:
-      MILLPOND_BUILD_VERSION: ${MILLPOND_BUILD_VERSION:-} # `make up` sets it
-    network: ${MILLPOND_BUILD_NETWORK:-default}
-  user: "10001:10001"
+  pull_policy: never # `setup` builds it
   read_only: true
-  init: true # so that a signal in the first half second, before the broker listens to it, ends the container
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+
+x-server: &server
+  <<: *container
+  depends_on:
+    setup: {condition: service_completed_successfully}
+  user: "10001:10001"
+  init: true # handles a signal that arrives before the process has installed its handlers
   mem_limit: 1g
-  memswap_limit: 1g # no swap: a broker that is paged out is slower than one that is started again
+  memswap_limit: 1g # no swap: restarting a broker is faster than paging it
   cpus: 1.0
   pids_limit: 256
   restart: unless-stopped
   stop_grace_period: 40s # more than limits.stop_timeout_ms
-  secrets: [cluster_secret]
-  healthcheck: # means /readyz: let into the cluster, and in touch with it
+  healthcheck: # calls /readyz
     test: ["CMD", "python3", "-I", "-S", "/opt/millpond/ready.py"]
     interval: 3s
     timeout: 3s
@@ -37,11 +34,56 @@ x-broker: &broker
     driver: json-file
     options: {max-size: 10m, max-file: "3"}
 
+x-broker: &broker
+  <<: *server
+  # Only a secured broker writes `admin-token`. The check is here so that it also covers older images.
+  entrypoint:
+    - sh
+    - -c
+    - |
+      if [ -e admin-token ] && [ -z "$$MILLPOND_SECURITY__REQUIRED" ]; then
+        echo "This cluster is secured, but MILLPOND_SECURITY__REQUIRED is not set. Start it with: make up SECURE=1" >&2
+        exit 2
+      fi
+      exec millpond "$$@"
+    - millpond
+  command: [broker]
+
 x-environment: &environment
   MILLPOND_CLUSTER__VOTERS: 1@peer-1:7071,2@peer-2:7071,3@peer-3:7071
-  MILLPOND_CLUSTER__SECRET_FILE: /run/secrets/cluster_secret
+  MILLPOND_CLUSTER__SECRET_FILE: /run/cluster/secret
 
 services:
+  # Generates the secret with which brokers authenticate each other, and exits.
+  # A file in MILLPOND_SECRET or deploy/docker/secrets/cluster is used instead, if there is one.
+  setup:
+    <<: *container
+    build:
+      context: .
+      dockerfile: deploy/docker/Dockerfile
+      args:
+        MILLPOND_BUILD_VERSION: ${MILLPOND_BUILD_VERSION:-} # `make up` sets it
+      network: ${MILLPOND_BUILD_NETWORK:-default}
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        if [ -n "$$MILLPOND_SECRET" ]; then
+          install -C -o 10001 -g 10001 -m 600 /host /run/cluster/secret
+        elif [ -f /host/secrets/cluster ]; then
+          install -C -o 10001 -g 10001 -m 600 /host/secrets/cluster /run/cluster/secret
+        else
+          python3 /opt/millpond/secret.py /run/cluster/secret
+        fi
+    environment:
+      MILLPOND_SECRET: ${MILLPOND_SECRET:-}
+    user: "0:0"
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
+    network_mode: none
+    healthcheck: {disable: true}
+    volumes: ["secret:/run/cluster", "${MILLPOND_SECRET:-./deploy/docker}:/host:ro"]
+    tmpfs: [/var/lib/millpond] # instead of the image's anonymous volume
+
   broker-1:
     <<: *broker
     environment:
@@ -49,10 +91,12 @@ services:
       MILLPOND_BROKER__ID: "1"
       MILLPOND_BROKER__LISTEN: 0.0.0.0:${MILLPOND_PORT_1:-7070}
       MILLPOND_BROKER__ADVERTISE: ${MILLPOND_HOST_1:-127.0.0.1}:${MILLPOND_PORT_1:-7070}
+      MILLPOND_BROKER__DIRECT_PORT: "${MILLPOND_DIRECT_PORT_1:-7073}"
     ports:
       - 127.0.0.1:${MILLPOND_PORT_1:-7070}:${MILLPOND_PORT_1:-7070}
       - 127.0.0.1:${MILLPOND_HTTP_PORT_1:-7072}:7072
-    volumes: ["data-1:/var/lib/millpond"]
+      - 127.0.0.1:${MILLPOND_DIRECT_PORT_1:-7073}:${MILLPOND_DIRECT_PORT_1:-7073}
+    volumes: ["data-1:/var/lib/millpond", "secret:/run/cluster:ro"]
     networks: {clients: {}, peers: {aliases: [peer-1]}}
 
   broker-2:
@@ -62,10 +106,12 @@ services:
       MILLPOND_BROKER__ID: "2"
       MILLPOND_BROKER__LISTEN: 0.0.0.0:${MILLPOND_PORT_2:-7080}
       MILLPOND_BROKER__ADVERTISE: ${MILLPOND_HOST_2:-127.0.0.1}:${MILLPOND_PORT_2:-7080}
+      MILLPOND_BROKER__DIRECT_PORT: "${MILLPOND_DIRECT_PORT_2:-7083}"
     ports:
       - 127.0.0.1:${MILLPOND_PORT_2:-7080}:${MILLPOND_PORT_2:-7080}
       - 127.0.0.1:${MILLPOND_HTTP_PORT_2:-7082}:7072
-    volumes: ["data-2:/var/lib/millpond"]
+      - 127.0.0.1:${MILLPOND_DIRECT_PORT_2:-7083}:${MILLPOND_DIRECT_PORT_2:-7083}
+    volumes: ["data-2:/var/lib/millpond", "secret:/run/cluster:ro"]
     networks: {clients: {}, peers: {aliases: [peer-2]}}
 
   broker-3:
@@ -75,26 +121,36 @@ services:
       MILLPOND_BROKER__ID: "3"
       MILLPOND_BROKER__LISTEN: 0.0.0.0:${MILLPOND_PORT_3:-7090}
       MILLPOND_BROKER__ADVERTISE: ${MILLPOND_HOST_3:-127.0.0.1}:${MILLPOND_PORT_3:-7090}
+      MILLPOND_BROKER__DIRECT_PORT: "${MILLPOND_DIRECT_PORT_3:-7093}"
     ports:
       - 127.0.0.1:${MILLPOND_PORT_3:-7090}:${MILLPOND_PORT_3:-7090}
       - 127.0.0.1:${MILLPOND_HTTP_PORT_3:-7092}:7072
-    volumes: ["data-3:/var/lib/millpond"]
+      - 127.0.0.1:${MILLPOND_DIRECT_PORT_3:-7093}:${MILLPOND_DIRECT_PORT_3:-7093}
+    volumes: ["data-3:/var/lib/millpond", "secret:/run/cluster:ro"]
     networks: {clients: {}, peers: {aliases: [peer-3]}}
 
-  # In the network of this machine, because the brokers tell it addresses of this machine. `make up NAMES=1` has none.
   gateway:
-    <<: *broker
+    <<: *server
     command:
       - gateway
-      - --http=127.0.0.1:${MILLPOND_GATEWAY_PORT:-7075}
-      - --mqtt=127.0.0.1:${MILLPOND_MQTT_PORT:-7076}
+      - --http=0.0.0.0:7075
+      - --check-host
+      - --allow-host=gateway
+      - --mqtt=0.0.0.0:7076
       - --mqtt-on-demand
+      - --kafka=0.0.0.0:${MILLPOND_KAFKA_PORT:-7077}
+      - --kafka-advertise=127.0.0.1:${MILLPOND_KAFKA_PORT:-7077}
+      - --kafka-on-demand
     environment:
-      MILLPOND_BOOTSTRAP: 127.0.0.1:${MILLPOND_PORT_1:-7070},127.0.0.1:${MILLPOND_PORT_2:-7080},127.0.0.1:${MILLPOND_PORT_3:-7090}
-      MILLPOND_HTTP__LISTEN: 127.0.0.1:${MILLPOND_GATEWAY_PORT:-7075} # where the health check asks
-    network_mode: host
-    secrets: []
+      MILLPOND_BOOTSTRAP: broker-1:${MILLPOND_PORT_1:-7070},broker-2:${MILLPOND_PORT_2:-7080},broker-3:${MILLPOND_PORT_3:-7090}
+      MILLPOND_HTTP__LISTEN: 0.0.0.0:7075 # for the health check
+    ports:
+      - 127.0.0.1:${MILLPOND_GATEWAY_PORT:-7075}:7075
+      - 127.0.0.1:${MILLPOND_MQTT_PORT:-7076}:7076
+      - 127.0.0.1:${MILLPOND_KAFKA_PORT:-7077}:${MILLPOND_KAFKA_PORT:-7077}
+    networks: [clients]
 
+# Two networks, so that `make chaos` can cut a broker off from its peers or from its clients.
 networks:
   clients: {}
   peers:
@@ -104,7 +160,4 @@ volumes:
   data-1: {}
   data-2: {}
   data-3: {}
-
-secrets:
-  cluster_secret:
-    file: ${MILLPOND_SECRET:-./deploy/docker/secrets/cluster}
+  secret: {}

@@ -14,9 +14,10 @@ WORKDIR /src
 # What it depends on, before its code: while that list is the same, nothing is installed anew. Nothing is compiled:
 # pysyncobj, which is Python alone, is the one that comes without a wheel.
 COPY --from=requirements /requirements.txt ./
+COPY constraints.txt ./
 RUN python3 -m venv --without-pip /opt/venv \
     && python3 -m pip --python /opt/venv/bin/python install --no-cache-dir --only-binary :all: \
-        --no-binary pysyncobj --requirement requirements.txt
+        --no-binary pysyncobj --requirement requirements.txt --constraint constraints.txt
 COPY pyproject.toml README.md LICENSE ./
 COPY deploy/hooks.py deploy/version.py deploy/
 COPY client client

@@ -1,8 +1,7 @@
-"""`make up` and `make down`: three brokers in containers, from nothing to a bootstrap string, and away again.
+"""`make up` and `make down`: runs docker-compose.yml with other ports, another project name or TLS.
 
-The standard library only: it runs before anything is installed. docker-compose.yml says what the cluster is;
-here is what compose does not do in both of its generations: make the secret, build once for three, wait until
-it is healthy.
+It also gives the image its version, and waits for healthy containers, which Compose 1.29 cannot do.
+It uses only the standard library, because it runs before anything is installed.
 """
 
 from __future__ import annotations
@@ -18,13 +17,15 @@ from collections.abc import Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-IMAGE = "millpond:local"
+IMAGE = os.environ.get("MILLPOND_IMAGE") or "millpond:local"
 VERSION_VARIABLE = "MILLPOND_BUILD_VERSION"
 BROKERS = (1, 2, 3)
 PORT_STEP = 10
 HTTP_OFFSET = 2
+DIRECT_OFFSET = 3
 GATEWAY_OFFSET = 5
 MQTT_OFFSET = 6
+KAFKA_OFFSET = 7
 SECRETS = ROOT / "deploy" / "docker" / "secrets"
 CERTIFICATES = SECRETS / "certs"
 ADMIN_TOKEN = "/var/lib/millpond/admin-token"  # noqa: S105 - the path of a file
@@ -48,7 +49,9 @@ class Cluster:
         files = FILES if secure else ()
         self._compose = (*(compose.split() or _find_compose()), *files, "--project-name", project)
         self._ports = {broker: port + PORT_STEP * (broker - 1) for broker in BROKERS}
-        self._gateway, self._mqtt = port + GATEWAY_OFFSET, port + MQTT_OFFSET
+        self._gateway = port + GATEWAY_OFFSET
+        self._mqtt = port + MQTT_OFFSET
+        self._kafka = port + KAFKA_OFFSET
         self._services = [*(f"broker-{broker}" for broker in BROKERS), *([] if names else ["gateway"])]
         self._hosts = {broker: f"broker-{broker}" if names else "127.0.0.1" for broker in BROKERS}
 
@@ -60,10 +63,11 @@ class Cluster:
     def up(self) -> None:
         """Returns when all are healthy. Raises Failed."""
         version = _ask([sys.executable, "deploy/version.py"]).strip()
-        _call([*self._compose, "build", "broker-1"], self._environment() | {VERSION_VARIABLE: version})
-        self._make("secret.py", "cluster")
+        _call([*self._compose, "build"], self._environment() | {VERSION_VARIABLE: version})
         if self._is_encrypted:
-            self._make("certificates.py", CERTIFICATES.name)
+            _issue_certificates()
+        else:
+            self._check_entrypoint()
         began = time.monotonic()
         self._run("up", "-d", "--no-build", *self._services)
         containers = {service: self._container(service) for service in self._services}
@@ -78,9 +82,8 @@ class Cluster:
         print(f"three brokers are healthy, {time.monotonic() - began:.1f} s after their start")
         print(f"HTTP (/metrics, /readyz) on 127.0.0.1: {http}")
         if "gateway" in self._services:
-            print(
-                f"HTTP for other programs: http://127.0.0.1:{self._gateway}, and MQTT: 127.0.0.1:{self._mqtt}"
-            )
+            print(f"console and HTTP API: http://127.0.0.1:{self._gateway}")
+            print(f"MQTT: 127.0.0.1:{self._mqtt}, Kafka: 127.0.0.1:{self._kafka}")
         print(f"MILLPOND_BOOTSTRAP={self.bootstrap}")
         if self._is_encrypted:
             print(f"MILLPOND_CA={CERTIFICATES / 'ca.crt'}")
@@ -90,12 +93,9 @@ class Cluster:
         """Stops the brokers cleanly, and removes all but their data; with `volumes` those, too."""
         self._run("down", *(["--volumes"] if volumes else []))
 
-    def _make(self, script: str, name: str) -> None:
-        """What brokers read and others must not, by a script of the image."""
-        SECRETS.mkdir(mode=0o700, exist_ok=True)
-        made_by = ("--user", "0:0", "--network", "none", "--rm", "--entrypoint", "python3")
-        mounted = ("--volume", f"{SECRETS}:/secrets")
-        _call(["docker", "run", *made_by, *mounted, IMAGE, f"/opt/millpond/{script}", f"/secrets/{name}"])
+    def _check_entrypoint(self) -> None:
+        """Fail before running brokers are replaced by ones that refuse to start without SECURE=1."""
+        self._run("run", "--rm", "--no-deps", "-T", "broker-1", "--version")
 
     def _container(self, service: str) -> str:
         return _ask([*self._compose, "ps", "--quiet", service], self._environment()).strip()
@@ -106,15 +106,24 @@ class Cluster:
     def _environment(self) -> dict[str, str]:
         """What docker-compose.yml takes from it."""
         found = dict(os.environ)
-        found["MILLPOND_SECRET"] = str(SECRETS / "cluster")
         found["MILLPOND_CERTIFICATES"] = str(CERTIFICATES)
         found["MILLPOND_GATEWAY_PORT"] = str(self._gateway)
         found["MILLPOND_MQTT_PORT"] = str(self._mqtt)
+        found["MILLPOND_KAFKA_PORT"] = str(self._kafka)
         for broker in BROKERS:
             found[f"MILLPOND_HOST_{broker}"] = self._hosts[broker]
             found[f"MILLPOND_PORT_{broker}"] = str(self._ports[broker])
             found[f"MILLPOND_HTTP_PORT_{broker}"] = str(self._ports[broker] + HTTP_OFFSET)
+            found[f"MILLPOND_DIRECT_PORT_{broker}"] = str(self._ports[broker] + DIRECT_OFFSET)
         return found
+
+
+def _issue_certificates() -> None:
+    """Create or renew the certificates. Only a container's root can give the key to the brokers' user."""
+    SECRETS.mkdir(mode=0o700, exist_ok=True)
+    as_root = ("--user", "0:0", "--network", "none", "--rm", "--entrypoint", "python3")
+    script = ("/opt/millpond/certificates.py", f"/secrets/{CERTIFICATES.name}")
+    _call(["docker", "run", *as_root, "--volume", f"{SECRETS}:/secrets", IMAGE, *script])
 
 
 def _find_compose() -> tuple[str, ...]:
@@ -139,9 +148,9 @@ def _health(container: str) -> str:
 
 
 def _call(command: Sequence[str], environment: dict[str, str] | None = None) -> None:
-    done = subprocess.run(command, cwd=ROOT, env=environment, check=False)
+    done = subprocess.run(command, cwd=ROOT, env=environment, stdin=subprocess.DEVNULL, check=False)
     if done.returncode:
-        raise Failed(f"`{' '.join(command)}` ended with status {done.returncode}")
+        raise Failed(f"`{' '.join(command)}` exited with status {done.returncode}")
 
 
 def _ask(command: Sequence[str], environment: dict[str, str] | None = None) -> str:

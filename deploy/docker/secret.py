@@ -1,7 +1,6 @@
-"""Makes the cluster's secret, if there is none: run by `make up` in the image itself, as its root.
+"""Generates the cluster's secret unless it exists, readable only by the brokers' user.
 
-A file-based secret is mounted as it lies on the host. Only a container's root may give the file to the
-broker's user, whoever calls make and whatever ids the engine maps; so it is 0600 and nobody else's.
+The Compose service `setup` runs this as root.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ SECRET_BYTES = 32
 
 
 def main() -> None:
-    """Leave alone what is there: brokers that run have it."""
+    """Keep an existing secret: running brokers use it."""
     path = Path(sys.argv[1])
     draft = path.with_name(f"{path.name}.new")
     with contextlib.suppress(FileNotFoundError):
@@ -27,9 +26,11 @@ def main() -> None:
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "w") as file:
         file.write(secrets.token_hex(SECRET_BYTES) + "\n")
+        file.flush()
+        os.fsync(descriptor)
     os.chown(draft, OWNER, OWNER)
     draft.rename(path)
-    print("made the cluster's secret")
+    print("generated the cluster's secret")
 
 
 if __name__ == "__main__":

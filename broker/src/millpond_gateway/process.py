@@ -85,6 +85,7 @@ async def run(
     *,
     delivery_s: float,
     names: Collection[str] = (),
+    checks_host: bool = False,
     origins: Collection[str] = (),
     certificate: str | None = None,
     key: str | None = None,
@@ -101,6 +102,7 @@ async def run(
     ready: is called once the ports are open, with the address of each protocol and its real port.
     delivery_s: messages that the cluster does not take within this many seconds are refused.
     names: the host names by which clients reach this gateway, beside localhost.
+    checks_host: HTTP rejects other host names even if it does not listen on loopback.
     origins: other sites whose pages may call over HTTP, or `*`.
     certificate, key: files, to serve HTTPS.
     schemas: host:port where the schema registry is served by itself, at the paths of Confluent's registry.
@@ -119,7 +121,10 @@ async def run(
                 continue
             listener = stack.enter_context(_listen(address, f"--{protocol}"))
             callers = Callers(
-                is_local=_is_local(listener), names=names, origins=origins, has_rights=_has_own_credential()
+                checks_host=_is_local(listener) or checks_host,
+                names=names,
+                origins=origins,
+                has_rights=_has_own_credential(),
             )
             gateways = await stack.enter_async_context(
                 Gateways(lambda its: Gateway(Cluster(bootstrap, delivery_s, its), reads_max), credentials_max)

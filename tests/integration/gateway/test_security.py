@@ -220,4 +220,4 @@ def test_pages_of_the_allowed_origins_may_call(cluster: LocalCluster, gateway: G
 @pytest.mark.parametrize("origin", ["shop.example", "https://shop.example/cart", "https://*.example"])
 def test_an_origin_that_no_browser_sends_is_refused(origin: str):
     with pytest.raises(InvalidConfig, match="a scheme and a host"):
-        Callers(is_local=True, origins=[origin])
+        Callers(checks_host=True, origins=[origin])

@@ -32,33 +32,33 @@ class Callers:
     A write from another site's page is recognised by the headers that browsers add, and is refused.
 
     A read is harmless as long as the browser hides the answer from the page. To see it, the page would have
-    to point its own host name at this machine (DNS rebinding). So a gateway on loopback answers only requests
-    for `localhost`, for an IP address, or for a name that it was given.
+    to point its own host name at this machine (DNS rebinding). So a gateway on loopback, or one with
+    --check-host, accepts only requests for `localhost`, for an IP address, or for a name that it was given.
     """
 
     def __init__(
         self,
         *,
-        is_local: bool,
+        checks_host: bool,
         names: Collection[str] = (),
         origins: Collection[str] = (),
         has_rights: bool = False,
     ) -> None:
-        """`is_local`: the gateway listens on loopback, so host names are checked. `names`: further host names
+        """`checks_host`: requests for an unknown host name are rejected. `names`: further host names
         to accept. `origins`: other sites whose pages may call, or `*`. `has_rights`: the gateway has a
         credential of its own, whose rights anonymous callers get.
 
         Raises InvalidConfig for an entry of `origins` that is not an origin.
         """
         self._origins = frozenset(map(_normalize_origin, origins))
-        self._is_local = is_local
+        self._checks_host = checks_host
         self.has_rights: Final = has_rights
         self._known = {"localhost", *(name.lower() for name in names)}
 
     def check(self, request: Request) -> None:
         """Raise Refusal for an unknown host name, or for a write from another site."""
         host = header_of(request, b"host") or ""
-        if self._is_local and host not in self._known:
+        if self._checks_host and host not in self._known:
             name = host.lower() if host.endswith("]") else host.lower().rpartition(":")[0] or host.lower()
             if name not in self._known and not _is_ip_address(name.strip("[]")):
                 what = f"the host name {name!r} is not known here; name it with --allow-host"

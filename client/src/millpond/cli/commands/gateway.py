@@ -38,7 +38,14 @@ DELIVERY_SECONDS: Final = 5.0
     "names",
     metavar="NAME",
     multiple=True,
-    help="Another host name that requests may use, such as that of a proxy. Others are refused.",
+    help="Another host name that requests may use, such as that of a proxy. See --check-host.",
+)
+@click.option(
+    "--check-host",
+    "checks_host",
+    is_flag=True,
+    help="Reject HTTP requests for host names other than localhost and those of --allow-host, to prevent DNS"
+    " rebinding. A gateway that listens on loopback always does.",
 )
 @click.option(
     "--allow-origin",
@@ -161,6 +168,7 @@ def command(
     http: str | None,
     schemas: str | None,
     names: tuple[str, ...],
+    checks_host: bool,
     origins: tuple[str, ...],
     http_certificate: str | None,
     http_key: str | None,
@@ -192,8 +200,8 @@ def command(
         raise click.UsageError("--http-key needs --http-certificate")
     if http is None and mqtt is None and schemas is None and kafka is None:
         http = HTTP
-    if http is None and schemas is None and (http_certificate or origins):
-        raise click.UsageError("--http-certificate and --allow-origin need --http or --schemas")
+    if http is None and schemas is None and (http_certificate or origins or checks_host):
+        raise click.UsageError("--check-host, --http-certificate and --allow-origin need --http or --schemas")
     mqtt_options = _protocol_options("mqtt", mqtt, options)
     kafka_options = _protocol_options("kafka", kafka, options)
     _load_gateways(has_mqtt=mqtt is not None, has_kafka=kafka is not None)
@@ -216,6 +224,7 @@ def command(
             ready,
             delivery_s=delivery_s,
             names=names,
+            checks_host=checks_host,
             origins=origins,
             certificate=http_certificate,
             key=http_key,
