@@ -198,6 +198,15 @@ def test_what_is_not_allowed_is_403_and_what_a_quota_forbids_429(secured: LocalC
     assert (group.status, group.error["code"]) == (403, "FORBIDDEN")
 
 
+@pytest.mark.parametrize(("options", "status"), [((), 200), (("--check-host",), 403)])
+def test_a_gateway_on_all_interfaces_rejects_unknown_hosts_if_asked(cluster: LocalCluster, options, status):
+    with running(cluster.bootstrap, "--http=0.0.0.0:0", "--allow-host=gateway", *options) as opened:
+        opened.address = opened.address.replace("0.0.0.0", "127.0.0.1")
+        assert opened.call("GET", "/v1/topics", Host="other.example:7075").status == status
+        for host in "localhost:7075", "127.0.0.1:7075", "gateway:7075":
+            assert opened.call("GET", "/v1/topics", Host=host).status == 200
+
+
 def test_pages_of_the_allowed_origins_may_call(cluster: LocalCluster, gateway: Gateway):
     message = {"topic": gateway.topic(), "value": "x"}
     shop = {"Origin": "https://shop.example", "Sec-Fetch-Site": "cross-site"}

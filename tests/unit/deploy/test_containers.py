@@ -1,4 +1,4 @@
-"""What docker-compose.yml and the Dockerfile promise, held without an engine; `make chaos` runs it."""
+"""Checks of docker-compose.yml and the Dockerfile that need no engine; tests/containers runs them."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
+from millpond_broker.access import admin_token
 from millpond_broker.config import Config, load
 from millpond_broker.config.address import Address
 
@@ -30,8 +31,8 @@ def _substituted(text: str, environment: dict[str, str]) -> str:
 
 def _compose(**environment: str) -> dict[str, Any]:
     text = _substituted((ROOT / COMPOSE).read_text(), environment)
-    assert "$" not in text, "a form of substitution that docker-compose 1.29 may not know"
-    parsed: dict[str, Any] = yaml.safe_load(text)
+    assert "$" not in text.replace("$$", ""), "a form of substitution that docker-compose 1.29 may not know"
+    parsed: dict[str, Any] = yaml.safe_load(text.replace("$$", "$"))
     return parsed
 
 
@@ -56,35 +57,34 @@ def _config(service: dict[str, Any]) -> Config:
 
 def test_the_compose_file_has_three_brokers_and_a_gateway_and_works_with_both_generations() -> None:
     compose = _compose()
-    assert sorted(compose["services"]) == [*(f"broker-{number}" for number in BROKERS), "gateway"]
-    assert {key for key in compose if not key.startswith("x-")} == {
-        "services",
-        "networks",
-        "volumes",
-        "secrets",
-    }
+    assert sorted(compose["services"]) == [*(f"broker-{number}" for number in BROKERS), "gateway", "setup"]
+    assert {key for key in compose if not key.startswith("x-")} == {"services", "networks", "volumes"}
     for service in compose["services"].values():
         # v1 heeds limits under `deploy:` in a swarm only, v2 heeds these.
         assert "deploy" not in service
+        assert service.get("network_mode") != "host"
+    assert "COMPOSE_PROJECT_NAME=millpond" in (ROOT / ".env").read_text().splitlines()
 
 
 def test_ports_are_published_on_loopback_only_and_the_other_brokers_port_not_at_all(broker: int) -> None:
     published = [port.split(":") for port in _service(broker)["ports"]]
-    assert [host for host, _, _ in published] == ["127.0.0.1", "127.0.0.1"]
+    assert [host for host, _, _ in published] == ["127.0.0.1"] * 3
     first = 7070 + 10 * (broker - 1)
     assert [(outside, inside) for _, outside, inside in published] == [
         (str(first), str(first)),
         (str(first + 2), "7072"),
+        (str(first + 3), str(first + 3)),
     ]
+    assert _config(_service(broker)).broker.direct_port == first + 3
 
 
 def test_the_gateway_is_reached_from_this_machine_only_and_gets_no_secret() -> None:
     gateway = _compose()["services"]["gateway"]
-    addresses = ["--http=127.0.0.1:7075", "--mqtt=127.0.0.1:7076"]
-    assert gateway["command"] == ["gateway", *addresses, "--mqtt-on-demand"]
-    assert (gateway["user"], gateway["read_only"], gateway["secrets"]) == ("10001:10001", True, [])
-    brokers = [_config(_service(broker)).broker.client_address(0) for broker in BROKERS]
-    assert gateway["environment"]["MILLPOND_BOOTSTRAP"] == ",".join(brokers)
+    assert gateway["ports"] == [f"127.0.0.1:{port}:{port}" for port in (7075, 7076, 7077)]
+    assert "--check-host" in gateway["command"]
+    assert (gateway["user"], gateway["read_only"], gateway["networks"]) == ("10001:10001", True, ["clients"])
+    assert "volumes" not in gateway
+    assert gateway["environment"]["MILLPOND_BOOTSTRAP"] == "broker-1:7070,broker-2:7080,broker-3:7090"
 
 
 def test_a_container_runs_unprivileged_with_limits_and_writes_only_its_volume(broker: int) -> None:
@@ -93,7 +93,7 @@ def test_a_container_runs_unprivileged_with_limits_and_writes_only_its_volume(br
     assert service["cap_drop"] == ["ALL"]
     assert service["security_opt"] == ["no-new-privileges:true"]
     assert "privileged" not in service
-    assert service["volumes"] == [f"data-{broker}:/var/lib/millpond"]
+    assert service["volumes"] == [f"data-{broker}:/var/lib/millpond", "secret:/run/cluster:ro"]
     assert (service["mem_limit"], service["memswap_limit"], service["cpus"]) == ("1g", "1g", 1.0)
     assert service["pids_limit"] >= 256
     assert service["restart"] == "unless-stopped"
@@ -125,7 +125,7 @@ def test_settings_are_accepted_and_lead_clients_and_brokers_to_each_other(broker
     assert service["networks"] == {"clients": {}, "peers": {"aliases": [f"peer-{broker}"]}}
     assert config.cluster.peer_address(broker) == f"peer-{broker}:7071"
     assert [voter.id for voter in config.cluster.voters] == list(BROKERS)
-    assert str(config.cluster.secret_file) == "/run/secrets/cluster_secret"
+    assert str(config.cluster.secret_file) == "/run/cluster/secret"
 
 
 def test_with_names_clients_in_containers_are_led_to_names_that_their_network_knows(broker: int) -> None:
@@ -133,10 +133,8 @@ def test_with_names_clients_in_containers_are_led_to_names_that_their_network_kn
     assert config.broker.client_address(0) == f"broker-{broker}:{7070 + 10 * (broker - 1)}"
 
 
-def test_the_secret_is_a_file_and_git_and_the_image_do_not_get_it() -> None:
+def test_secrets_stay_out_of_git_and_the_image() -> None:
     compose = _compose()
-    assert compose["secrets"] == {"cluster_secret": {"file": "./deploy/docker/secrets/cluster"}}
-    assert all(_service(broker)["secrets"] == ["cluster_secret"] for broker in BROKERS)
     assert "deploy/docker/secrets/" in (ROOT / ".gitignore").read_text().splitlines()
     assert "deploy/docker/secrets" in (ROOT / ".dockerignore").read_text().splitlines()
     assert compose["networks"]["peers"] == {"internal": True}
@@ -152,6 +150,22 @@ def test_a_secure_cluster_encrypts_all_connections_and_asks_for_tokens(broker: i
     files = (config.tls.certificate, config.tls.key, config.tls.peer_ca)
     assert {str(path and path.parent) for path in files} == {"/run/certificates"}
     assert [volume.rpartition("/")[2] for volume in more["gateway"]["volumes"]] == ["ca.crt:ro"]
+
+
+@pytest.mark.parametrize(
+    ("was_secured", "required", "starts"), [(False, "", True), (True, "true", True), (True, "", False)]
+)
+def test_a_secured_broker_does_not_start_without_security(was_secured, required, starts, tmp_path):
+    (tmp_path / "millpond").write_text('#!/bin/sh\necho "$@"\n')
+    (tmp_path / "millpond").chmod(0o700)
+    if was_secured:
+        (tmp_path / admin_token.FILE).touch()
+    service = _service(1)
+    environment = {"PATH": f"{tmp_path}:/bin", "MILLPOND_SECURITY__REQUIRED": required}
+    command = [*service["entrypoint"], *service["command"]]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == ((0, "broker\n") if starts else (2, ""))
+    assert starts or "SECURE=1" in done.stderr
 
 
 def test_renewed_certificates_reach_brokers_and_the_key_of_the_authority_does_not(tmp_path: Path) -> None:
