@@ -29,6 +29,7 @@ from millpond._runtime import at_exit, process
 from millpond._runtime.own_loop import OwnLoop
 from millpond._streams.notices import GREETING_METHODS
 from millpond._streams.race import race
+from millpond._transport.aliases import Aliases
 from millpond._transport.authorization import Authorization, with_certificate_hint
 from millpond._transport.channel import NOTHING, Link, may_have_arrived
 from millpond._transport.convert import update_of
@@ -165,11 +166,13 @@ class Connection:
         """A suspended generator that closes the connection if its event loop ends first."""
         self._changed: asyncio.Future[None] = self._loop.create_future()
         """Completed at the next change of the view, and on close."""
+        self._aliases = Aliases(addresses, self._tasks, lambda: self.view, self.link, self._new_link)
         self.watch = Watch(
             addresses,
             self._tasks,
             self.link,
             self._new_link,
+            aliases=self._aliases,
             view=lambda: self.view,
             on_update=self._apply_update,
             on_greeting=self._expect_greetings,
@@ -184,7 +187,12 @@ class Connection:
         self._entry_address = addresses[0]
         """The latest watched address that was reached without a tunnel; see `_entry`."""
         self.detours = Detours(
-            self._tasks, lambda: self.view, self._entry, self._new_link, self.watch.known_addresses
+            self._tasks,
+            lambda: self.view,
+            self._entry,
+            self._new_link,
+            self.watch.known_addresses,
+            aliases=self._aliases,
         )
 
     def __reduce__(self) -> NoReturn:
@@ -226,6 +234,7 @@ class Connection:
                 )
             if connection.view.version < 0:
                 raise connection._why_not_open()
+            await connection._aliases.choose_at_start()
         except BaseException:  # also after a cancellation, nothing may stay open
             await connection.close()
             raise
@@ -510,8 +519,9 @@ class Connection:
         return self._link_at(broker, broker)
 
     def link_to(self, broker: int, address: str) -> Link:
-        """The channel for calls that only this member may serve."""
+        """The channel for calls that only this member may serve. `address` is its advertised address."""
         self.check_open()
+        address = self._aliases.address_of(broker, address)
         if (link := self.links.get(address)) is not None and link.broker_id not in (0, broker):
             self._set_apart(link)
         link = self._link_at(f"{broker}@{address}" if address in self._shared else address, address)
@@ -536,6 +546,7 @@ class Connection:
     def _on_unreached(self, link: Link) -> None:
         if not self._closed and _running_loop() is self._loop:
             if link.is_misled:
+                self._aliases.note_misled(link)
                 self._set_apart(link)
             self.detours.unreached(link)
 

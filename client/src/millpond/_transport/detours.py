@@ -2,7 +2,8 @@
 
 A broker's advertised address may be unreachable from where the client is. Another broker, the *entry*, then
 carries the bytes (`tunnel.py`). A link changes over only if its broker answers in a tunnel, fails to answer
-directly, and answers in a tunnel again. So a broker that is merely down gets no tunnel.
+directly, and answers in a tunnel again. So a broker that is merely down gets no tunnel. Neither does one
+that responds at a bootstrap address (`aliases.py`).
 
 `connection.py` owns the `Detours`, and tells it of each link that fails to connect.
 """
@@ -23,6 +24,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView, may_be_balancer
 from millpond._streams.race import HANDSHAKE_SECONDS_MAX, race
+from millpond._transport.aliases import Aliases
 from millpond._transport.channel import Dial, Link, may_have_arrived
 from millpond._transport.tunnel import METADATA, call_through, call_through_now, open_tunnel
 from millpond.v1 import metadata_pb2
@@ -53,9 +55,12 @@ class Detours:
         entry: Callable[[], Link | None],
         new_link: Callable[[str], Link],
         addresses: Callable[[], Sequence[str]],
+        *,
+        aliases: Aliases,
     ) -> None:
         """`entry` returns the link to a broker that answers directly, and `addresses` all known ones."""
         self._tasks = tasks
+        self._aliases = aliases
         self._view = view
         self._entry = entry
         self._new_link = new_link
@@ -81,7 +86,9 @@ class Detours:
             task.add_done_callback(lambda _: self._running.pop(link).set())
 
     async def find_way(self, link: Link) -> None:
-        """Wait until the link has a tunnel if it needs one, for a caller that has only one attempt."""
+        """Wait until the link's broker has an alias or a tunnel if it needs one, for a caller that has only
+        one attempt. An alias has its own link, so the caller must look the link up again.
+        """
         try:
             if not link.is_tunnelled and self._entry() is not None:
                 await link.call(METADATA, "Describe", _NO_TOPICS, PROBE_SECONDS)
@@ -131,7 +138,9 @@ class Detours:
     async def _divert(self, link: Link, decided: asyncio.Event) -> None:
         """Give a link a tunnel if it needs one, and keep checking until it needs that no longer."""
         with suppress(ClientClosed):
-            if (broker := self._member_of(link)) is None or self._entry() in (None, link):
+            if (broker := self._member_of(link)) is None or await self._aliases.find(broker):
+                return
+            if self._entry() in (None, link):
                 return
             dial = partial(self._dial, broker)
             # The tunnel is tried first, so that a broker that has just started gets no tunnel.
@@ -139,7 +148,7 @@ class Detours:
             began = clock()
             is_there = await self._answers(link, broker, dial)
             # The direct way needs as many round trips, after a first handshake that may run out of time.
-            directly = partial(self._answers, link, broker, retry_for_s=2 * (clock() - began))
+            directly = partial(self._needs_no_tunnel, link, broker, retry_for_s=2 * (clock() - began))
             # The tunnel is asked again, since the broker itself may just have stalled or stopped.
             if is_there and not await directly() and await self._answers(link, broker, dial):
                 link.go_through(dial)
@@ -150,6 +159,9 @@ class Detours:
                 await asyncio.sleep(DIRECT_AGAIN_SECONDS)
                 if self._member_of(link) != broker or await directly():
                     link.go_through(None)
+
+    async def _needs_no_tunnel(self, link: Link, broker: int, *, retry_for_s: float) -> bool:
+        return await self._aliases.find(broker) or await self._answers(link, broker, retry_for_s=retry_for_s)
 
     async def _dial(self, broker: int) -> socket.socket:
         """Open a tunnel at the usual entry or, if that refuses or is not prompt, at another."""
@@ -201,7 +213,8 @@ class Detours:
     def _member_of(self, link: Link) -> int | None:
         """Return the id of the broker that a link leads to, or None if the view has no such member."""
         for broker_id, broker in self._view().brokers.items():
-            if broker.address == link.address and link.broker_id in (0, broker_id):
+            address = self._aliases.address_of(broker_id, broker.address)
+            if address == link.address and link.broker_id in (0, broker_id):
                 return broker_id
         return None
 
@@ -231,8 +244,8 @@ class Detours:
         if not self._is_told:
             self._is_told = True
             _log.warning(
-                "broker %d cannot be reached at %s, the address that it gives to clients (broker.advertise); "
-                "using a tunnel through an address that answers, which is slower",
+                "broker %d cannot be reached at %s; using a tunnel, which is slower. To avoid it, list a "
+                "reachable address of every broker in the bootstrap addresses, or correct broker.advertise",
                 broker,
                 address,
             )

@@ -23,6 +23,7 @@ from millpond._background import Tasks
 from millpond._core.cluster_view import ClusterView, Unreached, is_permanent_failure, may_be_balancer
 from millpond._core.retry import Backoff
 from millpond._streams.notices import ALIVE
+from millpond._transport.aliases import Aliases
 from millpond._transport.channel import NOTHING, Link
 from millpond._transport.search import Found, Search
 from millpond._transport.silence import WholeMessages
@@ -92,6 +93,7 @@ class Watch:
         link: Callable[[str], Link],
         new_link: Callable[[str], Link],
         *,
+        aliases: Aliases,
         view: Callable[[], ClusterView],
         on_update: OnUpdate,
         on_greeting: Callable[[], None],
@@ -99,6 +101,7 @@ class Watch:
     ) -> None:
         self._addresses = addresses
         self._link = link
+        self._aliases = aliases
         self._view = view
         self._on_update = on_update
         self._on_greeting = on_greeting
@@ -115,7 +118,7 @@ class Watch:
     def known_addresses(self) -> tuple[str, ...]:
         """All known addresses without duplicates: the watched one, the cluster's, and the bootstrap ones."""
         first = () if self.address is None else (self.address,)
-        brokers = (broker.address for broker in self._view().brokers.values())
+        brokers = (self._aliases.address_of(each.id, each.address) for each in self._view().brokers.values())
         return tuple(dict.fromkeys((*first, *brokers, *self._addresses)))
 
     @property
@@ -189,10 +192,12 @@ class Watch:
     async def _ask_cluster_id(self, link: Link) -> bytes:
         try:
             seconds = WATCH_FIRST_SECONDS + self._extra_s
-            return bytes((await link.call(METADATA, "Describe", NOTHING, seconds)).cluster_id)
+            response = await link.call(METADATA, "Describe", NOTHING, seconds)
         except BrokerNotReady:
             await self._leave_broker(link)
             raise
+        self._aliases.note_response(link.address, response.told_by)
+        return bytes(response.cluster_id)
 
     async def _leave_broker(self, link: Link) -> None:
         """Reconnect if the address may be a load balancer's, which can then choose another broker.
@@ -231,6 +236,7 @@ class Watch:
                         # changes do not continue this view. A new watch begins with the whole metadata.
                         is_useless = False
                         break
+                    self._aliases.note_response(address, update.changed.told_by)
                     self._on_update(update, address, whole=not heard)
                     version = update.changed.version
                 heard = True

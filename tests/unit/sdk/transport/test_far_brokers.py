@@ -10,6 +10,7 @@ from millpond._background import Tasks
 from millpond._core.cluster_view import Unreached
 from millpond._transport.admin.metadata import wait_for_all_leaders
 from millpond._transport.admin.topics import ADMIN
+from millpond._transport.aliases import Aliases
 from millpond._transport.channel import Link
 from millpond._transport.connection import METADATA, Connection
 from millpond._transport.detours import Detours
@@ -25,6 +26,7 @@ class FarLink:
     """An answer takes `seconds`. The direct way fails for `why` during the first `opening_s`."""
 
     address, broker_id, is_misled, is_tunnelled, progress_at = "far:1", 1, False, False, 0.0
+    id = broker_id
 
     def __init__(self, seconds, opening_s=0.0, why="connection timed out"):
         self.seconds, self.why, self.now = seconds, why, asyncio.get_running_loop().time
@@ -55,7 +57,10 @@ def test_a_far_broker_gets_a_tunnel_unless_the_direct_way_is_only_slow_too(openi
     async def story():
         link, entry, tasks = FarLink(6, opening_s), FarLink(6), Tasks("tests")
         view = SimpleNamespace(cluster_id=b"c", brokers={1: link})
-        detours = Detours(tasks, lambda: view, lambda: entry, lambda _: FarLink(6, opening_s), list)
+        aliases = Aliases((), tasks, lambda: view, None, None)
+        detours = Detours(
+            tasks, lambda: view, lambda: entry, lambda _: FarLink(6, opening_s), list, aliases=aliases
+        )
         detours.unreached(link)
         await detours.find_way(link)
         await tasks.stop()

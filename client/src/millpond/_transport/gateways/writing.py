@@ -202,6 +202,7 @@ class BatchWriter:
             if link not in self._used:
                 self._used.add(link)
                 await self._find_way(broker, link, stream)
+                link = self._connection.link(broker)
             while True:
                 stream.has_begun = True
                 error = await self._pump_stream(broker, link, stream) or error
@@ -216,7 +217,7 @@ class BatchWriter:
             self._ended.set()
 
     async def _find_way(self, broker: int, link: Link, stream: _Stream) -> None:
-        """Wait until it is known whether the link needs a tunnel.
+        """Wait until it is known whether the broker needs an alias or a tunnel.
 
         Each batch is tried only once, so the first batches would otherwise fail just to find that out.
         """
