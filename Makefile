@@ -38,10 +38,9 @@ SIDE_BY_SIDE = --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
 PYTEST = $(BIN)/python -m pytest $(call TIMED) $(SIDE_BY_SIDE)
 PYTEST_IN_TURN = $(BIN)/python -m pytest --quiet $(call TIMED)
 
-# Each test belongs to one of these selections, or has the mark `foreign` and a target of its own.
-# pyproject.toml describes the marks.
+# Each test belongs to the default selection in tests/conftest.py or to one of these, or has the mark `foreign` and a
+# target of its own. pyproject.toml describes the marks.
 NO_PROOF := not simulated and not real and not planted
-EVERY_DAY := $(NO_PROOF) and not integration and not foreign or $(NO_PROOF) and everyday
 INTEGRATION := $(NO_PROOF) and integration and not everyday and not foreign
 PROOFS := real and not foreign
 SIMULATIONS := simulated and not planted
@@ -111,10 +110,10 @@ test: check-style ## all that check does, unit and contract tests, and real brok
 
 check-tests: WORKERS = 3 # these mostly compute, and each worker has to import them all
 check-tests: $(VENV)/.installed-dev
-	$(PYTEST) -m '$(EVERY_DAY)' $(PYTEST_ARGS)
+	$(PYTEST) --default-selection $(PYTEST_ARGS)
 
 pytest: $(VENV)/.installed-dev ## any tests: PYTEST_ARGS="tests/unit -k name"
-	$(PYTEST) $(PYTEST_ARGS)
+	$(PYTEST) -m '' $(PYTEST_ARGS)
 
 times: $(VENV)/.installed-dev ## the slowest files and tests of the latest runs
 	@$(BIN)/python -m tests.times
@@ -134,10 +133,10 @@ clean: ## remove what the other targets made
 
 ##@ A cluster in containers
 
-up: ## three brokers in containers, healthy, on 127.0.0.1:7070 …; PORT=n others, NAMES=1 for clients in containers, SECURE=1 with TLS
+up: ## start the Compose cluster; SECURE=1 adds TLS and tokens, PORT=n and PROJECT=name start another one
 	@'$(PYTHON)' deploy/docker/cluster.py up $(CLUSTER) $(if $(NAMES),--names) $(if $(SECURE),--secure)
 
-down: ## stop them; their data stay, but with VOLUMES=1
+down: ## stop it; VOLUMES=1 also deletes its data
 	@'$(PYTHON)' deploy/docker/cluster.py down $(CLUSTER) $(if $(VOLUMES),--volumes)
 
 kubernetes-check: $(VENV)/.installed-dev ## the chart on a real kubelet, with an upgrade and a restore: TEST_KUBECONFIG=file TEST_LOAD_IMAGES=command
@@ -339,7 +338,7 @@ soak: $(VENV)/.installed-dev ## MINUTES=n of everything that clients do, at once
 	$(BIN)/python -m tests.soak --minutes $(MINUTES)
 
 stalled: $(VENV)/.installed-dev ## all tests on a machine that stands still now and then (root, control groups)
-	$(BIN)/python -m tests.stalled $(PYTEST) $(PYTEST_ARGS)
+	$(BIN)/python -m tests.stalled $(PYTEST) -m '' $(PYTEST_ARGS)
 
 jaeger-check: $(VENV)/.installed-dev .tools/jaeger/jaeger ## the manual's recipe with a real Jaeger, which takes minutes to build; it needs Go
 	JAEGER='$(CURDIR)/.tools/jaeger/jaeger' $(PYTEST_IN_TURN) tests/integration/monitoring/test_jaeger.py

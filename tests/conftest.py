@@ -47,6 +47,9 @@ if "EXAMPLES" not in os.environ:
     assert hasattr(providers, "_get_local_constants")
     providers._get_local_constants = lambda: providers._local_constants
 
+NO_PROOF = "not simulated and not real and not planted"
+DEFAULT_SELECTION = f"{NO_PROOF} and not integration and not foreign or {NO_PROOF} and everyday"
+"""The tests of `make test` and of a bare `pytest`. It has no parentheses, so `may_select` can read it."""
 TOGETHER = (
     "tests/integration/kafka",
     "tests/integration/console",
@@ -73,6 +76,28 @@ stay together.
 """
 SIMULATION_SECONDS_MAX = 1200
 """`.ci/run` gives simulations only the processor time that other tests leave."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--default-selection",
+        action="store_true",
+        help="run only the tests of `make test`, even if paths are given; -m overrides this",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Select the tests of `make test` unless the command names paths or marks. `-m ''` selects all tests."""
+    names_marks = config.option.markexpr or "-m" in config.invocation_params.args
+    names_paths = config.args_source is not pytest.Config.ArgsSource.TESTPATHS
+    if not names_marks and (config.option.default_selection or not names_paths):
+        config.option.markexpr = DEFAULT_SELECTION
+
+
+def pytest_report_header(config: pytest.Config) -> str | None:
+    if config.option.markexpr == DEFAULT_SELECTION:
+        return "selection: the tests of `make test`; for others, give pytest a path or -m"
+    return None
 
 
 @pytest.hookimpl(wrapper=True)
