@@ -425,7 +425,9 @@ $(VENV)/.installed: $(VENV)/.created pyproject.toml constraints.txt
 	$(BIN)/python $(PIP_INSTALL) $(PINNED) --editable '.[broker,cli]'
 	@touch $@
 
-$(VENV)/.installed-dev: $(VENV)/.created pyproject.toml constraints.txt | .tools/uv/.installed
+# `uv run` shares .venv and ignores constraints.txt, so restore the pinned versions after any other installation.
+INSTALLED_SINCE := $(shell find $(VENV)/lib/*/site-packages/*.dist-info -prune -newer $(VENV)/.installed-dev 2>/dev/null)
+$(VENV)/.installed-dev: $(VENV)/.created pyproject.toml constraints.txt $(INSTALLED_SINCE) | .tools/uv/.installed
 	$(UV) pip install --python $(BIN)/python $(PINNED) --editable '.[all,dev]'
 	@touch $@ $(VENV)/.installed $(VENV)/.installed-test $(VENV)/.installed-databases
 
