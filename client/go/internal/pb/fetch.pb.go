@@ -272,6 +272,7 @@ type Fetched struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Handle uint32                 `protobuf:"varint,1,opt,name=handle,proto3" json:"handle,omitempty"`
 	// Complete record batches, concatenated in offset order. The first may start before the requested offset.
+	// Format: "A record batch" in docs/internals/formats.md. Example: docs/examples/plain-grpc/send_and_read.py.
 	Batches []byte `protobuf:"bytes,2,opt,name=batches,proto3" json:"batches,omitempty"`
 	// The current exclusive end of the readable records, and the first retained offset.
 	HighWatermark int64 `protobuf:"varint,3,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`

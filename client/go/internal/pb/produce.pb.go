@@ -205,6 +205,7 @@ type ProduceBatch struct {
 	TopicId   []byte `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	Partition uint32 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
 	// One record batch, as it will be stored.
+	// Format: "A record batch" in docs/internals/formats.md. Example: docs/examples/plain-grpc/send_and_read.py.
 	Batch []byte `protobuf:"bytes,4,opt,name=batch,proto3" json:"batch,omitempty"`
 	// For a delegated producer: its sequence numbers run on through all its transactions since this epoch.
 	// Negative: since that epoch plus 32,768 of its previous producer id. Absent: they begin with 0 in each epoch.
