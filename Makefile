@@ -139,6 +139,9 @@ up: ## start the Compose cluster; SECURE=1 adds TLS and tokens, PORT=n and PROJE
 down: ## stop it; VOLUMES=1 also deletes its data
 	@'$(PYTHON)' deploy/docker/cluster.py down $(CLUSTER) $(if $(VOLUMES),--volumes)
 
+containers-check: $(VENV)/.installed-dev ## the Docker guide and an upgrade on a real engine, with each installed generation of Compose
+	CONTAINERS_CHECK=1 $(PYTEST_IN_TURN) -rsP --tb=short tests/containers $(PYTEST_ARGS)
+
 kubernetes-check: $(VENV)/.installed-dev ## the chart on a real kubelet, with an upgrade and a restore: TEST_KUBECONFIG=file TEST_LOAD_IMAGES=command
 	@test -n "$$TEST_KUBECONFIG" || { echo "name a cluster in TEST_KUBECONFIG: see docs/internals/contributing.md" >&2; exit 2; }
 	$(PYTEST_IN_TURN) --capture=no --tb=short tests/kubernetes $(PYTEST_ARGS)

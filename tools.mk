@@ -89,6 +89,12 @@ MACHINE_PACKAGES := systemd,systemd-sysv,dbus,python3,python3-venv,openssh-serve
 	else micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge redis-server; fi
 	@touch $@
 
+# Compose v2. `docker` finds it if DOCKER_CONFIG names this directory.
+.tools/compose/.installed:
+	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge 'docker-compose=2'
+	ln -s bin $(@D)/cli-plugins
+	@touch $@
+
 .tools/actionlint/.installed:
 	rm -rf $(@D) && micromamba create --yes --quiet --prefix '$(CURDIR)/$(@D)' --channel conda-forge actionlint shellcheck
 	@touch $@

@@ -163,8 +163,15 @@ part_containers() {
         not_tested "in containers: no Docker engine here, nor can one be had"
         return
     fi
-    trap remove_containers EXIT
-    env "${CONTAINERS[@]}" .venv/bin/python -m tests.deploy.in_docker
+    if ! docker compose version >/dev/null 2>&1; then
+        if make .tools/compose/.installed; then
+            export DOCKER_CONFIG=$PWD/.tools/compose
+        else
+            not_tested "with Compose v2, which is unavailable here"
+        fi
+    fi
+    command -v docker-compose >/dev/null || not_tested "with Compose 1.29, which is not installed here"
+    make containers-check
 }
 
 # TEST_KUBECONFIG names a cluster. Without one, a machine may have a script that makes one. KUBECONFIG never counts.

@@ -111,7 +111,7 @@ def checked_writes(client):
         finally:
             stop.set()
         writing.result()
-    with client.consumer("numbers", start="earliest", stop="end") as consumer:
+    with client.consumer("numbers", start="beginning", stop="end") as consumer:
         stored = [int(record.value) for record in consumer]
     for partition in range(3):
         assert [number for number in stored if number % 3 == partition] == acknowledged[partition::3]
