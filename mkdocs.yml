@@ -142,6 +142,7 @@ nav:
           - operate/sizing.md
           - operate/workers.md
           - operate/autoscaling.md
+          - operate/chaos.md
       - Run:
           - operate/console.md
           - operate/monitoring.md

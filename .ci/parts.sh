@@ -285,7 +285,7 @@ part_container_faults() {
     trap remove_containers EXIT
     quickstart_through_one_port
     quickstart_through_one_port SECURE=1
-    make chaos MINUTES=1 CHAOS_ARGS="--project millpond-ci --port 27070"
+    env "${CONTAINERS[@]}" .venv/bin/python -m tests.chaos.manual
 }
 
 use_faster_python

@@ -1,23 +1,24 @@
-"""The three containers of a chaos run: made as `make up` makes them, and struck through the Docker SDK."""
+"""The containers of one Compose project: faults and inspection, through the Docker SDK."""
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
-import subprocess
-import sys
+import time
+from ipaddress import ip_address
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-import docker
-from docker.errors import APIError, NotFound
+from docker import DockerClient
+from docker.errors import APIError
 from docker.models.containers import Container
 from docker.models.networks import Network
 
-ROOT: Final = Path(__file__).parents[2]
+PROJECT_LABEL: Final = "com.docker.compose.project"
 BROKERS: Final = (1, 2, 3)
 STOP_SECONDS: Final = 40
+HEAL_ATTEMPTS: Final = 30
+HEAL_RETRY_SECONDS: Final = 1.0
 LOG_LINES_MAX: Final = 200_000
 EXPLAINED: Final = frozenset({"disk_hangs", "metadata_voter_hangs"})
 """Errors in a broker's log that standing still explains: whoever is paused notices that time has passed."""
@@ -36,9 +37,9 @@ os.truncate(segment, max(0, used_bytes - int(size_bytes)))
 """
 """Run in a container beside a broker that is not running, with its data."""
 _DIGEST: Final = """
-import hashlib, json, pathlib, struct
+import hashlib, json, pathlib, struct, sys
 found = {}
-for directory in pathlib.Path("/var/lib/millpond/partitions").iterdir():
+for directory in pathlib.Path("/var/lib/millpond/partitions").glob(sys.argv[1]):
     digest, end = hashlib.sha256(), 0
     for segment in sorted(directory.glob("*.log")):
         data, at = segment.read_bytes(), 0
@@ -55,26 +56,45 @@ print(json.dumps(found))
 own."""
 
 
+class ChaosError(Exception):
+    """The test cannot run or clean up. The message is for the user."""
+
+
 class Containers:
-    """One cluster of three. Its methods block."""
+    """An existing cluster of three brokers. Its methods block."""
 
-    def __init__(self, project: str, port: int) -> None:
-        """`project` of compose: what it has is removed. Raises DockerException where no engine answers."""
+    def __init__(self, docker: DockerClient, project: str) -> None:
+        """Raise ChaosError unless all three brokers are running."""
         self._project = project
-        self._port = port
-        self._docker = docker.from_env(timeout=STOP_SECONDS + 20)
-        self._docker.ping()
+        self._docker = docker
         self._ids: dict[int, str] = {}
-
-    @property
-    def bootstrap(self) -> str:
+        self._aliases: dict[tuple[int, str], list[str]] = {}
+        """By broker and network, for each connection that was ever cut."""
+        for broker in BROKERS:
+            container = self._of_service(f"broker-{broker}")
+            if container.status != "running":
+                raise ChaosError(f"{container.name} is {container.status}: all three brokers must be running")
+            self._ids[broker] = str(container.id)
+        self.bootstrap = ",".join(map(self._address, BROKERS))
         """For a client on the host."""
-        return ",".join(f"127.0.0.1:{self._port + 10 * (broker - 1)}" for broker in BROKERS)
 
-    @property
-    def gateway(self) -> str:
-        """host:port of the HTTP gateway."""
-        return f"127.0.0.1:{self._port + 5}"
+    def _address(self, broker: int) -> str:
+        port = self.environment(broker).get("MILLPOND_BROKER__LISTEN", ":7070").rpartition(":")[2]
+        published = self._of(broker).ports.get(f"{port}/tcp")
+        if not published:
+            raise ChaosError(f"broker-{broker} does not publish its port {port} on this host")
+        host = ip_address(published[0]["HostIp"])
+        return f"{'127.0.0.1' if host.is_unspecified else host}:{published[0]['HostPort']}"
+
+    def environment(self, broker: int) -> dict[str, str]:
+        """Return a broker's environment variables."""
+        return dict(each.partition("=")[::2] for each in self._of(broker).attrs["Config"]["Env"])
+
+    def read(self, broker: int, path: str) -> str | None:
+        """Return a file in a broker's container, or None if it cannot be read."""
+        status, output = self._of(broker).exec_run(["cat", path])
+        assert isinstance(output, bytes), "it is not streamed"
+        return None if status else output.decode()
 
     def restart_gateway(self) -> None:
         """SIGKILL, and another start."""
@@ -83,38 +103,24 @@ class Containers:
         container.start()
 
     def _of_service(self, service: str) -> Container:
-        labels = [f"com.docker.compose.project={self._project}", f"com.docker.compose.service={service}"]
-        (found,) = self._docker.containers.list(all=True, filters={"label": labels})
-        return found
-
-    def up(self) -> None:
-        """From nothing: what an earlier run left is removed."""
-        self.down()
-        self._make("up")
-        for broker in BROKERS:
-            found = self._of_service(f"broker-{broker}")
-            assert found.id is not None, "a container has one"
-            self._ids[broker] = found.id
-
-    def down(self) -> None:
-        """Everything away, data too."""
-        self._ids = {}
-        self._make("down", "--volumes")
-
-    def _make(self, *arguments: str) -> None:
-        script = ROOT / "deploy" / "docker" / "cluster.py"
-        command = [sys.executable, str(script), *arguments, "--project", self._project]
-        command += ["--port", str(self._port), "--compose", os.environ.get("COMPOSE", "")]
-        done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
-        if done.returncode:
-            raise RuntimeError(f"{' '.join(command)}:\n{done.stdout[-4000:]}{done.stderr[-4000:]}")
+        labels = [f"{PROJECT_LABEL}={self._project}", f"com.docker.compose.service={service}"]
+        labels.append("com.docker.compose.oneoff=False")
+        found = self._docker.containers.list(all=True, filters={"label": labels})
+        if not found:
+            raise ChaosError(
+                f"the Compose project {self._project} has no container for {service}:"
+                " start the cluster, or select another with PROJECT=name"
+            )
+        return found[0]
 
     def _of(self, broker: int) -> Container:
         return self._docker.containers.get(self._ids[broker])
 
     def _network(self, name: str) -> Network:
-        (found,) = self._docker.networks.list(names=[f"{self._project}_{name}"])
-        return found
+        return self._docker.networks.get(f"{self._project}_{name}")
+
+    def _endpoint(self, broker: int, network: str) -> Any:
+        return self._of(broker).attrs["NetworkSettings"]["Networks"].get(f"{self._project}_{network}")
 
     # --- what is done to them -------------------------------------------------------------------------
 
@@ -140,25 +146,37 @@ class Containers:
 
     def cut(self, broker: int, network: str) -> None:
         """Out of that network. What it sends there from now on goes nowhere."""
+        self._aliases[broker, network] = self._endpoint(broker, network)["Aliases"]
         self._network(network).disconnect(self._ids[broker])
 
     def join(self, broker: int, network: str) -> None:
-        """In again, maybe under another address."""
-        names = [f"broker-{broker}", *([f"peer-{broker}"] if network == "peers" else [])]
-        self._network(network).connect(self._ids[broker], aliases=names)
+        """Reconnect it with the same aliases. Its IP address may change."""
+        self._network(network).connect(self._ids[broker], aliases=self._aliases[broker, network])
 
     def heal(self) -> None:
-        """Whatever was done to any of them, and however far it got."""
-        for broker in BROKERS:
-            for network in ("clients", "peers"):
-                if f"{self._project}_{network}" not in self._of(broker).attrs["NetworkSettings"]["Networks"]:
-                    with contextlib.suppress(APIError):
-                        self.join(broker, network)
-            status = self._of(broker).status
-            if status == "paused":
-                self.unpause(broker)
-            elif status != "running":
-                self.start(broker)
+        """Undo all faults, even partly applied ones. Raises ChaosError if Docker keeps failing."""
+        errors: list[str] = []
+        for _ in range(HEAL_ATTEMPTS):
+            errors.clear()
+            for broker in BROKERS:
+                try:
+                    self._heal(broker)
+                except APIError as error:
+                    errors.append(f"cannot restore broker-{broker}: {error}")
+            if not errors:
+                return
+            time.sleep(HEAL_RETRY_SECONDS)
+        raise ChaosError("; ".join(errors))
+
+    def _heal(self, broker: int) -> None:
+        status = self._of(broker).status
+        if status == "paused":
+            self.unpause(broker)
+        elif status != "running":
+            self.start(broker)
+        for network in ("clients", "peers"):
+            if (broker, network) in self._aliases and self._endpoint(broker, network) is None:
+                self.join(broker, network)
 
     def lose_tail(self, partition: str, size_bytes: int) -> None:
         """What no cluster survives: all are killed, and none of their disks has the end of that partition any
@@ -191,27 +209,27 @@ class Containers:
         for broker in BROKERS:
             container = self._of(broker)
             if restarts := container.attrs["RestartCount"]:
-                found.append(f"broker {broker} ended by itself, {restarts} times")
+                found.append(f"broker-{broker} crashed (restarts: {restarts})")
             lines = container.logs(tail=LOG_LINES_MAX).decode(errors="replace").splitlines()
-            found += [f"broker {broker}: {line[:500]}" for line in _faults(lines)]
+            found += [f"broker-{broker} logged an error: {line[:500]}" for line in _faults(lines)]
         return found
 
-    def logs_on_disk(self) -> dict[int, dict[str, str]]:
-        """For each broker, for each partition, a digest of the batches that its own log has."""
+    def logs_on_disk(self, pattern: str) -> dict[int, dict[str, str]]:
+        """Return each broker's digest of each partition whose name matches a glob pattern."""
         found = {}
         for broker in BROKERS:
-            status, output = self._of(broker).exec_run(["python3", "-c", _DIGEST])
+            status, output = self._of(broker).exec_run(["python3", "-c", _DIGEST, pattern])
             assert isinstance(output, bytes), "asked for whole, not as a stream"
             if status:
-                raise RuntimeError(f"the logs of broker {broker}: {output.decode(errors='replace')[-2000:]}")
+                raise ChaosError(f"the logs of broker {broker}: {output.decode(errors='replace')[-2000:]}")
             found[broker] = json.loads(output)
         return found
 
     def save_logs(self, directory: Path) -> None:
-        """For whoever looks for a cause."""
-        for broker in BROKERS:
-            with contextlib.suppress(NotFound, APIError, KeyError):
-                (directory / f"broker-{broker}.log").write_bytes(self._of(broker).logs(timestamps=True))
+        """Write the log of each container to a file."""
+        for service in (*(f"broker-{broker}" for broker in BROKERS), "gateway"):
+            with contextlib.suppress(APIError, ChaosError):
+                (directory / f"{service}.log").write_bytes(self._of_service(service).logs(timestamps=True))
 
 
 def _faults(lines: list[str]) -> list[str]:

@@ -60,7 +60,7 @@ async def order(worker: Worker, _client: Client) -> None:
                     return
             await asyncio.sleep(AGAIN_SECONDS)
         note(worker, "sent", value)
-        worker.counts["acknowledged"] += 1
+        worker.counts["jobs"] += 1
         await asyncio.sleep(worker.random.uniform(0.5, 1.5) * PAUSE_SECONDS)
 
 

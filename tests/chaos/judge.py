@@ -15,6 +15,7 @@ from millpond._core.history.operations import INVOKE, OK, Operation, Poll, Send,
 
 FRESH: Final = "fresh"
 """The process that reads everything at the end, and knows nothing else."""
+OUT_OF_ORDER: Final = ("nonmonotonic-send", "nonmonotonic-poll", "int-nonmonotonic-poll")
 Place = tuple[str, int, str]
 """A partition, an offset, and the value there."""
 
@@ -33,8 +34,13 @@ class Verdict:
 
     acknowledged: int
     read_fresh: int
-    operations: int
     anomalies: list[str]
+    lost: int = 0
+    """Acknowledged records that the final read did not return."""
+    duplicated: int = 0
+    """Extra copies in the final read."""
+    out_of_order: int = 0
+    """Records that were stored before an earlier one of their producer, and reads that went backwards."""
 
 
 def merged(paths: Iterable[Path]) -> Iterator[Operation]:
@@ -75,13 +81,14 @@ def judge(history: Sequence[Operation]) -> Verdict:
                 seen.setdefault((operation.partition, offset, value), operation.process)
     anomalies = [f"{found.name} {found.partition}: {found.detail}" for found in check(history)]
     anomalies += [
-        f"unread-afresh {partition}: {value} at {offset}, which is {read.get((partition, offset))}"
+        f"unread-afresh {partition}: {value} at offset {offset},"
+        f" which now holds {read.get((partition, offset), 'nothing')}"
         for partition, offset, value in sorted(acknowledged)
         if read.get((partition, offset)) != value
     ]
     anomalies += [
-        f"vanished {partition}: {value} at {offset}, read by {seen[partition, offset, value]},"
-        f" which is {read.get((partition, offset))}"
+        f"vanished {partition}: {value} at offset {offset}, read by {seen[partition, offset, value]},"
+        f" which now holds {read.get((partition, offset), 'nothing')}"
         for partition, offset, value in sorted(seen.keys() - acknowledged)
         if read.get((partition, offset)) != value
     ]
@@ -92,8 +99,14 @@ def judge(history: Sequence[Operation]) -> Verdict:
     ]
     if not acknowledged:
         anomalies.append("nothing was acknowledged at all")
+    stored = {(partition, value) for (partition, _), value in read.items()}
     return Verdict(
-        acknowledged=len(acknowledged), read_fresh=len(read), operations=len(history), anomalies=anomalies
+        acknowledged=len(acknowledged),
+        read_fresh=len(read),
+        anomalies=anomalies,
+        lost=sum((partition, value) not in stored for partition, _, value in acknowledged),
+        duplicated=len(read) - len(stored),
+        out_of_order=sum(anomaly.startswith(OUT_OF_ORDER) for anomaly in anomalies),
     )
 
 
@@ -123,13 +136,16 @@ class Pause:
         return self.ended_at - self.began_at
 
 
-def pauses(history: Iterable[Operation], strikes: Sequence[Struck]) -> list[Pause | None]:
+def pauses(
+    history: Iterable[Operation], strikes: Sequence[Struck], *, in_full: bool = False
+) -> list[Pause | None]:
     """For each strike, the longest pause of writes of any partition that it has a part in; None: for good.
 
     That is the longest time between two acknowledgements of a partition that overlaps the strike: it needs no
     idea of when a fault took effect, which the engine does not tell. Where only the end of a strike could
     help, it is the time from the beginning of that until a record was acknowledged that was sent after it.
     A pause may belong to several strikes, none of which alone explains it.
+    With `in_full`, the time before the end of a strike always counts: that is the outage as clients see it.
     """
     sent: dict[tuple[str, str], float] = {}
     acks: dict[str, list[tuple[float, float]]] = defaultdict(list)
@@ -143,7 +159,7 @@ def pauses(history: Iterable[Operation], strikes: Sequence[Struck]) -> list[Paus
                     acks[operation.partition].append((sent[operation.partition, value], operation.time))
     found: list[Pause | None] = []
     for strike in strikes:
-        measure = _since_healing if strike.counts_from_heal else _longest_gap
+        measure = _since_healing if strike.counts_from_heal and not in_full else _longest_gap
         measured = [measure(partition, pairs, strike) for partition, pairs in acks.items()]
         known = [pause for pause in measured if pause is not None]
         worst = max(known, key=lambda pause: pause.seconds, default=None)

@@ -38,6 +38,8 @@ class Fault(NamedTuple):
     begin: Callable[[Containers, int], None]
     end: Callable[[Containers, int], None]
     seconds: tuple[float, float]
+    description: str
+    """For the user, with {} for the broker."""
     minority_recovers: bool = True
 
 
@@ -52,19 +54,21 @@ def _join_both(containers: Containers, broker: int) -> None:
 
 
 FAULTS: Final = {
-    "kill": Fault(Containers.kill, Containers.start, (0.0, 12.0)),
-    "term": Fault(Containers.stop, Containers.start, (0.0, 8.0)),
-    "pause": Fault(Containers.pause, Containers.unpause, (1.0, 20.0)),
-    "cut": Fault(_cut_both, _join_both, (2.0, 20.0)),
+    "kill": Fault(Containers.kill, Containers.start, (0.0, 12.0), "kill {}"),
+    "term": Fault(Containers.stop, Containers.start, (0.0, 8.0), "stop {} gracefully"),
+    "pause": Fault(Containers.pause, Containers.unpause, (1.0, 20.0), "pause {}"),
+    "cut": Fault(_cut_both, _join_both, (2.0, 20.0), "disconnect {}"),
     "cut-peers": Fault(
         lambda containers, broker: containers.cut(broker, "peers"),
         lambda containers, broker: containers.join(broker, "peers"),
         (2.0, 20.0),
+        "disconnect {} from other brokers",
     ),
     "cut-clients": Fault(
         lambda containers, broker: containers.cut(broker, "clients"),
         lambda containers, broker: containers.join(broker, "clients"),
         (2.0, 12.0),
+        "disconnect {} from clients",
         minority_recovers=False,
     ),
 }
@@ -73,6 +77,8 @@ CLIENT: Final = "client"
 CLIENT_TOO: Final = 0.25
 """How often that happens, beside a strike."""
 NAMES: Final = (*FAULTS, CLIENT)
+NAMES_WHEN_RUNNING: Final = ("kill", "term", "pause")
+"""The only faults that are applied to a user's own cluster."""
 ROLES: Final = (
     *("any", "any", "leader", "leader", "leader", "controller", "controller", "controller"),
     *("majority", "all"),
@@ -96,8 +102,13 @@ class Strike:
     """False: the engine did not do all of it, or not undo it at once. Its pauses say nothing."""
 
     def __str__(self) -> str:
-        done = ", ".join(f"{name} {broker}" for name, broker in zip(self.names, self.brokers, strict=True))
-        return f"{done} (controller {self.controller}{'' if self.is_whole else '; NOT DONE by the engine'})"
+        done = ", ".join(
+            FAULTS[name].description.format(
+                f"broker-{broker} (controller)" if broker == self.controller else f"broker-{broker}"
+            )
+            for name, broker in zip(self.names, self.brokers, strict=True)
+        )
+        return done if self.is_whole else f"{done} (Docker failed to apply it)"
 
 
 class Nemesis:
@@ -152,7 +163,7 @@ class Nemesis:
         strike = Strike(tuple(kinds), tuple(brokers), time.monotonic(), controller=self._observer.controller)
         strike.counts_from_heal = count > 1 or not all(fault.minority_recovers for fault in faults)
         self.strikes.append(strike)
-        self._tell(f"STRIKE {len(self.strikes)}: {strike} for {seconds:.0f} s")
+        self._tell(f"fault {len(self.strikes)}, for {seconds:.1f} s: {strike}")
         await self._each(strike, [fault.begin for fault in faults])
         await asyncio.sleep(seconds)
         strike.healing_at = time.monotonic()
@@ -160,7 +171,7 @@ class Nemesis:
         if not strike.is_whole:
             await asyncio.to_thread(self._containers.heal)
         strike.healed_at = time.monotonic()
-        self._tell(f"healed {len(self.strikes)}")
+        self._tell(f"fault {len(self.strikes)} ended")
         return strike
 
     async def _each(self, strike: Strike, what: Sequence[Callable[[Containers, int], None]]) -> None:
@@ -177,7 +188,7 @@ class Nemesis:
             await asyncio.to_thread(do, self._containers, broker)
         except APIError as error:
             strike.is_whole = False
-            self._tell(f"THE ENGINE did not do it to broker {broker}: {str(error)[-200:]}")
+            self._tell(f"Docker returned an error for broker-{broker}: {str(error)[-200:]}")
 
     async def _until_whole(self, strike: Strike) -> None:
         assert strike.healed_at is not None, "it is over"
@@ -186,8 +197,9 @@ class Nemesis:
                 await self._observer.becomes_whole()
         except TimeoutError:
             self.failures.append(
-                f"not whole {WHOLE_SECONDS_MAX:.0f} s after {strike}: {self._observer.line()}"
+                f"the cluster did not recover within {WHOLE_SECONDS_MAX:.0f} s of fault {len(self.strikes)}:"
+                f" {self._observer.line()}"
             )
             return
         strike.whole_at = time.monotonic()
-        self._tell(f"whole again, {strike.whole_at - strike.healed_at:.1f} s after it was healed")
+        self._tell(f"all replicas are in sync after {strike.whole_at - strike.healed_at:.1f} s")

@@ -1,4 +1,4 @@
-"""Looks at the cluster once a second, by a client and by the engine: for the live view and the nemesis."""
+"""Looks at the cluster once a second, by a client and by the engine: for status.log and the nemesis."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Observer:
         )
         age = time.monotonic() - self._asked_at
         if self._seen is None or age > 2 * ANSWER_SECONDS:
-            return f"{statuses} | nobody answers"
+            return f"{statuses} | no broker responds"
         topic, brokers = self._seen
         fenced = [broker.id for broker in brokers if broker.state != "running"]
         behind = sum(len(partition.isr) < len(partition.replicas) for partition in topic.partitions)
@@ -125,7 +125,8 @@ class Observer:
                 except MillpondError:
                     pass
                 else:
-                    topic = next(topic for topic in topics if topic.name == self._topic)
-                    self._seen, self._asked_at = (topic, brokers), asked_at
-                    self._changed.set()
+                    # A broker that lags may not know the topic yet.
+                    if topic := next((topic for topic in topics if topic.name == self._topic), None):
+                        self._seen, self._asked_at = (topic, brokers), asked_at
+                        self._changed.set()
                 await asyncio.sleep(max(0.0, asked_at + POLL_SECONDS - time.monotonic()))

@@ -1,4 +1,4 @@
-"""What is told of a chaos run's strikes: how long writes stood still, and what explains that.
+"""The file outages.log of a chaos run: how long each fault stopped writes, and why.
 
 Two kinds are told apart. With fewer in sync than the topic wants, nothing may be acknowledged, however good
 the brokers are: a strike that meets what is being repaired after the one before it makes such a pause. All
@@ -8,11 +8,11 @@ others are the brokers' and the clients' own.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from tests.chaos.judge import Pause, Verdict, summary
+from tests.chaos.judge import Pause, summary
 from tests.chaos.nemesis import Strike
 from tests.chaos.timeline import Timeline
 
@@ -25,34 +25,24 @@ FEW_SECONDS: Final = 0.05
 class Report:
     """What came of each strike, in words."""
 
-    def __init__(
-        self, strikes: Sequence[Strike], found: Sequence[Pause | None], timeline: Timeline, verdict: Verdict
-    ) -> None:
+    def __init__(self, strikes: Sequence[Strike], found: Sequence[Pause | None], timeline: Timeline) -> None:
         self._strikes = strikes
         self._pauses = found
         self._timeline = timeline
-        self._verdict = verdict
 
-    def show(self) -> str:
-        """The table at the end; its summary."""
-        for number, (strike, pause) in enumerate(zip(self._strikes, self._pauses, strict=True), start=1):
-            kind = "written everywhere after" if strike.counts_from_heal else "longest pause"
-            line = f"{number:3} {strike}: {kind} {'FOR GOOD' if pause is None else self._told(pause, number)}"
+    def lines(self) -> Iterator[str]:
+        """Yield a line for each fault, and then statistics."""
+        for number, (strike, pause) in enumerate(self._each(), start=1):
+            kind = "from its end until writes resumed" if strike.counts_from_heal else "longest outage"
+            outcome = "writes never resumed" if pause is None else f"{kind} {self._told(pause, number)}"
+            line = f"{number:3} {strike}: {outcome}"
             if strike.whole_at is not None and strike.healed_at is not None:
-                line += f"; whole {strike.whole_at - strike.healed_at:.1f} s after it was healed"
-            print(line)
-        enough, few = self._alone(is_enough=True), self._alone(is_enough=False)
+                line += f"; in sync {strike.whole_at - strike.healed_at:.1f} s after its end"
+            yield line
         more = [pause for strike, pause in self._each() if strike.is_whole and strike.counts_from_heal]
-        wanted = self._timeline.min_insync
-        print(f"one broker struck, {wanted} or more in sync through the pause: {_summary(enough)}")
-        print(f"one broker struck, fewer than {wanted} in sync in some of the pause: {_summary(few)}")
-        print(f"a majority struck, or cut from clients; from healing until all is written: {_summary(more)}")
-        print(
-            f"acknowledged {self._verdict.acknowledged:,}, read by a fresh process"
-            f" {self._verdict.read_fresh:,}; {self._verdict.operations:,} operations judged"
-        )
-        told = f"{len(self._strikes)} strikes, {self._verdict.acknowledged} acknowledged"
-        return f"{told}; pauses with enough in sync: {_summary(enough)}; with too few: {_summary(few)}"
+        yield f"one broker down, enough replicas in sync: {_summary(self._alone(is_enough=True))}"
+        yield f"one broker down, too few replicas in sync: {_summary(self._alone(is_enough=False))}"
+        yield f"recovery after a majority was down or clients were disconnected: {_summary(more)}"
 
     def _each(self) -> Iterable[tuple[Strike, Pause | None]]:
         return zip(self._strikes, self._pauses, strict=True)
@@ -94,7 +84,7 @@ class Report:
             and (strike.healed_at is None or strike.healed_at > pause.began_at)
         ]
         if others:
-            words.append(f"strike {', '.join(others)} in it, too")
+            words.append(f"fault {', '.join(others)} in it, too")
         return f"{pause.seconds:.2f} s ({'; '.join(words)})"
 
 

@@ -51,7 +51,7 @@ class Worker:
         self.acks: Literal["all", "leader"] = options.acks
         self.random = random.Random(f"{options.seed} {options.name}")
         self.stopping = asyncio.Event()
-        self.counts = {"acknowledged": 0, "failed": 0, "unknown": 0, "read": 0, "errors": 0}
+        self.counts = {"acknowledged": 0, "jobs": 0, "failed": 0, "unknown": 0, "read": 0, "errors": 0}
         self._history = history
         self.jobs = jobs
         """What it did with jobs."""
@@ -229,11 +229,9 @@ async def work(options: argparse.Namespace) -> None:
         worker = Worker(options, history, done)
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, worker.stopping.set)
-        loop.add_signal_handler(
-            signal.SIGINT, lambda: None
-        )  # Ctrl-C is for who runs this, who ends it in order
         async with millpond.connect(options.bootstrap, timeout=CONNECT_SECONDS) as client:
             telling = asyncio.create_task(worker.tell(), name="counts")
+            telling.add_done_callback(lambda _: worker.stopping.set())  # a broken pipe: the run was killed
             try:
                 await ROLES[options.role](worker, client)
             finally:

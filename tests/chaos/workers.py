@@ -11,24 +11,27 @@ from pathlib import Path
 from typing import Final
 
 from millpond._core.history.operations import Crash
+from tests.chaos.containers import ChaosError
 from tests.chaos.judge import write_history
 
-TOPIC: Final = "chaos"
+GATEWAY_OFFSET: Final = 5
 PARTITIONS: Final = 6
 MIN_INSYNC: Final = 2
-WORKERS: Final = {
-    "w1": "write",
-    "w2": "write",
-    "r1": "follow",
-    "r2": "reread",
-    "o1": "order",
-    "k1": "work",
-    "k2": "work",
-    "m1": "member",
-    "m2": "member",
+RECORD_CLIENTS: Final = {
+    "producer-1": "write",
+    "producer-2": "write",
+    "consumer-1": "follow",
+    "consumer-2": "reread",
 }
-CRASHED: Final = ("write", "work", "member")
-"""Roles whose processes are killed."""
+JOB_CLIENTS: Final = {
+    "http-sender": "order",
+    "worker-1": "work",
+    "worker-2": "work",
+    "member-1": "member",
+    "member-2": "member",
+}
+CRASHED: Final = {"write": "producer", "work": "worker", "member": "member"}
+"""Roles whose processes are killed, and the names of those processes."""
 SETTLED_SECONDS_MAX: Final = 120.0
 """For writers to learn what became of all they sent, and for the fresh reader."""
 
@@ -36,9 +39,10 @@ SETTLED_SECONDS_MAX: Final = 120.0
 class Workers:
     """The client processes, and what they last told."""
 
-    def __init__(self, bootstrap: str, gateway: str, directory: Path, options: argparse.Namespace) -> None:
+    def __init__(self, bootstrap: str, topic: str, directory: Path, options: argparse.Namespace) -> None:
         self._bootstrap = bootstrap
-        self._gateway = gateway
+        self._topic = topic
+        self._gateway = "" if options.running else f"127.0.0.1:{options.port + GATEWAY_OFFSET}"
         self._directory = directory
         self._options = options
         self._processes: dict[str, asyncio.subprocess.Process] = {}
@@ -50,15 +54,30 @@ class Workers:
         """Of all of them."""
         return sum(counts.get(what, 0) for counts in self._counts.values())
 
+    def unacknowledged(self) -> list[str]:
+        """Return the senders that still wait for their first acknowledgement."""
+        counters = {"write": "acknowledged", "order": "jobs"}
+        return [
+            name
+            for name, role in self._roles.items()
+            if role in counters and not self._counts.get(name, {}).get(counters[role])
+        ]
+
     async def start(self, name: str, role: str) -> None:
         """One more."""
-        command = ["-m", "tests.chaos.worker", role, "--name", name, "--topic", TOPIC]
+        command = ["-m", "tests.chaos.worker", role, "--name", name, "--topic", self._topic]
         command += ["--partitions", str(PARTITIONS), "--bootstrap", self._bootstrap]
         command += ["--seed", str(self._options.seed), "--acks", self._options.acks]
         command += ["--history", str(self._directory / f"{name}.jsonl"), "--gateway", self._gateway]
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, *command, stdout=asyncio.subprocess.PIPE, stdin=asyncio.subprocess.DEVNULL
-        )
+        with (self._directory / f"{name}.log").open("wb") as log:
+            process = await asyncio.create_subprocess_exec(
+                sys.executable,
+                *command,
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=log,
+                start_new_session=True,  # Ctrl-C is for the run, which then stops its clients
+            )
         self._processes[name], self._roles[name] = process, role
         self._listening.append(asyncio.create_task(self._listen(name, process), name=name))
 
@@ -75,6 +94,8 @@ class Workers:
     async def crash(self, role: str, successor: str) -> str:
         """SIGKILL to the oldest process of this role, with records under way; another takes its place."""
         name = next(name for name, its in self._roles.items() if its == role and name in self._processes)
+        if self._processes[name].returncode is not None:
+            raise ChaosError(f"client {name} exited unexpectedly: see {name}.log")
         process = self._processes.pop(name)
         process.kill()
         await process.wait()
@@ -97,17 +118,18 @@ class Workers:
         """Until these have ended; what went wrong with them."""
         wrong = []
         for name in names:
-            process = self._processes.pop(name)
+            process = self._processes[name]
             try:
                 async with asyncio.timeout(SETTLED_SECONDS_MAX):
                     status = await process.wait()
             except TimeoutError:
                 process.kill()
                 await process.wait()
-                wrong.append(f"client {name} did not end in {SETTLED_SECONDS_MAX:.0f} s")
+                wrong.append(f"client {name} did not stop within {SETTLED_SECONDS_MAX:.0f} s")
             else:
                 if status:
-                    wrong.append(f"client {name} ended with status {status}")
+                    wrong.append(f"client {name} exited with status {status}: see {name}.log")
+            del self._processes[name]
         return wrong
 
     async def close(self) -> None:

@@ -36,18 +36,36 @@ def test_a_history_whose_acknowledged_records_are_all_read_is_clean() -> None:
 
 def test_records_that_the_fresh_reader_lacks_are_reported_even_if_read_before() -> None:
     verdict = judge([*SENT, *_read(1.5, (0, "a"), (1, "b"), process="r1"), *_read(2.0, (0, "a"))])
-    assert verdict.anomalies == ["unread-afresh t-0: b at 1, which is None"]
+    assert verdict.anomalies == ["unread-afresh t-0: b at offset 1, which now holds nothing"]
+
+
+def test_lost_duplicated_and_reordered_records_are_counted_separately() -> None:
+    def counts(sent: list[Send], values: str) -> tuple[int, int, int]:
+        verdict = judge([*sent, *_read(2.0, *enumerate(values))])
+        assert bool(verdict.anomalies) == (values != "ab")
+        return verdict.lost, verdict.duplicated, verdict.out_of_order
+
+    assert counts(SENT, "ab") == (0, 0, 0)
+    assert counts(SENT, "a") == (1, 0, 0)
+    assert counts(SENT, "abb") == (0, 1, 0)
+    assert counts([*SENT[:2], _send(1.2, OK, "a", 1), _send(1.3, OK, "b", 0)], "ba") == (0, 0, 1)
+
+
+def test_an_outage_includes_the_time_without_a_majority() -> None:
+    history = [*SENT, _send(9.5, INVOKE, "c"), _send(10.0, OK, "c", 2)]
+    strike = Strike(("kill", "kill"), (1, 2), 2.0, healing_at=9.0, counts_from_heal=True)
+    assert pauses(history, [strike], in_full=True) == [Pause("t-0", 2.0, 10.0)]
 
 
 def test_another_value_at_an_acknowledged_offset_is_reported() -> None:
     told = " ".join(judge([*SENT, *_read(2.0, (0, "a"), (1, "x"))]).anomalies)
     assert "inconsistent-offsets" in told
-    assert "unread-afresh t-0: b at 1, which is x" in told
+    assert "unread-afresh t-0: b at offset 1, which now holds x" in told
 
 
 def test_two_values_acknowledged_at_one_offset_are_not_both_read() -> None:
     history = [*SENT, _send(1.4, INVOKE, "c"), _send(1.5, OK, "c", 1), *_read(2.0, (0, "a"), (1, "c"))]
-    assert "unread-afresh t-0: b at 1, which is c" in judge(history).anomalies
+    assert "unread-afresh t-0: b at offset 1, which now holds c" in judge(history).anomalies
 
 
 def test_records_that_were_read_must_not_vanish_even_if_unacknowledged() -> None:
@@ -56,7 +74,7 @@ def test_records_that_were_read_must_not_vanish_even_if_unacknowledged() -> None
     whole = _read(2.0, (0, "a"), (1, "b"), (2, "c"))
     assert judge([*SENT, *unknown, *others, *whole]).anomalies == []
     found = judge([*SENT, *unknown, *others, *_read(2.0, (0, "a"), (1, "b"))]).anomalies
-    assert found == ["vanished t-0: c at 2, read by r1, which is None"]
+    assert found == ["vanished t-0: c at offset 2, read by r1, which now holds nothing"]
 
 
 def test_records_that_were_never_sent_are_reported() -> None:

@@ -6,7 +6,7 @@ import pytest
 from docker.errors import APIError
 
 from tests.chaos.containers import Containers, _faults, _is_fault
-from tests.chaos.judge import Pause, Verdict
+from tests.chaos.judge import Pause
 from tests.chaos.nemesis import FAULTS, Fault, Nemesis
 from tests.chaos.observer import Observer
 from tests.chaos.report import Report
@@ -33,7 +33,10 @@ async def test_a_fault_that_the_container_engine_lacks_is_reported_and_the_run_c
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fault = Fault(
-        lambda made, broker: made.pause(broker), lambda made, broker: made.unpause(broker), (0.0, 0.0)
+        lambda made, broker: made.pause(broker),
+        lambda made, broker: made.unpause(broker),
+        (0.0, 0.0),
+        "pause {}",
     )
     monkeypatch.setitem(FAULTS, "pause", fault)
     containers, told = Balky(), list[str]()
@@ -52,11 +55,12 @@ async def test_a_fault_that_the_container_engine_lacks_is_reported_and_the_run_c
     strike = await nemesis._strike()
     assert not strike.is_whole
     assert containers.told == ["healed"]
-    assert sum("THE ENGINE did not do it" in line for line in told) == 2 * len(strike.brokers)
+    assert sum("Docker returned an error" in line for line in told) == 2 * len(strike.brokers)
     timeline = Timeline("t", min_insync=2)
-    nothing = Verdict(acknowledged=0, read_fresh=0, operations=0, anomalies=[])
-    report = Report([strike], [Pause("t-0", 6.0, 6.7)], timeline, nothing)
-    assert "pauses with enough in sync: none" in report.show(), "it says nothing of the brokers"
+    report = Report([strike], [Pause("t-0", 6.0, 6.7)], timeline)
+    assert "one broker down, enough replicas in sync: none" in report.lines(), (
+        "it says nothing of the brokers"
+    )
 
 
 def test_a_broker_may_report_what_a_strike_explains():

@@ -5,10 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
 from millpond._core.cluster_view import PartitionView
-from tests.chaos.judge import Pause, Verdict
+from tests.chaos.judge import Pause
 from tests.chaos.nemesis import Strike
 from tests.chaos.report import Report
 from tests.chaos.timeline import Standing, Timeline
@@ -69,23 +67,18 @@ def _strike(began_at: float, healing_at: float) -> Strike:
     return Strike(("term",), (1,), began_at, healing_at=healing_at, healed_at=healing_at)
 
 
-def test_a_pause_with_too_few_in_sync_is_told_apart_from_others(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_pause_with_too_few_in_sync_is_told_apart_from_others() -> None:
     strikes = [_strike(6.0, 7.0), _strike(9.9, 12.0), _strike(13.9, 14.0), _strike(20.0, 21.0)]
     found = [Pause("t-0", 6.0, 6.7), Pause("t-0", 9.9, 14.5), Pause("t-0", 13.9, 14.5), None]
-    report = Report(
-        strikes, found, _timeline(), Verdict(acknowledged=9, read_fresh=9, operations=9, anomalies=[])
-    )
-    summary = report.show()
-    told = capsys.readouterr().out.splitlines()
-    assert "longest pause 0.70 s (t-0 from " in told[0]
+    told = list(Report(strikes, found, _timeline()).lines())
+    assert "longest outage 0.70 s (t-0 from " in told[0]
     assert "in sync" not in told[0]
     assert "4.60 s (" in told[1]
     assert (
-        "3.00 s of it with fewer than 2 in sync; 1.00 s of it without a leader; strike 3 in it, too"
-        in told[1]
+        "3.00 s of it with fewer than 2 in sync; 1.00 s of it without a leader; fault 3 in it, too" in told[1]
     )
-    assert "FOR GOOD" in told[3]
-    assert summary == (
-        "4 strikes, 9 acknowledged; pauses with enough in sync: median 0.70 s, p95 0.70 s, max 0.70 s of 2;"
-        " with too few: median 4.60 s, p95 4.60 s, max 4.60 s of 1"
-    )
+    assert "writes never resumed" in told[3]
+    assert told[4:6] == [
+        "one broker down, enough replicas in sync: median 0.70 s, p95 0.70 s, max 0.70 s of 2",
+        "one broker down, too few replicas in sync: median 4.60 s, p95 4.60 s, max 4.60 s of 1",
+    ]
