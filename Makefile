@@ -15,6 +15,8 @@ MINUTES ?= 5
 NEMESIS ?= all
 SIM_ARGS ?=
 CHAOS_ARGS ?=
+# It kills real brokers, so only the command line can set it, not the environment.
+RUNNING :=
 COMPARE_ARGS ?=
 BENCH_ARGS ?=
 ON_CLOUD = $(if $(CLOUD),--sync-ms 2)
@@ -141,6 +143,10 @@ down: ## stop it; VOLUMES=1 also deletes its data
 
 containers-check: $(VENV)/.installed-dev ## the Docker guide and an upgrade on a real engine, with each installed generation of Compose
 	CONTAINERS_CHECK=1 $(PYTEST_IN_TURN) -rsP --tb=short tests/containers $(PYTEST_ARGS)
+
+chaos: $(VENV)/.installed-chaos ## kill, pause and disconnect brokers for MINUTES=n, and check for lost records; RUNNING=1 tests your running cluster
+	@COMPOSE='$(COMPOSE)' exec $(BIN)/python -m tests.chaos --minutes $(MINUTES) --nemesis $(NEMESIS) \
+		$(if $(SEED),--seed $(SEED)) $(if $(filter 1,$(RUNNING)),--running --project '$(PROJECT)') $(CHAOS_ARGS)
 
 kubernetes-check: $(VENV)/.installed-dev ## the chart on a real kubelet, with an upgrade and a restore: TEST_KUBECONFIG=file TEST_LOAD_IMAGES=command
 	@test -n "$$TEST_KUBECONFIG" || { echo "name a cluster in TEST_KUBECONFIG: see docs/internals/contributing.md" >&2; exit 2; }
@@ -324,10 +330,6 @@ storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simula
 	then result=clean; else result=FAILED; fi; \
 	echo "$$(date -u +%F) $$($(BIN)/python deploy/version.py) storage-fuzz EXAMPLES=$(EXAMPLES) $$result"; [ $$result = clean ]
 
-chaos: $(VENV)/.installed-dev ## MINUTES=n of faults on three containers: SEED=n, NEMESIS=kill,pause,…
-	COMPOSE='$(COMPOSE)' $(BIN)/python -m tests.chaos --minutes $(MINUTES) --nemesis $(NEMESIS) \
-		$(if $(SEED),--seed $(SEED)) $(CHAOS_ARGS)
-
 upgrade: $(VENV)/.installed-dev ## three brokers of the last release, or FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
 
@@ -432,7 +434,11 @@ $(VENV)/.installed: $(VENV)/.created pyproject.toml constraints.txt
 INSTALLED_SINCE := $(shell find $(VENV)/lib/*/site-packages/*.dist-info -prune -newer $(VENV)/.installed-dev 2>/dev/null)
 $(VENV)/.installed-dev: $(VENV)/.created pyproject.toml constraints.txt $(INSTALLED_SINCE) | .tools/uv/.installed
 	$(UV) pip install --python $(BIN)/python $(PINNED) --editable '.[all,dev]'
-	@touch $@ $(VENV)/.installed $(VENV)/.installed-test $(VENV)/.installed-databases
+	@touch $@ $(VENV)/.installed $(VENV)/.installed-chaos $(VENV)/.installed-test $(VENV)/.installed-databases
+
+$(VENV)/.installed-chaos: $(VENV)/.installed
+	$(BIN)/python $(PIP_INSTALL) $(PINNED) docker
+	@touch $@
 
 $(VENV)/.installed-test: $(VENV)/.created pyproject.toml constraints.txt | .tools/uv/.installed
 	$(UV) pip install --python $(BIN)/python $(PINNED) --editable '.[all,test]'
