@@ -6,14 +6,14 @@
 #
 # This file also works with Compose 1.29, so limits are not under `deploy:`, and the project name is in `.env`.
 x-container: &container
-  image: ${MILLPOND_IMAGE:-millpond:local}
-  pull_policy: never # `setup` builds it
+  image: ${MILLPOND_IMAGE:-millpond:compose}
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
 x-server: &server
   <<: *container
+  pull_policy: never # `setup` builds or pulls the image
   depends_on:
     setup: {condition: service_completed_successfully}
   user: "10001:10001"

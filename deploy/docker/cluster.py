@@ -17,7 +17,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-IMAGE = os.environ.get("MILLPOND_IMAGE") or "millpond:local"
+COMPOSE_IMAGE = "millpond:compose"
+CHART_IMAGE = "millpond:local"
+"""The Helm chart's default. Compose avoids this tag, since it would reuse an image that is too old for it."""
+IMAGE = os.environ.get("MILLPOND_IMAGE") or COMPOSE_IMAGE
 VERSION_VARIABLE = "MILLPOND_BUILD_VERSION"
 BROKERS = (1, 2, 3)
 PORT_STEP = 10
@@ -64,6 +67,8 @@ class Cluster:
         """Returns when all are healthy. Raises Failed."""
         version = _ask([sys.executable, "deploy/version.py"]).strip()
         _call([*self._compose, "build"], self._environment() | {VERSION_VARIABLE: version})
+        if IMAGE == COMPOSE_IMAGE:
+            _call(["docker", "tag", IMAGE, CHART_IMAGE])
         if self._is_encrypted:
             _issue_certificates()
         else:

@@ -58,7 +58,7 @@ class Project:
     def adapt(self, text):
         """Give a block of the manual this project's names and ports."""
         text = re.sub(r"\b(70[789]\d|8000)\b", r"2\1", text)
-        text = text.replace("millpond_clients", f"{self.name}_clients").replace("millpond:local", IMAGE)
+        text = text.replace("millpond_clients", f"{self.name}_clients").replace("millpond:compose", IMAGE)
         if self._compose == "docker-compose":
             text = text.replace(" --wait", "; while docker compose ps | grep -q starting; do sleep 1; done")
             text = text.replace("compose exec", "compose exec -T")

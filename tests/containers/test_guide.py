@@ -35,7 +35,7 @@ with millpond.sync.connect() as client, client.producer() as producer:
 
 def test_one_cluster_serves_the_host_and_containers_and_survives_a_kill(project, tmp_path):
     project.check_out()
-    project.run("docker image rm --no-prune millpond:local || true")
+    project.run("docker image rm --no-prune millpond:compose || true")
     assert "tunnel" not in project.run(recipe("docker.md", "docker compose up -d --wait"))
     _check_versions(project)
     _check_direct_connections(project)
@@ -136,7 +136,7 @@ def test_a_single_broker_serves_the_host_and_its_network(project):
         project.run(
             "millpond topic create t; echo hi | millpond produce t", MILLPOND_BOOTSTRAP="127.0.0.1:27070"
         )
-        read = f"docker run --rm --network {name} millpond:local consume t --no-follow -b {name}:7070"
+        read = f"docker run --rm --network {name} millpond:compose consume t --no-follow -b {name}:7070"
         assert project.run(read) == "hi\n"
     finally:
         project.run(f"docker rm --force {name}; docker volume rm {name}; docker network rm {name}")
