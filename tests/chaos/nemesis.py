@@ -163,7 +163,8 @@ class Nemesis:
         strike = Strike(tuple(kinds), tuple(brokers), time.monotonic(), controller=self._observer.controller)
         strike.counts_from_heal = count > 1 or not all(fault.minority_recovers for fault in faults)
         self.strikes.append(strike)
-        self._tell(f"fault {len(self.strikes)}, for {seconds:.1f} s: {strike}")
+        overlap = "" if self._observer.is_whole else ", while the cluster is still recovering"
+        self._tell(f"fault {len(self.strikes)}, for {seconds:.1f} s: {strike}{overlap}")
         await self._each(strike, [fault.begin for fault in faults])
         await asyncio.sleep(seconds)
         strike.healing_at = time.monotonic()

@@ -17,6 +17,8 @@ from tests.chaos.containers import BROKERS, Containers
 
 POLL_SECONDS: Final = 1.0
 ANSWER_SECONDS: Final = 3.0
+CHANGE_SECONDS: Final = 15.0
+"""For one attempt to change the metadata, which takes seconds on a busy machine."""
 AGAIN_SECONDS: Final = 0.2
 CONNECT_SECONDS: Final = 60.0
 RETENTION_MS: Final = 7 * 24 * 3600 * 1000
@@ -78,7 +80,7 @@ class Observer:
             self._agreements += 1
             config = {"retention_ms": RETENTION_MS + self._agreements % 2}
             try:
-                async with millpond.connect(self._containers.bootstrap, timeout=ANSWER_SECONDS) as client:
+                async with millpond.connect(self._containers.bootstrap, timeout=CHANGE_SECONDS) as client:
                     await client.admin.alter_topic(self._topic, config=config)
             except MillpondError:  # no majority yet: whoever waits has a bound
                 await asyncio.sleep(AGAIN_SECONDS)
