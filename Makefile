@@ -423,7 +423,8 @@ $(VENV)/.created:
 	or later: install one, and name it: make PYTHON=python3.12" >&2; exit 1; }
 	@'$(PYTHON)' -c 'import ensurepip, venv' 2>/dev/null || { echo "$(PYTHON) has no ensurepip: install it \
 	(Debian, Ubuntu: apt install python3-venv)" >&2; exit 1; }
-	'$(PYTHON)' -m venv --clear $(VENV)
+	@# An environment that you created yourself keeps its packages.
+	$(BIN)/python -m ensurepip >/dev/null 2>&1 || '$(PYTHON)' -m venv --clear $(VENV)
 	@touch $@
 
 $(VENV)/.installed: $(VENV)/.created pyproject.toml constraints.txt

@@ -84,6 +84,7 @@ def _check_gateways():
     producer = Producer({"bootstrap.servers": "127.0.0.1:27077"})
     producer.produce("busy", b"from Kafka", on_delivery=lambda error, _: errors.append(error))
     producer.flush(30)
+    producer.close()
     assert errors == [None]
 
 
