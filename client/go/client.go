@@ -23,6 +23,7 @@ import (
 const (
 	attemptTimeout  = 10 * time.Second
 	messageBytesMax = 2 * bodyBytesMax
+	targetScheme    = "passthrough:///"
 	windowBytes     = 4 << 20
 )
 
@@ -49,6 +50,7 @@ type Client struct {
 
 	mu            sync.Mutex
 	connections   map[string]*grpc.ClientConn
+	addresses     map[uint32]chosenAddress // by broker
 	owned         map[*func() error]stage
 	closedUpTo    stage
 	directAgainAt map[string]time.Time // by the address of a direct port
@@ -122,6 +124,7 @@ func Connect(ctx context.Context, bootstrap string, options ...Option) (*Client,
 		dialDirect:    new(net.Dialer).DialContext,
 		directAgainAt: map[string]time.Time{},
 		connections:   map[string]*grpc.ClientConn{},
+		addresses:     map[uint32]chosenAddress{},
 		owned:         map[*func() error]stage{},
 	}
 	for _, option := range options {
@@ -208,6 +211,14 @@ func (c *Client) dial(address string) (*grpc.ClientConn, error) {
 	if connection := c.connections[address]; connection != nil {
 		return connection, nil
 	}
+	connection, err := c.newConnection(address)
+	if err == nil {
+		c.connections[address] = connection
+	}
+	return connection, err
+}
+
+func (c *Client) newConnection(address string) (*grpc.ClientConn, error) {
 	security := insecure.NewCredentials()
 	if c.encryption != nil {
 		host, _, _ := net.SplitHostPort(address)
@@ -235,11 +246,10 @@ func (c *Client) dial(address string) (*grpc.ClientConn, error) {
 	if !c.usesProxy {
 		options = append(options, grpc.WithNoProxy())
 	}
-	connection, err := grpc.NewClient("passthrough:///"+address, options...)
+	connection, err := grpc.NewClient(targetScheme+address, options...)
 	if err != nil {
 		return nil, errorf(ErrInvalidConfig, "cannot dial %q", address).because(err)
 	}
-	c.connections[address] = connection
 	return connection, nil
 }
 

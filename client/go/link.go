@@ -93,6 +93,7 @@ func openLink[Request, Response any](o *linkOwner, v *view, broker uint32, metho
 	}
 	o.goroutines.Go(func() {
 		err := l.run(ctx, o.client, v, broker, method)
+		o.client.noteResult(broker, err)
 		locked(func() { ended(err) })
 	})
 	return l

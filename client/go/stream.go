@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -74,7 +75,7 @@ func (s *stream) run(ctx context.Context, c *Client, v *view, broker uint32, met
 	if err != nil {
 		return asError(err)
 	}
-	address := v.brokers[broker].Address
+	address := strings.TrimPrefix(connection.Target(), targetScheme)
 	s.knowsSigns.Store(v.featureLevel >= piecesLevel)
 	ctx = metadata.AppendToOutgoingContext(ctx, "millpond-signs", "1")
 	if wish := c.wish(address); wish != "" {

@@ -133,13 +133,13 @@ func (c *Client) reach(
 	v *view,
 	broker uint32,
 ) (context.Context, *grpc.ClientConn, error) {
-	known := v.brokers[broker]
-	if known == nil {
+	if v.brokers[broker] == nil {
 		return nil, nil, errorf(ErrNotLeader, "there is no leader now")
 	}
-	connection, err := c.dial(known.Address)
 	id := strconv.FormatUint(uint64(broker), 10)
-	return c.signed(ctx, "millpond-cluster-id", v.clusterID, "millpond-broker-id", id), connection, err
+	ctx = c.signed(ctx, "millpond-cluster-id", v.clusterID, "millpond-broker-id", id)
+	connection, err := c.dial(c.addressOf(ctx, v, broker))
+	return ctx, connection, err
 }
 
 // call makes a call at the broker that route chooses, with retries. An attempt ends when its broker is
@@ -159,6 +159,7 @@ func (c *Client) call(ctx context.Context, what string, route func(*view) uint32
 		for {
 			select {
 			case err := <-result:
+				c.noteResult(broker, err)
 				return err
 			case <-v.outdated:
 				if v = c.view.Load(); v.isFenced(broker) {

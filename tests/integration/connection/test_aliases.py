@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import socket
 import subprocess
 import sys
 import urllib.request
-from contextlib import ExitStack
 from functools import partial
 
 import pytest
 
 import millpond
-from millpond._local import broker_config
 from millpond._transport import aliases, detours
 from millpond._transport.admin import status
-from millpond.testing import LocalCluster
 from tests.support.cluster import values
+from tests.support.misadvertised import MisadvertisedCluster, dead_addresses
 from tests.support.proxy import Wire
 from tests.support.waiting import until
 
@@ -41,45 +38,9 @@ else:
 """
 
 
-class MisadvertisedCluster(LocalCluster):
-    """`bootstrap` has the addresses at which the brokers listen, and `advertise` returns what they report."""
-
-    def __init__(self, brokers, advertise, **options):
-        super().__init__(brokers, **options)
-        self._advertise = advertise
-        self.ports = {}
-
-    @property
-    def bootstrap(self):
-        return ",".join(f"localhost:{port}" for port in self.ports.values())
-
-    def target(self, broker):
-        return "127.0.0.1", self.ports[broker]
-
-    def _configure(self, directory):
-        write = broker_config._write_config
-
-        def with_advertise(path, config):
-            self.ports[config["broker.id"]] = int(config["broker.listen"].rpartition(":")[2])
-            write(path, config | {"broker.advertise": self._advertise()})
-
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(broker_config, "_write_config", with_advertise)
-            super()._configure(directory)
-
-
 @pytest.fixture(scope="module")
 def dead_address():
-    """Returns a new loopback address that refuses connections or, if `is_silent`, never responds."""
-    with ExitStack() as sockets:
-
-        def new(is_silent=False):
-            bound = sockets.enter_context(socket.socket())
-            bound.bind(("127.0.0.1", 0))
-            if is_silent:
-                bound.listen()
-            return f"127.0.0.1:{bound.getsockname()[1]}"
-
+    with dead_addresses() as new:
         yield new
 
 

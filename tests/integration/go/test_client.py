@@ -11,6 +11,7 @@ import pytest
 
 from millpond.testing import LocalCluster
 from tests.support.history import RELEASED, extract_source
+from tests.support.misadvertised import MisadvertisedCluster, dead_addresses
 from tests.support.waiting import block_until
 from tests.upgrade.cluster import UpgradedCluster
 
@@ -39,6 +40,18 @@ def test_the_go_tests_pass_on_a_cluster_with_tls_and_tokens():
             MILLPOND_TOKEN=cluster.admin_token,
             MILLPOND_TEST_PYTHON=sys.executable,
         )
+
+
+def test_busy_streams_use_bootstrap_addresses_if_the_advertised_ones_fail():
+    with dead_addresses() as dead_address, MisadvertisedCluster(3, dead_address, secure=True) as cluster:
+        output = run(
+            ["go", "test", "-race", "-count=1", "-v", "-run=WhileAllStreamsMove", "."],
+            ROOT / "client/go",
+            MILLPOND_BOOTSTRAP=cluster.bootstrap,
+            MILLPOND_CA=cluster.ca,
+            MILLPOND_TEST_PYTHON=sys.executable,
+        )
+    assert "--- PASS" in output
 
 
 @pytest.mark.parametrize("commit", RELEASED)
