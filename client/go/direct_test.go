@@ -273,7 +273,11 @@ func TestAStreamThroughAProxyStaysThere(t *testing.T) {
 		}
 		copies.Wait()
 	}()
-	v.brokers = map[uint32]*pb.Broker{broker: {Address: listener.Addr().String()}}
+	proxy := listener.Addr().String()
+	v.brokers = map[uint32]*pb.Broker{broker: {Address: proxy}}
+	s.Client.mu.Lock()
+	s.addresses[broker] = chosenAddress{address: proxy, advertised: proxy} // a probe would use up the proxy
+	s.Client.mu.Unlock()
 	pongs := make(chan uint64, 1)
 	l := openLink[pb.FetchRequest](&s.producer.linkOwner, &v, broker, pb.FetchService_Fetch_FullMethodName,
 		func(response *pb.FetchResponse) { pongs <- response.Pong }, func(*Error) {})
