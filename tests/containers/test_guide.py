@@ -128,7 +128,9 @@ def _readme(start):
 def test_a_single_broker_serves_the_host_and_its_network(project):
     name = project.name
     start = recipe("docker.md", "docker run").replace("millpond-data", name)
-    start = start.replace("--name millpond", f"--name {name} --network {name}")
+    start = start.replace(
+        "--name millpond", f"--name {name} --network {name} -e MILLPOND_BROKER__LISTEN=0.0.0.0:7070"
+    )
     project.check_out()
     project.run(f"docker compose build; docker network create {name}")
     try:
