@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from docker import DockerClient
+from docker.errors import APIError
 
 import millpond
 from millpond.errors import MillpondError, UnknownTopic
@@ -28,6 +29,8 @@ COMPOSE_SECONDS_MAX: Final = 1800.0
 """The first run builds the image."""
 DELETE_SECONDS_MAX: Final = 120.0
 """All brokers may have just restarted."""
+REMOVE_ATTEMPTS: Final = 3
+"""After Ctrl-C, Docker may still be creating a container."""
 ERROR_LINES: Final = 10
 
 
@@ -52,7 +55,7 @@ def temporary(docker: DockerClient, options: argparse.Namespace, directory: Path
         if options.keep:
             print(f"Kept the cluster. To remove it: make down VOLUMES=1 PROJECT={options.project}")
         else:
-            _compose(options, directory, "down", "--volumes")
+            _remove(docker, options, directory)
             print("Removed the temporary cluster.")
 
 
@@ -85,6 +88,20 @@ def resources_of(docker: DockerClient, project: str) -> list[str]:
         for name, its in labels
         if name.startswith(prefixes) or (its or {}).get(PROJECT_LABEL) in spellings
     )
+
+
+def _remove(docker: DockerClient, options: argparse.Namespace, directory: Path) -> None:
+    for _ in range(REMOVE_ATTEMPTS):
+        # `compose down` skips the one-off container that an interrupted `up` can leave.
+        for container in docker.api.containers(
+            all=True, filters={"label": f"{PROJECT_LABEL}={options.project}"}
+        ):
+            with suppress(APIError):  # it may be removing itself; the result is checked below
+                docker.api.remove_container(container["Id"], v=True, force=True)
+        _compose(options, directory, "down", "--volumes")
+        if not (left := resources_of(docker, options.project)):
+            return
+    raise ChaosError(f"cannot remove the temporary cluster: {', '.join(left)}")
 
 
 def _compose(options: argparse.Namespace, directory: Path, action: str, *flags: str) -> None:

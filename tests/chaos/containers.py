@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
@@ -28,12 +29,15 @@ EXPLAINED_HEALTH_PROBLEMS: Final = frozenset(
 """Health problems that a broker rightly reports while it or the others are struck."""
 CANCELLED: Final = "asyncio.exceptions.CancelledError"
 _LOSE: Final = """
-import os, pathlib, sys
+import os, pathlib, shutil, sys
 partition, size_bytes = sys.argv[1:]
 (directory,) = pathlib.Path("/var/lib/millpond/partitions").glob(partition + "-*")
 segment = max(directory.glob("*.log"))
 used_bytes = len(segment.read_bytes().rstrip(bytes([0xA5])))  # without prepared space
 os.truncate(segment, max(0, used_bytes - int(size_bytes)))
+# These record how long the log was. With them, the broker would detect the loss and stop serving the log.
+(directory / "checkpoint").unlink()
+shutil.rmtree("/var/lib/millpond/inventory")
 """
 """Run in a container beside a broker that is not running, with its data."""
 _DIGEST: Final = """
@@ -179,11 +183,9 @@ class Containers:
                 self.join(broker, network)
 
     def lose_tail(self, partition: str, size_bytes: int) -> None:
-        """What no cluster survives: all are killed, and none of their disks has the end of that partition any
-        more, though each had synced it. They start again and believe what is left.
-        """
-        for broker in BROKERS:
-            self.kill(broker)
+        """Stop all brokers, delete the end of a partition from each disk, and start them again."""
+        with ThreadPoolExecutor() as threads:  # after a kill, the journal could restore the records
+            list(threads.map(self.stop, BROKERS))
         for broker in BROKERS:
             self._docker.containers.run(
                 self._of(broker).attrs["Config"]["Image"],
