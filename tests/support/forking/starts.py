@@ -34,6 +34,7 @@ KINDS = {
     "millpond_broker": "broker",
     "tests.support.cloud_broker": "broker",
     "tests.support.faulty_broker": "broker",
+    "tests.support.traced_broker": "broker",
     "millpond": "command",
 }
 """The kind of server for each module."""
