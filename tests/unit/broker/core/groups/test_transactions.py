@@ -70,3 +70,14 @@ def test_an_administrator_waits_for_the_end(host: Host) -> None:
 def test_a_load_and_a_snapshot_restore_it(host: Host) -> None:
     for machine in (host.reloaded(), host.from_snapshot()):
         assert machine.state.groups["g"].staged == host.groups["g"].staged
+
+
+def test_offsets_are_not_staged_for_another_members_partition() -> None:
+    host = Host()
+    host.join("a", "b")
+    host.settle(topics(t=2))
+    group = host.groups["g"]
+    partition_of = {holding.member: partition for partition, holding in group.held.items()}
+    positions = dict.fromkeys(partition_of.values(), Position(9, 1))
+    assert host.ask(Stage("g", "a", group.epoch, positions, FIRST)) == (partition_of["b"],)
+    assert not host.groups["g"].staged

@@ -580,3 +580,20 @@ def test_append_times_are_bounded_and_never_too_early() -> None:
         late = times.at_ms(offset) - at_ms
         assert late >= 0 or now - at_ms > 10_000
         assert late <= 10_000 // 16 or now - times.at_ms(offset) > 10_000
+
+
+def test_a_follower_does_not_join_the_isr_below_the_start_of_the_epoch() -> None:
+    """Rules 1 and 10: the previous leader may have committed records above this leader's high watermark."""
+    leader_story(
+        """
+        > lead isr=1,2 log=10 hw=4
+        > report 3 4
+            serving from 4, high watermark 4, log start 0
+            something for 3
+        > push 3
+            push from 4 to 10, high watermark 4
+        > ack 3 9
+        > ack 3 10
+            asks for ISR 1,2,3 on 0
+        """
+    )
