@@ -166,6 +166,10 @@ proofs: $(VENV)/.installed-dev ## real clusters under faults, and the manual's p
 simulations: $(VENV)/.installed-dev ## simulated clusters, crashes at every step, and searches through many cases
 	$(PYTEST) -m '$(SIMULATIONS)$(AND_GATE)' $(PYTEST_ARGS)
 
+stale-check: $(VENV)/.installed-dev ## every test file, benchmark and long run can be imported, and every planted bug still applies
+	$(PYTEST_IN_TURN) --plant-only $(PYTEST_ARGS)
+	$(BIN)/python -m tests.stale
+
 steps-check: $(VENV)/.installed-test ## the tests of steps, for any Python: PYTHON=python3.13 VENV=.venv-3.13
 	$(PYTEST) -m 'not planted' $(STEPS) $(PYTEST_ARGS)
 
@@ -212,6 +216,9 @@ mqtt-check: $(VENV)/.installed-dev .mqtt/mosquitto/.installed ## the MQTT gatewa
 		tests/integration/gateway/mqtt_peers tests/integration/gateway/test_mqtt_libraries.py $(PYTEST_ARGS)
 
 django-check: $(VENV)/.installed-databases .tools/postgresql/.installed $(call UNLESS_GATE,.tools/mysql/.installed) ## Django and SQLAlchemy on a real PostgreSQL and MySQL; for Django 6: PYTHON=python3.12 VENV=.venv-3.12
+ifdef GATE # these files need a process of their own, so `stale-check` skips them
+	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' $(BIN)/python -m pytest -qq --collect-only tests/integration/databases
+endif
 	POSTGRES_BIN='$(CURDIR)/.tools/postgresql/bin' MYSQL_BIN='$(CURDIR)/.tools/mysql/bin' $(PYTEST_IN_TURN) $(ONLY_GATE) tests/integration/databases $(PYTEST_ARGS)
 
 celery-check: export REDIS_SERVER = $(CURDIR)/.tools/redis/bin/redis-server

@@ -52,6 +52,8 @@ part_install() { make install-check; }
 
 part_docs() { make docs proto-check; }
 
+part_stale() { make stale-check; }
+
 part_celery() { make celery-check; }
 
 part_deploy() {

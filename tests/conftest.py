@@ -8,7 +8,7 @@ import random
 import re
 import signal
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
 
 import hypothesis
@@ -84,13 +84,20 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="run only the tests of `make test`, even if paths are given; -m overrides this",
     )
+    parser.addoption(
+        "--plant-only",
+        action="store_true",
+        help="import all test files, and run only the tests marked `planted`, up to their `begin_search()`",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Select the tests of `make test` unless the command names paths or marks. `-m ''` selects all tests."""
     names_marks = config.option.markexpr or "-m" in config.invocation_params.args
     names_paths = config.args_source is not pytest.Config.ArgsSource.TESTPATHS
-    if not names_marks and (config.option.default_selection or not names_paths):
+    if config.option.plant_only:
+        config.option.markexpr = "planted"
+    elif not names_marks and (config.option.default_selection or not names_paths):
         config.option.markexpr = DEFAULT_SELECTION
 
 
@@ -129,7 +136,7 @@ def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Col
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import a file or folder from which `-m` selects nothing."""
-    return None if may_select(config.option.markexpr, collection_path) else True
+    return None if config.option.plant_only or may_select(config.option.markexpr, collection_path) else True
 
 
 @pytest.hookimpl(wrapper=True)
@@ -185,6 +192,31 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
     with FORKS.in_use(tests_the_interpreter=item.get_closest_marker("interpreter") is not None):
         return (yield)
+
+
+class _Planted(BaseException):
+    """Ends a test successfully under `--plant-only`."""
+
+
+@pytest.fixture
+def begin_search(pytestconfig: pytest.Config) -> Callable[[], None]:
+    """A test marked `planted` calls this between planting its bug and searching for it."""
+
+    def begin() -> None:
+        if pytestconfig.option.plant_only:
+            raise _Planted
+
+    return begin
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
+    if pyfuncitem.get_closest_marker("planted") and "begin_search" not in pyfuncitem.fixturenames:
+        pytest.fail("a test marked `planted` must call the fixture `begin_search`")
+    try:
+        return (yield)
+    except _Planted:
+        return True
 
 
 def pytest_unconfigure() -> None:

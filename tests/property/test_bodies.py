@@ -99,8 +99,9 @@ def test_a_cancelled_function_does_not_run_again_after_a_later_outcome(seed):
 
 @pytest.mark.planted
 @pytest.mark.parametrize("name", BUGS)
-def test_a_planted_bug_is_found(name):
+def test_a_planted_bug_is_found(name, begin_search):
     with Mutant("", *BUGS[name]).planted():
+        begin_search()
         assert any(
             report_of(seed, is_calm=is_calm).broken for seed in range(300) for is_calm in (True, False)
         )

@@ -126,10 +126,11 @@ MUTANTS = {
 
 @pytest.mark.parametrize("name", MUTANTS)
 @pytest.mark.planted
-def test_planted_bugs_are_found_by_name(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_planted_bugs_are_found_by_name(monkeypatch: pytest.MonkeyPatch, name: str, begin_search) -> None:
     """The seeds above are worth something, and so is the pass that is interrupted at each step."""
     mutant = MUTANTS[name]
     monkeypatch.setattr(mutant.owner, mutant.attribute, mutant.replacement)
+    begin_search()
     for seed in range(FOUND_WITHIN):
         if (found := run(seed)) is not None:
             assert found in mutant.names

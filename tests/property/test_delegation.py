@@ -46,7 +46,8 @@ def a_producer_goes_on_after_a_time_out(holder):
     ids=lambda value: value.__name__ if callable(value) else "",
 )
 @pytest.mark.planted
-def test_a_planted_bug_is_noticed(place, name, bug, monkeypatch) -> None:
+def test_a_planted_bug_is_noticed(place, name, bug, monkeypatch, begin_search) -> None:
     monkeypatch.setattr(place, name, bug)
+    begin_search()
     with pytest.raises(AssertionError):
         all(run(seed, kind=DelegationWorld) for seed in range(SEEDS_MAX))

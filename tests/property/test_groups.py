@@ -110,7 +110,8 @@ BUGS = [
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.instead.__name__)
 @pytest.mark.planted
-def test_a_planted_bug_is_found_by_name(bug, monkeypatch):
+def test_a_planted_bug_is_found_by_name(bug, monkeypatch, begin_search):
     monkeypatch.setattr(bug.owner, bug.name, bug.instead)
+    begin_search()
     with pytest.raises(Violation, match=bug.named):
         deque(map(run, range(SEEDS_MAX)), maxlen=0)

@@ -196,11 +196,12 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
 
 @pytest.mark.parametrize("name", MUTANTS)
 @pytest.mark.planted
-def test_a_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch, begin_search) -> None:
     patches, hunt = MUTANTS[name]
     for modules, function, mutant in patches:
         for module in modules:
             monkeypatch.setattr(module, function, mutant)
+    begin_search()
     with pytest.raises((Violation, AssertionError)):
         hunt()
 

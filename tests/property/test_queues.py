@@ -148,9 +148,10 @@ BUGS = [
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: getattr(bug.instead, "__name__", bug.name))
 @pytest.mark.planted
-def test_a_planted_bug_is_found_by_name(bug, monkeypatch):
+def test_a_planted_bug_is_found_by_name(bug, monkeypatch, begin_search):
     monkeypatch.setattr(bug.owner, bug.name, bug.instead)
     if bug.name == "_decide_store":
         monkeypatch.setitem(QueueMachine._deciders, StoreProgress, bug.instead)
+    begin_search()
     with pytest.raises(Violation, match=bug.named):
         deque((run(seed, in_order=bug.in_order) for seed in range(SEEDS_MAX)), maxlen=0)

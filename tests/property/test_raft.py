@@ -46,8 +46,10 @@ def test_the_library_as_it_is_loses_what_it_acknowledged(seed: int) -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.guard)
 @pytest.mark.planted
-def test_a_guard_that_is_gone_is_missed(mutant: Mutant) -> None:
+def test_a_guard_that_is_gone_is_missed(mutant: Mutant, begin_search) -> None:
     """Another seed that shows it: python -m tests.sim raft --mutant GUARD."""
+    mutant.check_applies()
+    begin_search()
     assert mutant.run(mutant.found_by).anomaly == mutant.anomaly
     assert mutant.run(mutant.found_by, unmutated=True).anomaly is None
 

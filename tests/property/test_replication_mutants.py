@@ -203,8 +203,9 @@ def _name(mutant: Mutant) -> str:
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=_name)
 @pytest.mark.planted
-def test_a_planted_bug_is_found(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_planted_bug_is_found(mutant: Mutant, monkeypatch: pytest.MonkeyPatch, begin_search) -> None:
     monkeypatch.setattr(mutant.owner, mutant.name, mutant.instead)
+    begin_search()
     found_by = mutant.found_by
     if not isinstance(found_by, Plan):
         with pytest.raises(AssertionError):

@@ -125,9 +125,10 @@ BUGS = [
     ("owner", "name", "instead", "named"), BUGS, ids=lambda part: getattr(part, "__name__", "")
 )
 @pytest.mark.planted
-def test_a_planted_bug_is_found_by_name(owner, name, instead, named, monkeypatch):
+def test_a_planted_bug_is_found_by_name(owner, name, instead, named, monkeypatch, *, begin_search):
     monkeypatch.setattr(owner, name, instead)
     if name == "_decide_rewrite":
         monkeypatch.setitem(ScheduleMachine._deciders, machines.Rewrite, instead)
+    begin_search()
     with pytest.raises(Violation, match=named):
         deque(map(run, range(SEEDS_MAX)), maxlen=0)

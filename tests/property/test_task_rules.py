@@ -29,8 +29,9 @@ def test_a_seed_gives_the_same_run_again():
 
 @pytest.mark.parametrize("name", MUTANTS)
 @pytest.mark.planted
-def test_a_planted_bug_breaks_its_invariant(name):
+def test_a_planted_bug_breaks_its_invariant(name, begin_search):
     with MUTANTS[name].planted():
+        begin_search()
         found = next((it for it in map(run, range(600)) if it.broken[:1] == (MUTANTS[name].invariant,)), None)
     assert found is not None
     assert not run(found.seed).broken
@@ -68,7 +69,8 @@ STORIES = {
 
 @pytest.mark.parametrize("name", [name for mutants in STORIES.values() for name in mutants])
 @pytest.mark.planted
-def test_a_planted_bug_in_steps_breaks_its_invariant(name):
+def test_a_planted_bug_in_steps_breaks_its_invariant(name, begin_search):
     story, mutant = next((story, mutants[name]) for story, mutants in STORIES.items() if name in mutants)
     with mutant.planted():
+        begin_search()
         assert any(story.report_of(seed).broken[:1] == (mutant.invariant,) for seed in range(600))

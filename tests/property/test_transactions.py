@@ -96,11 +96,13 @@ _take = TransactionMachine._claim_id
 )
 @pytest.mark.planted
 def test_a_planted_bug_is_noticed(
-    place: Any, name: Any, bug: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    place: Any, name: Any, bug: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, begin_search
 ) -> None:
     if isinstance(name, str):
         monkeypatch.setattr(place, name, bug)
     else:
+        assert name in place._handlers
         monkeypatch.setitem(place._handlers, name, bug)
+    begin_search()
     with pytest.raises(AssertionError):
         run_many()

@@ -7,6 +7,8 @@ it; the same seed is clean without it.
 from __future__ import annotations
 
 import asyncio
+import inspect
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -57,6 +59,14 @@ class Mutant:
     """What happens instead of faults."""
     also: tuple[Any, str, Any] | None = None
     """A second guard that would hide the bug: its owner, attribute and replacement."""
+
+    def check_applies(self) -> None:
+        """Fail if something that the bug replaces no longer exists, in its owner or in instances of that."""
+        if not hasattr(self.owner, self.attribute):
+            is_used = re.search(rf"\bself\.{self.attribute}\b", inspect.getsource(self.owner))
+            assert is_used, f"{self.owner} has no {self.attribute}"
+        with self._planted():
+            pass
 
     def run(self, seed: int, *, unmutated: bool = False) -> Report:
         """One seed of it; `unmutated`: with the code as it is."""

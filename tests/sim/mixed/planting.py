@@ -27,6 +27,11 @@ class Mutant:
     scenario: Scenario
     found_by: int = 0
 
+    def check_applies(self) -> None:
+        """Fail if something that the bug replaces no longer exists."""
+        for owner, attribute, _ in self.changes:
+            assert hasattr(owner, attribute), f"{owner} has no {attribute}"
+
     def run(self, seed: int) -> MixedReport:
         """One seed of its scenario."""
         with ExitStack() as stack:

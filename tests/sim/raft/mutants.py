@@ -138,6 +138,11 @@ class Mutant:
     besides: type[Guards] = Guards
     """What else is taken away, with which the guard is to be enough."""
 
+    def check_applies(self) -> None:
+        """Fail if a method of the mutant no longer overrides a guard."""
+        for name in {*dir(self.guards), *dir(self.besides)}:
+            assert name.startswith("_") or hasattr(Guards, name), f"Guards has no {name}"
+
     def run(self, seed: int, *, unmutated: bool = False) -> Report:
         """One run without the guard; `unmutated`: with it."""
         return run(self.plan(seed, unmutated=unmutated))

@@ -29,7 +29,9 @@ TRIES = 12
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 @pytest.mark.planted
-def test_a_planted_bug_is_found_by_name(mutant: Mutant) -> None:
+def test_a_planted_bug_is_found_by_name(mutant: Mutant, begin_search) -> None:
+    mutant.check_applies()
+    begin_search()
     seeds = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
     assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in seeds)
 
