@@ -52,6 +52,7 @@ x-broker: &broker
 x-environment: &environment
   MILLPOND_CLUSTER__VOTERS: 1@peer-1:7071,2@peer-2:7071,3@peer-3:7071
   MILLPOND_CLUSTER__SECRET_FILE: /run/cluster/secret
+  MILLPOND_HOLD_FEATURE_LEVEL: "${MILLPOND_HOLD_FEATURE_LEVEL:-}"
 
 services:
   # Generates the secret with which brokers authenticate each other, and exits.

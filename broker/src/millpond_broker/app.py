@@ -377,6 +377,7 @@ def _broker_options(config: Config) -> BrokerOptions:
         administrators=config.security.administrators,
         first_token=read_first_token(config.security.first_token_file),
         webhook_networks=config.queues.webhook_networks,
+        feature_level_hold=config.feature_level_hold,
     )
 
 

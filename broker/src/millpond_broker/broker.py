@@ -15,6 +15,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from millpond.wire.errors import BrokerNotReady, MillpondError
@@ -27,6 +28,7 @@ from millpond_broker.access.identity import Identity
 from millpond_broker.access.issuers import KeyFetcher
 from millpond_broker.access.quotas import LocalResources, Quotas
 from millpond_broker.cluster.controller import Controller, ControllerHost
+from millpond_broker.cluster.feature_level import check_hold, record_before_append, record_rises
 from millpond_broker.cluster.heartbeats import Heartbeats, Lease
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.membership import Membership
@@ -44,7 +46,7 @@ from millpond_broker.core.cluster.early_warnings import (
 from millpond_broker.core.cluster.health_problems import HealthProblemKind
 from millpond_broker.core.cluster.room import LogSize, Room, room_of
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
+from millpond_broker.core.metadata.commands import Command, RegisterBroker
 from millpond_broker.core.metadata.incarnations import new_incarnation, start_number
 from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.features import Features
@@ -241,6 +243,7 @@ class Broker:
         """
         directory = await self._disk.run(self._open_directory)
         try:
+            check_hold(self.options.feature_level_max, directory.feature_level, may_rise=True)
             await self._run_in_directory(directory, address, ready, stopping)
         finally:
             directory.close()
@@ -283,7 +286,7 @@ class Broker:
                     peer_address=self.peer_address,
                     rack=options.rack,
                     version=options.version,
-                    feature_level=FEATURE_LEVEL,
+                    feature_level=options.feature_level_max,
                 )
                 await self._join_and_serve(parts, registration, ready, stopping)
             finally:
@@ -317,20 +320,24 @@ class Broker:
                 tasks.create_task(parts.disks.run(), name="slow disks"),
                 tasks.create_task(member.metadata.log.failed(), name="metadata"),
                 tasks.create_task(
+                    record_rises(self._files, parts.directory, member.metadata, self._disk),
+                    name="feature level",
+                ),
+                tasks.create_task(
                     log_expiring_tokens(member.metadata, self._clock, parts.controller), name="tokens"
                 ),
                 tasks.create_task(
                     KeyFetcher(member.metadata, self._clock, parts.controller).run(), name="issuers"
                 ),
             ]
-            await until_stopped(stopping, member.join(registration))
+            await until_stopped(stopping, member.join(registration, self.options.feature_level_hold))
             assert self._voters is not None, "it is made with the other parts"
             if not stopping.is_set():
                 owned.append(tasks.create_task(self._voters.regain(), name="vote"))
                 if (me := member.registered()) is not None and me.regains_vote:
                     # The last task is the one that regains the vote.
                     await asyncio.wait(owned[-1:], timeout=REGAIN_SECONDS_MAX)
-                await until_stopped(stopping, features_enabled(member.metadata))
+                await until_stopped(stopping, features_enabled(member.metadata, registration.feature_level))
                 self.phase = Phase.RUNNING
                 member.heartbeats.readiness.joined()
                 owned += await self._admin_token.provide(tasks, member.metadata, stopping)
@@ -369,7 +376,12 @@ class Broker:
         lease = Lease(clock, is_alone=is_alone)
         digests = Digests(clock)
         host = ControllerHost(
-            metadata=metadata, broker_id=broker_id, incarnation=incarnation, clock=clock, streams=streams
+            metadata=metadata,
+            broker_id=broker_id,
+            incarnation=incarnation,
+            clock=clock,
+            streams=streams,
+            feature_level_max=options.feature_level_max,
         )
         controller = Controller(host, digests)
         partitions = self._make_replicas(directory, group_commit, metadata, incarnation, lease)
@@ -414,7 +426,9 @@ class Broker:
         self._credentials = Credentials(metadata, clock)
         self._features = features = self._make_features(metadata, partitions)
         peer_requests.serve_features(features.answer)
-        return _Parts(partitions, controller, member, peer_requests, end_following, features, disks)
+        return _Parts(
+            partitions, controller, member, peer_requests, end_following, features, disks, directory
+        )
 
     def _room(self) -> Room | None:
         """Return the report on this broker's disk space that heartbeats carry, or None if the space is
@@ -487,6 +501,7 @@ class Broker:
             directory_id=directory.directory_id,
             new_id=self._new_id,
             run_blocking=self._disk.run,
+            before_append=partial(record_before_append, self._files, directory),
         )
 
     async def _upkeep(self, parts: _Parts) -> None:
@@ -842,6 +857,7 @@ class _Parts:
     """Ends the subscription by which `partitions` follows the metadata."""
     features: Features
     disks: SlowDisks
+    directory: DataDirectory
 
 
 def _admin_token(options: BrokerOptions, clock: Clock) -> AdminToken:

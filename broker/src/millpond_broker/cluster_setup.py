@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from millpond_broker.cluster.bootstrap import Bootstrap, BootstrapOptions
+from millpond_broker.cluster.feature_level import record_before_append
 from millpond_broker.cluster.takeover import Alone, Takeover, end_takeover
 from millpond_broker.config import Config
 from millpond_broker.config.address import Address
@@ -115,6 +117,7 @@ class ClusterSetup:
                 configured=addresses,
                 address=self._advertise,
                 was_added=record is not None and record.added_as == self._broker_id,
+                before_append=partial(record_before_append, files, directory),
             )
 
         log = await MemberLog.open(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
@@ -54,3 +55,10 @@ class BrokerOptions:
     """The networks that webhooks of queues may be in, besides public addresses."""
     original: MetadataImage | None = None
     """If the data directory is a copy with rewritten metadata: the original metadata, which backups get."""
+    feature_level_hold: int | None = None
+    """The feature level at which this broker holds the cluster (rule 74)."""
+
+    @property
+    def feature_level_max(self) -> int:
+        """The highest feature level for which this broker reports support."""
+        return self.feature_level_hold or FEATURE_LEVEL

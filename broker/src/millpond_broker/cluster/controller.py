@@ -72,6 +72,7 @@ class ControllerHost:
     streams: PeerStreams | None
     sessions: SessionOptions = field(default_factory=SessionOptions)
     plan: PlanOptions = field(default_factory=PlanOptions)
+    feature_level_max: int = FEATURE_LEVEL
 
 
 class Controller:
@@ -219,7 +220,7 @@ class _ControllerTerm:
         heard = self._sessions.heard(heartbeat, self._now_ms())
         is_news = _is_news(heartbeat, before)
         may_be_unfenced = heard is HeartbeatResult.FENCED
-        may_raise_level = self._followed.feature_level < FEATURE_LEVEL
+        may_raise_level = self._followed.feature_level < self._host.feature_level_max
         if is_news or may_be_unfenced or may_raise_level:
             self._wake.set()
         return heard

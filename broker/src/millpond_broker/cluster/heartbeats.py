@@ -26,7 +26,6 @@ from millpond_broker.core.cluster.comparison import LogReport
 from millpond_broker.core.cluster.room import Room
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest
@@ -174,6 +173,7 @@ class Heartbeats:
         self._answered = asyncio.Event()
         self._metadata = host.metadata
         self._broker_id = host.broker_id
+        self._feature_level_max = host.feature_level_max
         self._incarnation = host.incarnation
         self._lease = lease
         self._digests = digests
@@ -280,7 +280,7 @@ class Heartbeats:
             broker_id=self._broker_id,
             broker_epoch=broker.epoch,
             applied_index=image.version,
-            feature_level=FEATURE_LEVEL,
+            feature_level=self._feature_level_max,
             loop_lag_ms=int(lag_seconds * 1000),
             clock=self._clock.report(),
             logs=self._logs(),

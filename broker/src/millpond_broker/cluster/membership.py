@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout, UnsupportedFormat
+from millpond_broker.cluster.feature_level import check_hold
 from millpond_broker.cluster.heartbeats import Heartbeats
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
@@ -86,14 +87,15 @@ class Membership:
 
     # --- joining ------------------------------------------------------------------------------------------
 
-    async def join(self, registration: RegisterBroker) -> None:
+    async def join(self, registration: RegisterBroker, hold: int | None = None) -> None:
         """Register, and wait until this broker may lead partitions and has applied the metadata that say so.
-        Raises OperationTimeout, and the error of a registration that was refused for good.
+        Raises OperationTimeout, and the error of a registration that was refused for good. Raises
+        InvalidConfig if `hold` is not the cluster's feature level.
         """
         seconds = JOIN_ALONE_SECONDS_MAX if self.is_alone else JOIN_SECONDS_MAX
         try:
             async with asyncio.timeout(seconds):
-                image = await self._register_until_unfenced(registration)
+                image = await self._register_until_unfenced(registration, hold)
                 await self.partitions.reached(image.version)
         except TimeoutError:
             raise OperationTimeout(what="joining the cluster", timeout=seconds) from None
@@ -104,10 +106,10 @@ class Membership:
         except TimeoutError:
             event(_log, logging.WARNING, "not_all_led", broker=self.broker_id)
 
-    async def _register_until_unfenced(self, registration: RegisterBroker) -> MetadataImage:
+    async def _register_until_unfenced(self, registration: RegisterBroker, hold: int | None) -> MetadataImage:
         """Register again as often as the delayed registration of an earlier start replaces this one."""
         while True:
-            await self._register(registration)
+            await self._register(registration, hold)
             await self.partitions.remove_orphans()
             image = await self.metadata.wait(
                 lambda image: self._has_joined(image) or self._registration_in(image) is None
@@ -115,13 +117,17 @@ class Membership:
             if self._has_joined(image):
                 return image
 
-    async def _register(self, registration: RegisterBroker) -> None:
+    async def _register(self, registration: RegisterBroker, hold: int | None) -> None:
         """Propose the registration until it is accepted, with the logs that are found missing by then."""
         logged_reason = ""
         is_plain = False
         while True:
             await self._wait_for_fencing()
             try:
+                if hold is not None:
+                    image = await self._fetch_latest_metadata()
+                    is_new = self.broker_id not in image.brokers or not image.topics
+                    check_hold(hold, image.feature_level, may_rise=is_new)
                 lost = await self.partitions.recover_missing_logs(self._fetch_latest_metadata)
                 registration = replace(registration, cuts=(*registration.cuts, *lost))
                 is_plain = self.metadata.image.feature_level < REPLICATION_LEVEL

@@ -13,7 +13,6 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.system import Clock
 
@@ -27,7 +26,7 @@ FEATURES_SECONDS_MAX: Final = 5.0
 """How long a start waits for the feature level. Another broker may be older, or gone."""
 
 
-async def features_enabled(metadata: Metadata) -> None:
+async def features_enabled(metadata: Metadata, level: int) -> None:
     """Wait while the controller raises the feature level step by step, if this broker is the only one, or
     completes a new cluster. The first clients would otherwise be told to upgrade their brokers.
     """
@@ -37,7 +36,7 @@ async def features_enabled(metadata: Metadata) -> None:
     if have_all_voters_registered and is_alone_or_new:
         with suppress(TimeoutError):
             async with asyncio.timeout(FEATURES_SECONDS_MAX):
-                await metadata.wait(lambda image: image.feature_level >= FEATURE_LEVEL)
+                await metadata.wait(lambda image: image.feature_level >= level)
 
 
 class Readiness:

@@ -26,6 +26,7 @@ from millpond.wire.errors import InvalidConfig
 from millpond.wire.text_files import NotText, text_of
 from millpond_broker.config.address import Address, parse_shared_name
 from millpond_broker.config.paths import relocate_paths
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL, HOLD_VARIABLE, REPLICATION_LEVEL
 
 ENVIRONMENT_PREFIX: Final = "MILLPOND_"
 FILE_BYTES_MAX: Final = 1 << 20
@@ -297,6 +298,7 @@ class Config:
     security: SecurityConfig
     queues: QueuesConfig
     limits: LimitsConfig
+    feature_level_hold: int | None = None
 
 
 SECTIONS: Final[Mapping[str, type]] = MappingProxyType(
@@ -341,7 +343,17 @@ def load(path: Path | None, environ: Mapping[str, str], overrides: Mapping[str, 
             )
     for key, text in overrides.items():
         values[key] = _parse_text(key, text, "")
-    return _build_config(values)
+    hold = _parse_hold(environ.get(HOLD_VARIABLE, "").strip())
+    return dataclasses.replace(_build_config(values), feature_level_hold=hold)
+
+
+def _parse_hold(text: str) -> int | None:
+    if not text:
+        return None
+    if text not in map(str, range(REPLICATION_LEVEL, FEATURE_LEVEL + 1)):
+        reason = f"must be the cluster's feature level, such as {FEATURE_LEVEL - 1}, not {_quote_value(text)}"
+        raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)
+    return int(text)
 
 
 def _build_config(values: Mapping[str, Any]) -> Config:

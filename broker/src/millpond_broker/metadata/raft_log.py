@@ -14,7 +14,7 @@ from __future__ import annotations
 import enum
 import errno
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -71,6 +71,10 @@ class Entry:
     data: bytes
 
 
+BeforeAppend = Callable[[Sequence[Entry]], None]
+"""Makes durable what must be on disk before these entries are. Raises OSError."""
+
+
 @dataclass(frozen=True, slots=True)
 class Base:
     """The header of a Raft log file: the Raft state when the file was written. Everything before
@@ -95,6 +99,7 @@ class RaftLog:
     def __init__(self, files: Files, path: Path, file: File, end: int) -> None:
         self.cut_bytes = 0
         """How many bytes of an interrupted write were removed when the Raft log was opened."""
+        self.before_append: BeforeAppend | None = None
         self._files = files
         self._path = path
         self._file = file
@@ -246,6 +251,11 @@ class RaftLog:
         """Append entries, which become durable by `sync`. After StorageFull, none of them exists, now or
         later.
         """
+        try:
+            if self.before_append is not None:
+                self.before_append(entries)
+        except OSError as error:
+            raise self._full_or_failed(error) from None
         records = [_entry_record(entry) for entry in entries]
         if self._commit_written < self._commit_index:
             records.insert(0, UnplacedRecord(Kind.COMMIT, self._commit_index))
@@ -336,9 +346,7 @@ class RaftLog:
         try:
             write_beside(self._files, self._path, _encode_file(base, kept))
         except OSError as error:
-            if error.errno in DISK_FULL:
-                raise StorageFull(path=str(self._path)) from None
-            raise self._fail(error) from None
+            raise self._full_or_failed(error) from None
         try:
             put_in_place(self._files, self._path)
             file = self._files.open(self._path)
@@ -375,6 +383,9 @@ class RaftLog:
         except OSError as error:
             raise self._fail(error) from None
         self._durable_end = self._end
+
+    def _full_or_failed(self, error: OSError) -> StorageFull | RaftLogFailed:
+        return StorageFull(path=str(self._path)) if error.errno in DISK_FULL else self._fail(error)
 
     def _fail(self, error: OSError) -> RaftLogFailed:
         self._failure = error

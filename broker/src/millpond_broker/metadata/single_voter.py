@@ -28,7 +28,7 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, Unknown
 from millpond_broker.metadata.command_codec import decode, decode_snapshot, encode, encode_snapshot
 from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, CommittedEntry, MetadataLogFailed
-from millpond_broker.metadata.raft_log import Entry, EntryKind
+from millpond_broker.metadata.raft_log import BeforeAppend, Entry, EntryKind
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store, format_directory, is_formatted
 from millpond_broker.metadata.voter_base import (
@@ -104,6 +104,7 @@ class SoloMetadataLog(VoterLogBase):
         new_id: Callable[[], bytes],
         run_blocking: RunBlocking,
         options: SoloOptions | None = None,
+        before_append: BeforeAppend | None = None,
     ) -> SoloMetadataLog:
         """Open the log in `<directory>/metadata` in a new term.
 
@@ -120,6 +121,7 @@ class SoloMetadataLog(VoterLogBase):
             for store in opened:
                 store.raft_log.abandon()
             raise
+        opened[0].raft_log.before_append = before_append
         return cls(
             opened[0],
             image,

@@ -27,6 +27,7 @@ from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, CommittedEntry
 from millpond_broker.metadata.raft.library import clock
 from millpond_broker.metadata.raft.thread import Progress, VoterThread
 from millpond_broker.metadata.raft.voter import Voter, VoterFailed, VoterOptions
+from millpond_broker.metadata.raft_log import BeforeAppend
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store, was_written_before
 from millpond_broker.metadata.voter_base import (
@@ -103,6 +104,7 @@ class GroupMetadataLog(VoterLogBase):
         address: str = "",
         was_added: bool = False,
         options: GroupOptions | None = None,
+        before_append: BeforeAppend | None = None,
     ) -> GroupMetadataLog:
         """Open the log in the formatted directory `<directory>/metadata`. The voter connects to the others at
         once, and may become the leader.
@@ -119,6 +121,7 @@ class GroupMetadataLog(VoterLogBase):
         def make_voter(on_applied: Callable[..., None]) -> Voter:
             has_rebooted = was_written_before(files, directory, booted_ms())
             store = Store.open(files, directory)
+            store.raft_log.before_append = before_append
             try:
                 return Voter(
                     store,

@@ -167,6 +167,7 @@ class MetadataService:
         image = visible_metadata(self._broker.metadata())
         cluster = self._cluster_message(image, _requested_topics(image, request.topics))
         cluster.MergeFrom(self._contact_message())
+        cluster.holds_feature_level = self._broker.options.feature_level_hold is not None
         if sees_cluster():
             for kind, partitions, text in self._broker.health_monitor.current:
                 cluster.troubles.add(kind=kind.value, partitions=partitions, text=truncate_text(text))

@@ -1,6 +1,6 @@
 """A data directory: its identity, its layout, and a lock that keeps other processes out.
 
-<directory>/identity        document: layout version, directory id, role
+<directory>/identity        document: layout version, directory id, role, feature level
 <directory>/lock            locked while open
 <directory>/cluster         document: the cluster to which it belongs, once that is known (`cluster_record`)
 <directory>/pace            written only to time the disk, and never read (rule 54)
@@ -16,17 +16,21 @@ from __future__ import annotations
 
 import errno
 import re
+import threading
 from pathlib import Path
 from typing import Any, Final
 
 from millpond.wire.errors import DirectoryInUse, NotADataDirectory, UnsupportedFormat
 from millpond.wire.record import TopicPartition
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from millpond_broker.storage.files import Files, Lock
 from millpond_broker.storage.replacing import remove_outputs
 
-LAYOUT: Final = 3
+LAYOUT: Final = 4
 """The latest version of the directory layout. Directories with a greater version are refused."""
+LAYOUT_WITH_FEATURE_LEVEL: Final = 4
+"""The permanent layout of an identity that has the fields `feature_level` and `has_journal` (rule 74)."""
 LAYOUT_WITH_OWNED_JOBS: Final = 3
 """The layout of an app's embedded state while it has records of the owner of jobs (rule J9)."""
 LAYOUT_WITH_JOURNAL: Final = 2
@@ -60,6 +64,11 @@ class DataDirectory:
         self.is_new = is_new
         self.directory_id: str = identity["directory_id"]
         self._identity = identity
+        """The identity as it was last written successfully."""
+        self._is_in_doubt = False
+        """Whether a later write has failed, so that the disk may have either version."""
+        self._changing = threading.Lock()
+        """Guards changes of the identity, which the journal's and the voter's threads make."""
         self.partitions = path / _PARTITIONS
         self.pace = path / "pace"
         self._lock = lock
@@ -103,31 +112,51 @@ class DataDirectory:
     @property
     def may_have_journal(self) -> bool:
         """False if no journal was used since the last clean stop, by any version."""
-        return bool(self._identity["layout"] != LAYOUT_WITHOUT_JOURNAL)
+        identity = self._identity
+        return bool(identity.get("has_journal", identity["layout"] != LAYOUT_WITHOUT_JOURNAL))
 
     @property
     def may_have_owned_jobs(self) -> bool:
         """Whether `note_owned_jobs` has shut out older versions."""
-        return bool(self._identity["layout"] == LAYOUT_WITH_OWNED_JOBS)
+        return not self._is_in_doubt and self._identity["layout"] == LAYOUT_WITH_OWNED_JOBS
+
+    @property
+    def feature_level(self) -> int:
+        """The feature level that a version needs to open this directory; 0 if none is recorded."""
+        return int(self._identity.get("feature_level", 0))
+
+    def note_feature_level(self, files: Files, level: int) -> None:
+        """Durably and permanently shut out the versions that do not support a level. Raises OSError."""
+        with self._changing:
+            self._update(
+                files,
+                layout=LAYOUT_WITH_FEATURE_LEVEL,
+                feature_level=max(level, self.feature_level),
+                has_journal=self.may_have_journal,
+            )
 
     def note_journal(self, files: Files, *, is_used: bool) -> None:
         """Durably shut out the versions that would ignore a journal, or let them in again. Raises OSError."""
-        layout = LAYOUT_WITH_JOURNAL if is_used else LAYOUT_WITHOUT_JOURNAL
-        self._set_layout(files, layout)
+        with self._changing:
+            if self.feature_level:
+                self._update(files, has_journal=is_used)
+            else:
+                self._update(files, layout=LAYOUT_WITH_JOURNAL if is_used else LAYOUT_WITHOUT_JOURNAL)
 
     def note_owned_jobs(self, files: Files, *, has_some: bool) -> None:
         """As `note_journal`, for the versions that would let owned jobs expire. It is only for embedded
         queues, which have no journal.
         """
-        layout = LAYOUT_WITH_OWNED_JOBS if has_some else LAYOUT_WITHOUT_JOURNAL
-        self._set_layout(files, layout)
+        with self._changing:
+            self._update(files, layout=LAYOUT_WITH_OWNED_JOBS if has_some else LAYOUT_WITHOUT_JOURNAL)
 
-    def _set_layout(self, files: Files, layout: int) -> None:
-        wanted = self._identity | {"layout": layout}
-        if wanted != self._identity:
-            self._identity = wanted | {"layout": None}  # unknown if the write fails
+    def _update(self, files: Files, **fields: int) -> None:
+        wanted = self._identity | fields
+        if self._is_in_doubt or wanted != self._identity:
+            self._is_in_doubt = True
             write_document(files, self.path / _IDENTITY, _IDENTITY, wanted)
             self._identity = wanted
+            self._is_in_doubt = False
 
     def log_directory(self, partition: TopicPartition, topic_id: str) -> Path:
         """Return the directory of a partition's log. The topic id distinguishes a topic from a deleted one of
@@ -226,7 +255,9 @@ def _read_identity(files: Files, path: Path) -> dict[str, Any] | None:
         identity = read_document(files, path / _IDENTITY, _IDENTITY)
     except DocumentDamaged as error:
         raise NotADataDirectory(path=str(path), reason=str(error)) from None
-    if identity is not None and identity["layout"] > LAYOUT:
-        newer = f"{path} has layout {identity['layout']}, but this version supports only up to {LAYOUT}"
-        raise UnsupportedFormat(what=f"{newer}; use a newer millpond")
+    for field, supported in ("layout", LAYOUT), ("feature_level", FEATURE_LEVEL):
+        if identity is not None and identity.get(field, 0) > supported:
+            found = f"{field.replace('_', ' ')} {identity[field]}"
+            newer = f"{path} has {found}, but this version supports only up to {supported}"
+            raise UnsupportedFormat(what=f"{newer}; use a newer millpond")
     return identity

@@ -294,9 +294,11 @@ type ClusterMetadata struct {
 	// to report it, so the level is 8 at most.
 	FeatureLevel uint32 `protobuf:"varint,12,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	// The cluster's time in ms since 1970. 0: the responding broker is too old to report it.
-	NowMs         int64 `protobuf:"varint,13,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	NowMs int64 `protobuf:"varint,13,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
+	// Whether the responding broker is configured to keep the feature level from rising. Set only by Describe.
+	HoldsFeatureLevel bool `protobuf:"varint,14,opt,name=holds_feature_level,json=holdsFeatureLevel,proto3" json:"holds_feature_level,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ClusterMetadata) Reset() {
@@ -418,6 +420,13 @@ func (x *ClusterMetadata) GetNowMs() int64 {
 		return x.NowMs
 	}
 	return 0
+}
+
+func (x *ClusterMetadata) GetHoldsFeatureLevel() bool {
+	if x != nil {
+		return x.HoldsFeatureLevel
+	}
+	return false
 }
 
 // One kind of problem on one broker.
@@ -873,7 +882,7 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	"\x0fDescribeRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\"'\n" +
 	"\fWatchRequest\x12\x17\n" +
-	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\xd2\x03\n" +
+	"\aidle_ms\x18\x01 \x01(\rR\x06idleMs\"\x82\x04\n" +
 	"\x0fClusterMetadata\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
@@ -891,7 +900,8 @@ const file_millpond_v1_metadata_proto_rawDesc = "" +
 	" \x03(\v2\x14.millpond.v1.TroubleR\btroubles\x12\x16\n" +
 	"\x06tenant\x18\v \x01(\tR\x06tenant\x12#\n" +
 	"\rfeature_level\x18\f \x01(\rR\ffeatureLevel\x12\x15\n" +
-	"\x06now_ms\x18\r \x01(\x03R\x05nowMs\"Q\n" +
+	"\x06now_ms\x18\r \x01(\x03R\x05nowMs\x12.\n" +
+	"\x13holds_feature_level\x18\x0e \x01(\bR\x11holdsFeatureLevel\"Q\n" +
 	"\aTrouble\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1e\n" +

@@ -160,6 +160,10 @@ class ClusterStatus:
     """True if this client has already seen newer metadata, from brokers that do not answer now."""
     troubles: Mapping[int, tuple[Trouble, ...]] = field(default_factory=dict)
     """Problems that brokers report, by broker id: a full disk, a damaged log. Old brokers report none."""
+    feature_level: int | None = None
+    """The cluster's feature level, which rises after an upgrade. None if the broker is too old to say."""
+    feature_level_held_by: tuple[int, ...] = ()
+    """Ids of the responding brokers that have `MILLPOND_HOLD_FEATURE_LEVEL` set."""
 
 
 _GROWTH_LEVEL = 11
@@ -487,6 +491,8 @@ class Admin(
             not_ready=found.not_ready,
             behind=found.behind,
             troubles=found.troubles,
+            feature_level=found.feature_level,
+            feature_level_held_by=found.feature_level_held_by,
         )
 
     async def list_offsets(

@@ -19,7 +19,7 @@ from millpond_broker.core.access.credentials import IssuerSettings, Provider
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 23
+FEATURE_LEVEL: Final = 24
 """The latest feature level whose commands this version supports.
 
 Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
@@ -65,7 +65,11 @@ next one. What each level adds:
 - 21: the owners of jobs keep their output.
 - 22: a cluster has a role, and can be the standby of another.
 - 23: the owners of jobs keep values that are as large as their topic's records allow; there are issuers.
+- 24: data directories record the level, so that older versions refuse them.
 """
+HOLD_VARIABLE: Final = "MILLPOND_HOLD_FEATURE_LEVEL"
+"""The environment variable that keeps the level from rising (rule 74). It is not in the configuration file,
+and has no double underscore, because older brokers reject settings that they do not know."""
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
 REPLICATION_LEVEL: Final = 2

@@ -52,6 +52,8 @@ class Survey(NamedTuple):
     """Brokers that answered that they are starting or stopping."""
     troubles: Mapping[int, tuple[Trouble, ...]]
     """Problems that brokers report, by broker id, the most urgent first."""
+    feature_level: int | None
+    feature_level_held_by: tuple[int, ...]
 
 
 class Trouble(NamedTuple):
@@ -90,6 +92,7 @@ async def survey(
         told = await _prefer_broker_in_contact(connection, told, answers, question, deadline)
     metadata = told.metadata
     without = {key: answer for key, answer in answers.items() if isinstance(answer, _NoMetadata)}
+    responses = {key: answer for key, answer in answers.items() if isinstance(answer, ClusterMetadata)}
     return Survey(
         tuple(sorted((topic_of(topic) for topic in metadata.topics), key=lambda topic: topic.name)),
         tuple(sorted(broker_of(broker) for broker in metadata.brokers)),
@@ -102,9 +105,11 @@ async def survey(
         {key: answer.why for key, answer in without.items() if answer.runs},
         {
             key: tuple(Trouble(each.kind, each.text, each.partitions) for each in answer.troubles)
-            for key, answer in answers.items()
-            if isinstance(answer, ClusterMetadata) and answer.troubles
+            for key, answer in responses.items()
+            if answer.troubles
         },
+        metadata.feature_level or None,
+        tuple(sorted(key for key, answer in responses.items() if answer.holds_feature_level)),
     )
 
 

@@ -90,6 +90,14 @@ def _state_of(broker: BrokerDescription) -> str:
     return f"{broker.state},leaving" if broker.leaving else broker.state
 
 
+def _feature_level_text(status: ClusterStatus) -> str:
+    holders = status.feature_level_held_by
+    if not holders:
+        return str(status.feature_level or "-")
+    brokers = "broker" if len(holders) == 1 else "brokers"
+    return f"{status.feature_level}, held by {brokers} {', '.join(map(str, holders))}"
+
+
 def _stale_status_text(status: ClusterStatus) -> str:
     return f"{age_of(status)}; this is the last known state"
 
@@ -152,6 +160,8 @@ def status(common: CommonOptions) -> None:
                 **warning,
                 **age,
                 **facts,
+                "feature_level": found.feature_level,
+                "feature_level_held_by": list(found.feature_level_held_by),
                 **lists,
                 "failing_tasks": list(map(failing_as_dict, failing)),
             }
@@ -159,6 +169,7 @@ def status(common: CommonOptions) -> None:
         return
     for name, value in {"healthy": "yes" if healthy else "no", **facts}.items():
         print(f"{name.replace('_', ' ') + ':':<20}{'-' if value is None else value}")
+    print(f"{'feature level:':<20}{_feature_level_text(found)}")
     if failing:
         print(f"{'failing tasks:':<20}{len(failing)}")
     if role is not None and role.role != "primary":

@@ -1,0 +1,71 @@
+"""Records the cluster's feature level in the data directory, and checks a hold on that level (rule 74).
+
+A version that does not know a level replays the command that raised it as a rejection, and so derives other
+metadata from the same log. The recorded level makes that version refuse the directory instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from millpond.wire.errors import InvalidConfig
+from millpond_broker.core.backoff import Backoff
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL, HOLD_VARIABLE, RaiseFeatureLevel
+from millpond_broker.core.metadata.image import MetadataImage
+from millpond_broker.metadata.command_codec import decode
+from millpond_broker.metadata.proposer import Metadata
+from millpond_broker.metadata.raft_log import Entry
+from millpond_broker.observe.logs import event
+from millpond_broker.storage.directory import DataDirectory
+from millpond_broker.storage.files import Files
+from millpond_broker.system import Blocking
+
+_log: Final = logging.getLogger(__name__)
+
+FIRST_RECORDED_LEVEL: Final = 24
+"""Lower levels are not recorded, because the releases that have them would refuse the directory."""
+RECORD_BACKOFF: Final = Backoff.fixed(5.0)
+"""The pause after the level could not be written."""
+
+
+def record_before_append(files: Files, directory: DataDirectory, entries: Sequence[Entry]) -> None:
+    """Durably record a level before the Raft log gets the command that raises it. Raises OSError."""
+    if directory.feature_level == FEATURE_LEVEL:
+        return
+    for entry in entries:
+        command = decode(entry.data).command
+        if isinstance(command, RaiseFeatureLevel) and FIRST_RECORDED_LEVEL <= command.level <= FEATURE_LEVEL:
+            directory.note_feature_level(files, command.level)
+
+
+async def record_rises(files: Files, directory: DataDirectory, metadata: Metadata, disk: Blocking) -> None:
+    """Record and log each new level. Observers, and voters that get a snapshot, learn of it only here."""
+    for level in range(max(FIRST_RECORDED_LEVEL, directory.feature_level + 1), FEATURE_LEVEL + 1):
+        await metadata.wait(partial(_has_reached, level))
+        while directory.feature_level < level:
+            try:
+                await disk.run(partial(directory.note_feature_level, files, level))
+            except OSError as error:
+                event(_log, logging.WARNING, "feature_level_not_recorded", error=str(error))
+                await asyncio.sleep(RECORD_BACKOFF.fixed_s)
+        event(_log, logging.INFO, "feature_level_raised", feature_level=level)
+
+
+def _has_reached(level: int, image: MetadataImage) -> bool:
+    return image.feature_level >= level
+
+
+def check_hold(hold: int, level: int, *, may_rise: bool) -> None:
+    """Raise InvalidConfig unless `hold` is the cluster's level. A new cluster `may_rise` to it."""
+    if level > hold:
+        reason = (
+            f"is {hold}, but the cluster already has level {level} and cannot go back; remove the variable"
+        )
+        raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)
+    if level < hold and not may_rise:
+        reason = f"is {hold}, which would raise the cluster's level; set it to the current level, {level}"
+        raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)
