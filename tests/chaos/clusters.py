@@ -29,6 +29,8 @@ COMPOSE_SECONDS_MAX: Final = 1800.0
 """The first run builds the image."""
 DELETE_SECONDS_MAX: Final = 120.0
 """All brokers may have just restarted."""
+IMAGE: Final = "millpond:chaos"
+"""Rebuilding the user's image would upgrade their cluster at its next `docker compose up`."""
 REMOVE_ATTEMPTS: Final = 3
 """After Ctrl-C, Docker may still be creating a container."""
 ERROR_LINES: Final = 10
@@ -93,9 +95,9 @@ def resources_of(docker: DockerClient, project: str) -> list[str]:
 def _remove(docker: DockerClient, options: argparse.Namespace, directory: Path) -> None:
     for _ in range(REMOVE_ATTEMPTS):
         # `compose down` skips the one-off container that an interrupted `up` can leave.
-        for container in docker.api.containers(
-            all=True, filters={"label": f"{PROJECT_LABEL}={options.project}"}
-        ):
+        # The project's label is not enough: any container of an image that Compose built inherits it.
+        one_off = [f"{PROJECT_LABEL}={options.project}", "com.docker.compose.oneoff=True"]
+        for container in docker.api.containers(all=True, filters={"label": one_off}):
             with suppress(APIError):  # it may be removing itself; the result is checked below
                 docker.api.remove_container(container["Id"], v=True, force=True)
         _compose(options, directory, "down", "--volumes")
@@ -110,7 +112,13 @@ def _compose(options: argparse.Namespace, directory: Path, action: str, *flags: 
     path = directory / f"compose-{action}.log"
     with path.open("wb") as log:
         process = subprocess.Popen(
-            command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            command,
+            cwd=ROOT,
+            env=os.environ | {"MILLPOND_IMAGE": IMAGE},
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
         )
     try:
         process.wait(COMPOSE_SECONDS_MAX)
