@@ -35,6 +35,9 @@ MILLPOND_LIMITS__BATCH_BYTES_MAX=1000000
 `broker.id` and `broker.data_dir` are always required. In a cluster of several brokers, `cluster.voters` and
 `cluster.secret_file` are required as well. A broker refuses to start if a section or key is unknown, a value
 is out of range, or settings contradict each other; the error names the key. Times are in ms, sizes in bytes.
+
+One setting exists only as a variable: `MILLPOND_HOLD_FEATURE_LEVEL`
+[keeps an upgrade reversible](../operate/upgrades.md#try-a-release-before-you-commit-to-it).
 """
 
 TOPIC_HEAD = """

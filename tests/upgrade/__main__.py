@@ -1,6 +1,8 @@
 """A rolling upgrade under load, with an account of every record: `make upgrade FROM=commit`.
 
-Three brokers of the last release get today's code one by one, after two of them have gone there and back.
+Three brokers of the last release get today's code one by one while the feature level is held, and all go
+back, one after a SIGKILL. Then they are upgraded again, and the level rises.
+
 Clients of both versions write and read meanwhile, and share a consumer group and a work queue. The run is
 clean if everything that was acknowledged is there once, in order, and has reached whom it should.
 """
@@ -54,10 +56,18 @@ async def upgrade(code: Path) -> Account:
                     account.wrong.append(f"broker {broker + 1} is listed with version {shown}")
                 say(f"broker {broker + 1} {'went back' if back else 'was upgraded'}, and all went on")
 
-            await step(0)
-            await step(1)
-            await step(1, back=True)
-            await step(0, back=True)
+            cluster.hold = view_of(client).feature_level
+            for broker in range(3):
+                await step(broker)
+            status = await client.admin.status()
+            held = f"feature level {status.feature_level} is held by {status.feature_level_held_by}"
+            say(held)
+            if (status.feature_level, status.feature_level_held_by) != (cluster.hold, (1, 2, 3)):
+                account.wrong.append(held)
+            cluster.kill(0)
+            for broker in range(3):
+                await step(broker, back=True)
+            cluster.hold = None
             for broker in range(3):
                 await step(broker)
             await until(lambda: view_of(client).feature_level == FEATURE_LEVEL)

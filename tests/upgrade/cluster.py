@@ -8,6 +8,7 @@ from pathlib import Path
 
 from millpond._local.process import COMMAND, BrokerProcess
 from millpond.testing import LocalCluster
+from millpond_broker.core.metadata.commands import HOLD_VARIABLE
 from tests.support.history import SOURCES
 
 PROGRAM = "import sys; sys.path[:0] = {paths!r}; from millpond_broker.app import main; sys.exit(main())"
@@ -24,11 +25,16 @@ class UpgradedCluster(LocalCluster):
         paths = [str(code / source) for source in SOURCES]
         self._old = (sys.executable, "-P", "-c", PROGRAM.format(paths=paths))
         self._commands: list[tuple[str, ...]] = [self._old] * brokers
+        self.hold: int | None = None
+        """The feature level at which brokers of either version are held from their next start on."""
 
     def _new_broker_process(self, number: int) -> BrokerProcess:
         assert self._directory is not None
         home = self._directory / f"broker-{number + 1}"
-        return BrokerProcess(number, home / "broker.toml", home / "log", self._commands[number])
+        settings = {HOLD_VARIABLE: str(self.hold or "")}
+        return BrokerProcess(
+            number, home / "broker.toml", home / "log", self._commands[number], settings=settings
+        )
 
     async def upgrade(self, number: int, settings: Mapping[str, str | bool] | None = None) -> None:
         """Restart a broker with today's code and these settings of [tls]."""

@@ -10,7 +10,7 @@ import asyncio
 import traceback
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
@@ -20,7 +20,7 @@ from millpond.v1 import produce_pb2
 from millpond_broker import app
 from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.config import Config, load
-from millpond_broker.core.metadata.commands import COMPARISON_LEVEL
+from millpond_broker.core.metadata.commands import COMPARISON_LEVEL, FEATURE_LEVEL
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.log import MetadataLog
 from millpond_broker.metadata.member_log import MemberLog, MemberOptions, VoterLog
@@ -47,6 +47,8 @@ COLD_EVERY: Final = 4
 """In one run of so many, readers that are behind need other threads, and no probe ever finds a page."""
 EVICTS_FROM: Final = 1000
 """From this seed on, another run of COLD_EVERY empties page caches. Scenarios and planted bugs lie below."""
+HOLDS_EVERY: Final = 3
+"""From EVICTS_FROM on, one run of this many has the previous feature level until broker 1 restarts."""
 FEW_DESCRIPTORS_EVERY: Final = 7
 """In one world of so many, brokers are short of descriptors, so that idle logs close their files."""
 
@@ -175,8 +177,12 @@ class BrokerHost:
                 return SimMetadataLog(world.voters, owner, self.broker_id, random.randbytes(16))
             return await self._open_subscribed(directory, files, streams, disk)
 
+        config = world.config_of(self.broker_id, world.scrub_pause_ms)
+        if self._holds_level():
+            config = replace(config, feature_level_hold=FEATURE_LEVEL - 1)
+            world.on_round.append(partial(world.check_held, owner))
         broker = self.broker = _assemble(
-            world.config_of(self.broker_id, world.scrub_pause_ms),
+            config,
             _ShortOfDescriptors(files) if world.seed % FEW_DESCRIPTORS_EVERY == 1 else files,
             syncs=SimBlocking(loop, owner, random, self.speed, threads=SYNC_THREADS),
             disk=disk,
@@ -206,6 +212,11 @@ class BrokerHost:
         if not owner.is_dead:
             self._gone(owner, told)
             self.disk.kill()
+
+    def _holds_level(self) -> bool:
+        world = self.world
+        is_chosen = world.seed >= EVICTS_FROM and world.seed % HOLDS_EVERY == 0
+        return is_chosen and self.broker_id == self.lives == 1 and world.image.feature_level < FEATURE_LEVEL
 
     async def _open_subscribed(
         self, directory: DataDirectory, files: ProcessFiles, streams: SimPeerStreams, disk: SimBlocking

@@ -13,7 +13,7 @@ from zlib import crc32
 
 from millpond_broker.config import Config
 from millpond_broker.core.metadata.apply import BrokerState, MetadataImage
-from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Voter
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL, REPLICATION_LEVEL, Voter
 from millpond_broker.core.replication.leader import Acks
 from tests.sim.cluster.calls import DOMAIN, Seen
 from tests.sim.cluster.metadata import Voters
@@ -206,6 +206,11 @@ class World:
             self.failure = self.failure or error
         else:
             self._failed(owner, f"ended by itself: {_flat(error)}")
+
+    def check_held(self, holder: Owner) -> None:
+        """The feature level does not rise while a broker holds it (rule 74)."""
+        if not holder.is_dead and self.image.feature_level >= FEATURE_LEVEL:
+            raise Anomaly("hold-ignored", f"the feature level rose although {holder} holds it")
 
     def synced_on_loop(self, told: str) -> None:
         """A broker has let its event loop wait for a sync."""

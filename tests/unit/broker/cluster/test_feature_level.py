@@ -1,0 +1,86 @@
+"""The feature level in a data directory, and the hold on it (rule 74)."""
+
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from millpond.wire.errors import InvalidConfig, UnsupportedFormat
+from millpond_broker.cluster.feature_level import FIRST_RECORDED_LEVEL, check_hold, record_before_append
+from millpond_broker.config import load
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL, HOLD_VARIABLE, Envelope, RaiseFeatureLevel
+from millpond_broker.metadata.command_codec import encode
+from millpond_broker.metadata.raft_log import Entry, EntryKind
+from millpond_broker.metadata.store import Store, format_directory
+from millpond_broker.storage.directory import DataDirectory
+from tests.sim.disk import SimFiles, SimulatedCrash
+
+DATA = Path("/data")
+
+
+def open_directory(files):
+    return DataDirectory.open(files, DATA, role="broker", new_id="disk")
+
+
+def crash_during_rise(level, operations, seed):
+    """Return whether the Raft log has the rise after the crash, and the directory's level."""
+    files = SimFiles(Random(seed))
+    directory = open_directory(files)
+    format_directory(files, DATA, b"init", term=1, vote="1")
+    log = Store.open(files, DATA).raft_log
+    log.before_append = partial(record_before_append, files, directory)
+    files.crash_after(operations)
+    with suppress(SimulatedCrash):
+        log.append(
+            [Entry(3, 1, EntryKind.COMMAND, encode(Envelope(b"p", 1, 0, RaiseFeatureLevel(level, ()))))]
+        )
+        log.sync()
+    files.crash()
+    return Store.open(files, DATA).raft_log.last_index == 3, open_directory(files).feature_level
+
+
+def test_no_crash_leaves_a_rise_in_a_directory_that_older_versions_open():
+    outcomes = {crash_during_rise(FEATURE_LEVEL, step, seed) for step in range(15) for seed in range(4)}
+    assert outcomes == {(False, 0), (False, FEATURE_LEVEL), (True, FEATURE_LEVEL)}
+
+
+def test_a_released_level_is_not_recorded():
+    assert crash_during_rise(FIRST_RECORDED_LEVEL - 1, 100, 0) == (True, 0)
+
+
+@pytest.mark.parametrize("has_journal", [False, True])
+def test_the_level_and_the_journal_are_recorded_independently(has_journal):
+    files = SimFiles(Random(0))
+    directory = open_directory(files)
+    directory.note_journal(files, is_used=has_journal)
+    directory.note_feature_level(files, FEATURE_LEVEL)
+    for expected in has_journal, not has_journal:
+        files.crash()
+        directory = open_directory(files)
+        assert (directory.may_have_journal, directory.feature_level) == (expected, FEATURE_LEVEL)
+        directory.note_journal(files, is_used=not expected)
+
+
+def test_this_version_refuses_a_directory_of_the_next_level():
+    files = SimFiles(Random(0))
+    open_directory(files).note_feature_level(files, FEATURE_LEVEL + 1)
+    files.crash()
+    with pytest.raises(UnsupportedFormat, match=f"feature level {FEATURE_LEVEL + 1}.*newer millpond"):
+        open_directory(files)
+
+
+def test_a_hold_names_the_current_level_unless_the_cluster_is_new():
+    check_hold(23, 23, may_rise=False)
+    check_hold(23, 1, may_rise=True)
+    with pytest.raises(InvalidConfig, match="the current level, 22"):
+        check_hold(23, 22, may_rise=False)
+    with pytest.raises(InvalidConfig, match="cannot go back"):
+        check_hold(23, 24, may_rise=True)
+
+
+@pytest.mark.parametrize("text", ["true", "0", "1", "23.0", str(FEATURE_LEVEL + 1)])
+def test_a_hold_that_is_no_level_is_rejected(text):
+    with pytest.raises(InvalidConfig, match=HOLD_VARIABLE):
+        load(None, {HOLD_VARIABLE: text}, {"broker.id": "1", "broker.data_dir": "data"})
