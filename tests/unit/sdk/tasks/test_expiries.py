@@ -538,3 +538,43 @@ def test_the_timeout_of_a_later_step_does_not_stand_in_for_a_timer_that_is_gone(
     job = order.enqueue()
     finish(job)
     assert job.result() == "shipped"
+
+
+def test_a_later_pass_waits_for_the_timer_that_has_started_a_fallback(app, monkeypatch):
+    monkeypatch.setattr("millpond.tasks._steps.turns.GAP_SECONDS", 0.02)
+
+    @app.task(retries=0)
+    async def order() -> str:
+        released = asyncio.Event()
+
+        async def charge() -> None:
+            await released.wait()
+            await asyncio.sleep(0.05)
+
+        async def release() -> None:
+            released.set()
+
+        done, _ = await asyncio.wait([asyncio.create_task(current().astep("charge", charge))], timeout=0.2)
+        if not done:
+            await current().astep("release", release)
+        await current().asleep("another pass", 60)
+        return "shipped" if done else "released"
+
+    job = order.enqueue()
+    finish(job)
+    assert job.result() == "released"
+
+
+def test_a_later_pass_does_not_wait_for_a_timeout_of_anyio_again(app):
+    limits = iter([0.01, LONG_SECONDS])
+
+    @app.task(retries=0)
+    async def body() -> bool:
+        with anyio.move_on_after(next(limits)) as scope:
+            await current().astep("slow", asyncio.sleep, LONG_SECONDS)
+        await current().asleep("another pass", 60)
+        return scope.cancelled_caught
+
+    job = body.enqueue()
+    finish(job)
+    assert job.result()

@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
 from datetime import timedelta
 
-import anyio
 import pytest
 
 from millpond._jobs.owner import channels, steps
@@ -489,39 +488,3 @@ def test_a_channel_that_nobody_reads_does_not_block_another(app, millpond_tasks,
     millpond_tasks.drain()
     job.send_message("chat", "yes")
     assert job.result() == "yes"
-
-
-def test_a_later_pass_waits_for_the_timer_that_has_started_a_fallback(app, monkeypatch):
-    monkeypatch.setattr("millpond.tasks._steps.turns.GAP_SECONDS", 0.02)
-
-    @app.task
-    async def order() -> str:
-        released = asyncio.Event()
-
-        async def charge() -> None:
-            await released.wait()
-            await asyncio.sleep(0.05)
-
-        async def release() -> None:
-            released.set()
-
-        done, _ = await asyncio.wait([asyncio.create_task(current().astep("charge", charge))], timeout=0.2)
-        if not done:
-            await current().astep("release", release)
-        await current().asleep("another pass", 60)
-        return "shipped" if done else "released"
-
-    assert order.enqueue().result() == "released"
-
-
-def test_a_later_pass_does_not_wait_for_a_timeout_of_anyio_again(app):
-    limits = iter([0.01, 3600])
-
-    @app.task
-    async def body() -> bool:
-        with anyio.move_on_after(next(limits)) as scope:
-            await current().astep("slow", asyncio.sleep, 3600)
-        await current().asleep("another pass", 60)
-        return scope.cancelled_caught
-
-    assert body.enqueue().result()
