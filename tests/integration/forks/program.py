@@ -151,16 +151,9 @@ def everything():
     asyncio.run(main())
 
 
-def report_unless_the_other_loop_was_faster(loop, context):
-    """All loops of a process read gRPC's events from one socket."""
-    if not isinstance(context.get("exception"), BlockingIOError):
-        loop.default_exception_handler(context)
-
-
 def ordinary_exits():
     """Children end as programs do, beside an event loop that does not run, and leave a record unsent."""
     loop = asyncio.new_event_loop()
-    loop.set_exception_handler(report_unless_the_other_loop_was_faster)
     client = loop.run_until_complete(millpond.connect())
     app = App(TOPIC)
     task = app.task(name="nothing")(lambda: None)

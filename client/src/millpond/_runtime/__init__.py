@@ -4,6 +4,7 @@
 - `loop_thread` runs the event loop of synchronous clients, with `own_loop`, `crossing` and `thread_logs`; and
   `green` under gevent.
 - `process` checks for forks and patched modules, and `at_exit` delivers records when the program ends.
+- `grpc_noise` filters the harmless exceptions that gRPC raises in a process with several event loops.
 
 Nothing here talks to a broker.
 """

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from millpond import _system
 from millpond._background import Tasks
-from millpond._runtime import process
+from millpond._runtime import grpc_noise, process
 from millpond._runtime.crossing import Crossing
 from millpond._runtime.locks import reentrant_lock
 from millpond._runtime.own_loop import OwnLoop
@@ -269,13 +269,8 @@ def _cancel(call: _BlockingCall) -> None:
 
 
 def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    # If the program has another event loop that uses grpc.aio, both loops read the same events. The slower
-    # loop gets BlockingIOError, and this loop may get the last events of a loop that is closed. Both are
-    # harmless.
-    error = context.get("exception")
-    is_for_closed_loop = isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
-    is_from_grpc = "PollerCompletionQueue" in context.get("message", "")
-    if not (isinstance(error, BlockingIOError) or (is_for_closed_loop and is_from_grpc)):
+    # Drop the noise before it reaches `logging`, whose lock a waiting caller may hold.
+    if not grpc_noise.is_noise(context.get("message", ""), context.get("exception")):
         loop.default_exception_handler(context)
 
 

@@ -26,7 +26,7 @@ from google.protobuf.message_factory import GetMessageClass
 from millpond import _system
 from millpond._core.cluster_view import NotTrusted, Unreached, is_turned_away
 from millpond._runner import forks  # noqa: F401 - it takes the sockets of links from forked children
-from millpond._runtime import process
+from millpond._runtime import grpc_noise, process
 from millpond._streams.frame_socket import FrameSocket, connect, framed
 from millpond._streams.notices import SIGNS_KEY, TICKET_BYTES, WISH_KEY, Offer, wish
 from millpond._transport.authorization import Authorization, RenewableToken
@@ -217,6 +217,7 @@ class Link:
         if not process.is_grpc_usable:
             return _without_core().Channel(self.address, self._tls, MESSAGE_BYTES_MAX)
         process.has_used_grpc = True
+        grpc_noise.filter_asyncio_log()
         return CoreChannels(partial(_open_core, self.address, self._credentials))
 
     def leave_if_silent(self) -> None:
