@@ -228,6 +228,9 @@ def _run(arguments: list[str]) -> int:
                 return _print_usage_error(
                     f"millpond {name} needs the {extra} extra: pip install '{EXTRAS[extra].install}'"
                 )
+            if name not in ("broker", "up"):
+                # A client's errors say what gRPC would log. Importing a command may already import grpc.
+                os.environ.setdefault("GRPC_VERBOSITY", "NONE")
             from millpond.cli.app import run  # noqa: PLC0415 - needs the extra
 
             return run(arguments)

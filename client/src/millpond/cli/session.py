@@ -230,8 +230,6 @@ def with_client(
     `has_program` means that the user's code runs in this process, and the caller sets up logging. `reach`, if
     given, is called with the timeout, and connects in place of the cluster that the options name.
     """
-    # Silence gRPC's own log: our errors say the same in one line.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     if not has_program:
         warn_on_stderr()
     from millpond.client import connect  # noqa: PLC0415 - grpc takes a quarter of a second

@@ -531,3 +531,11 @@ def test_a_terminal_that_is_not_utf_8_shows_help_and_tables(encoding: str) -> No
     assert done.stderr == b""
     assert "--bootstrap HOST:PORT[,...]" in out
     assert out.splitlines()[-1] == ("?ód?" if encoding == "iso8859-1" else "??d?")
+
+
+@pytest.mark.new_interpreter
+def test_a_command_that_imports_the_sdk_early_still_silences_the_log_of_grpc(monkeypatch):
+    monkeypatch.delenv("GRPC_VERBOSITY")
+    script = "import os, millpond.cli as cli; cli.main(['produce', '-h']); print(os.getenv('GRPC_VERBOSITY'))"
+    printed = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=60)
+    assert printed.splitlines()[-1] == "NONE"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -207,8 +206,6 @@ def command(
     _load_gateways(has_mqtt=mqtt is not None, has_kafka=kafka is not None)
     from millpond_gateway.process import Kafka, Mqtt, run  # noqa: PLC0415 - needs the extra, for this command only
 
-    # Silence gRPC's own log: our errors say the same in one line.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     warn_on_stderr()
 
     def ready(addresses: Mapping[str, str]) -> None:

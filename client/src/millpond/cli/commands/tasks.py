@@ -113,8 +113,6 @@ def run(
 
 def _imported(common: CommonOptions, text: str) -> App:
     """Import an app. The command's `-b` and `--timeout` replace the app's own."""
-    # Silence gRPC's own log: our errors say the same in one line.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     source = click.get_current_context().get_parameter_source("bootstrap")
     if not is_default_cluster():  # also for the processes of a pool, whose jobs may enqueue others
         os.environ["MILLPOND_BOOTSTRAP"] = common.bootstrap
