@@ -112,3 +112,14 @@ async def test_after_the_rise_a_backup_leads_back(released, tmp_path):
         done = await command("restore", tmp_path / "backup", "-b", cluster.bootstrap, code=released)
         assert done.returncode == 0, done.stderr
         await check(client, expected)
+
+
+async def test_the_released_commands_export_and_apply_after_the_rise(released, tmp_path):
+    async with LocalCluster() as cluster, cluster.client() as client:
+        await client.admin.create_topic("orders", partitions=5)
+        exported = await command("export", "-b", cluster.bootstrap, code=released)
+        assert exported.returncode == 0, exported.stderr
+        (tmp_path / "topics.yaml").write_text(exported.stdout.replace("orders", "invoices"))
+        applied = await command("apply", tmp_path / "topics.yaml", "-b", cluster.bootstrap, code=released)
+        assert applied.returncode == 0, applied.stderr
+        assert len((await client.admin.describe_topic("invoices")).partitions) == 5

@@ -14,7 +14,12 @@ from typing import Final
 
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.core.backoff import Backoff
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, HOLD_VARIABLE, RaiseFeatureLevel
+from millpond_broker.core.metadata.commands import (
+    FEATURE_LEVEL,
+    FIRST_RECORDED_LEVEL,
+    HOLD_VARIABLE,
+    RaiseFeatureLevel,
+)
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.metadata.command_codec import decode
 from millpond_broker.metadata.proposer import Metadata
@@ -26,8 +31,6 @@ from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
 
-FIRST_RECORDED_LEVEL: Final = 24
-"""Lower levels are not recorded, because the releases that have them would refuse the directory."""
 RECORD_BACKOFF: Final = Backoff.fixed(5.0)
 """The pause after the level could not be written."""
 

@@ -17,6 +17,7 @@ from millpond_broker.core.metadata.apply import (
     PartitionImage,
     TopicImage,
 )
+from millpond_broker.core.metadata.commands import DEFINITIONS_LEVEL
 from millpond_broker.core.metadata.incarnations import start_number
 from millpond_broker.core.metadata.topic_config import NOTE, TopicConfig, texts_of
 from millpond_broker.rpc.gate import prefix_of_caller
@@ -83,7 +84,8 @@ def cluster_metadata(
         topics=[topic_message(topic, image.feature_level) for topic in topics],
         batch_bytes_max=batch_bytes_max,
         told_by=told_by,
-        feature_level=image.feature_level,
+        feature_level=min(image.feature_level, DEFINITIONS_LEVEL),
+        exact_feature_level=image.feature_level,
     )
 
 

@@ -181,5 +181,5 @@ def update_of(update: metadata_pb2.MetadataUpdate, *, whole: bool) -> ClusterUpd
         tuple(update.removed_topic_ids),
         changed.batch_bytes_max,
         changed.tenant,
-        changed.feature_level,
+        changed.exact_feature_level or changed.feature_level,
     )

@@ -1,6 +1,7 @@
 """The feature level in a data directory, and the hold on it (rule 74)."""
 
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -8,14 +9,23 @@ from random import Random
 import pytest
 
 from millpond.wire.errors import InvalidConfig, UnsupportedFormat
-from millpond_broker.cluster.feature_level import FIRST_RECORDED_LEVEL, check_hold, record_before_append
+from millpond_broker.cluster.feature_level import check_hold, record_before_append
 from millpond_broker.config import load
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, HOLD_VARIABLE, Envelope, RaiseFeatureLevel
+from millpond_broker.core.cluster.planner import _raise_feature_level
+from millpond_broker.core.cluster.sessions import BrokerSession
+from millpond_broker.core.metadata.commands import (
+    FEATURE_LEVEL,
+    FIRST_RECORDED_LEVEL,
+    HOLD_VARIABLE,
+    Envelope,
+    RaiseFeatureLevel,
+)
 from millpond_broker.metadata.command_codec import encode
 from millpond_broker.metadata.raft_log import Entry, EntryKind
 from millpond_broker.metadata.store import Store, format_directory
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.support.builders.replicas import replicated
 
 DATA = Path("/data")
 
@@ -69,6 +79,15 @@ def test_this_version_refuses_a_directory_of_the_next_level():
     files.crash()
     with pytest.raises(UnsupportedFormat, match=f"feature level {FEATURE_LEVEL + 1}.*newer millpond"):
         open_directory(files)
+
+
+def test_the_rise_waits_for_an_upgraded_voter_that_is_down():
+    image = replicated(1, 2).image  # only broker 1 votes
+    upgraded = {key: replace(broker, feature_level=FEATURE_LEVEL) for key, broker in image.brokers.items()}
+    image = replace(image, feature_level=FEATURE_LEVEL - 1, brokers=upgraded)
+    live = {key: BrokerSession(it.epoch, 0, feature_level=FEATURE_LEVEL) for key, it in upgraded.items()}
+    assert _raise_feature_level(image, {2: live[2]}) == []
+    assert [command.level for command in _raise_feature_level(image, live)] == [FEATURE_LEVEL]
 
 
 def test_a_hold_names_the_current_level_unless_the_cluster_is_new():

@@ -116,7 +116,7 @@ class Balancer:
         brokers = [image.brokers[broker_id] for broker_id in sorted(running(image))]
         if away:
             return f"broker {min(away)} is away, and is not replaced yet"
-        if len({(broker.version, broker.feature_level) for broker in brokers}) > 1:
+        if len({broker.version for broker in brokers}) > 1:
             self._disturbance = _Disturbance(now_ms, "the brokers are being upgraded")
         for broker in brokers:
             session = live.get(broker.broker_id)

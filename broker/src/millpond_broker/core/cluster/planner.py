@@ -28,6 +28,7 @@ from millpond_broker.core.metadata.commands import (
     CLOCKS_LEVEL,
     COMPARISON_LEVEL,
     FEATURE_LEVEL,
+    FIRST_RECORDED_LEVEL,
     REPLICATION_LEVEL,
     BrokerStart,
     ChangePartitions,
@@ -129,6 +130,9 @@ def _raise_feature_level(image: MetadataImage, live: Mapping[int, BrokerSession]
     )
     command = RaiseFeatureLevel(level, supporters)
     if level > FEATURE_LEVEL or why_not_raise(image, command):
+        return []
+    # A voter that is down would not record the level, and may return with an older version (rule 74).
+    if level >= FIRST_RECORDED_LEVEL and image.voters.keys() - {each.broker_id for each in supporters}:
         return []
     return [command]
 

@@ -70,6 +70,11 @@ next one. What each level adds:
 HOLD_VARIABLE: Final = "MILLPOND_HOLD_FEATURE_LEVEL"
 """The environment variable that keeps the level from rising (rule 74). It is not in the configuration file,
 and has no double underscore, because older brokers reject settings that they do not know."""
+FIRST_RECORDED_LEVEL: Final = 24
+"""The first level that data directories record. Releases with a lower level refuse such a directory."""
+DEFINITIONS_LEVEL: Final = 23
+"""The latest level that added a setting for `millpond apply` and `export`. Released versions of these
+commands reject a level that they do not know, so they are told no higher one."""
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
 REPLICATION_LEVEL: Final = 2

@@ -108,7 +108,7 @@ async def survey(
             for key, answer in responses.items()
             if answer.troubles
         },
-        metadata.feature_level or None,
+        metadata.exact_feature_level or metadata.feature_level or None,
         tuple(sorted(key for key, answer in responses.items() if answer.holds_feature_level)),
     )
 
