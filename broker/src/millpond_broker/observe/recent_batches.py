@@ -10,7 +10,9 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 BATCHES_MAX: Final = 10_000
-"""How many batches are remembered: a megabyte of memory, and the last seconds of a busy broker."""
+"""How many batches are remembered: the last seconds of a busy broker. They take 2.5 MB, and up to twice that
+once there has been a query.
+"""
 SEARCHED_MAX: Final = 1000
 """How many batches of one partition a query searches: about 50 µs of work."""
 

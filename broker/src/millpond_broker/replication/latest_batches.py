@@ -15,7 +15,9 @@ from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 
 BYTES_MAX: Final = 16 << 10
-"""The size of the cache of each partition that this broker leads."""
+"""The size of the cache of each partition that this broker leads, in bytes of the log. Each batch takes about
+900 bytes more in memory, so a cache of the smallest batches takes ten times this size.
+"""
 
 
 class LatestBatches:
