@@ -1,79 +1,98 @@
-"""Everything mixed, for long: `make soak MINUTES=60`.
+"""A long run of mixed load: `make soak MINUTES=60`.
 
-Three brokers, a gateway for all protocols, and one program with all kinds of clients. Every few seconds their
-memory, descriptors and threads are noted. The run is clean if nothing failed and nothing grows beyond the
-bounds in `tests.soak.resources`; the last line and the exit status tell the result.
+It runs three brokers, a gateway for all protocols, and one program with all kinds of clients, and samples
+their memory, descriptors and threads. The run is clean if nothing failed and nothing grows beyond the bounds
+in `tests.soak.resources` and `tests.soak.caches`. The last line and the exit status give the result.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import os
 import sys
 import time
+from pathlib import Path
+from typing import NamedTuple, TextIO
 
-from millpond.testing import LocalCluster
 from tests.soak.mix import Mix
-from tests.soak.resources import POOLS_MAX, Pools, Usage, leaks, slopes, usage_of
-from tests.support.gateway import running
-from tests.support.results import print_result
+from tests.soak.probed import ProbedCluster, probed_gateway, read_report
+from tests.soak.resources import usage_of
+from tests.soak.samples import ProcessSample, Sample, judge
 
 POLL_SECONDS = 5.0
-TELL_SECONDS = 60.0
-PROTOCOLS = ("--mqtt", "127.0.0.1:0", "--kafka", "127.0.0.1:0")
+PRINT_SECONDS = 60.0
+SAMPLES = Path(__file__).parents[2] / "build" / "soak"
 
 
-async def soak(
-    mix: Mix, pids: dict[str, int], seconds: float
-) -> tuple[dict[str, list[tuple[float, Usage]]], Pools]:
-    """Run the mix, and note what the processes use, and the most that any pool has held."""
-    samples: dict[str, list[tuple[float, Usage]]] = {name: [] for name in pids}
-    peak = Pools(0, 0)
+class Process(NamedTuple):
+    """A process to sample, and the file to which it reports its caches."""
+
+    pid: int
+    report: Path | None = None
+
+    def sample(self) -> ProcessSample:
+        return ProcessSample(*usage_of(self.pid), read_report(self.report) if self.report else {})
+
+
+async def soak(mix: Mix, processes: dict[str, Process], seconds: float, output: TextIO) -> None:
+    """Run the mix, and write each sample as a line of JSON."""
+    began = time.monotonic()
+
+    def record() -> Sample:
+        used = {name: process.sample() for name, process in processes.items()}
+        sample = Sample(time.monotonic() - began, used, mix.counts.total(), dict(mix.errors))
+        print(json.dumps(sample), file=output, flush=True)
+        return sample
+
     working = asyncio.create_task(mix.run())
-    began = told = time.monotonic()
-    while (now := time.monotonic()) < began + seconds and not working.done():
-        for name, pid in pids.items():
-            usage, pools = usage_of(pid)
-            samples[name].append((now, usage))
-            peak = Pools(*map(max, peak, pools))
-        if now >= told:
-            told = now + TELL_SECONDS
-            used = "  ".join(f"{name} {found[-1][1]}" for name, found in samples.items())
-            print(f"{now - began:5.0f} s  {used}  {peak}")
-            print(f"         {dict(mix.counts)}  errors {dict(mix.errors)}", flush=True)
+    print_at = 0.0
+    while time.monotonic() < began + seconds and not working.done():
+        sample = record()
+        if sample.seconds >= print_at:
+            print_at += PRINT_SECONDS
+            for name, process in sample.processes.items():
+                print(f"{sample.seconds:5.0f} s  {name:<9}{process}")
+            print(f"         {dict(mix.counts)}  errors {sample.errors}", flush=True)
         await asyncio.sleep(POLL_SECONDS)
     mix.stop()
     await working
-    return samples, peak
+    record()  # with the errors during shutdown
+
+
+def run(minutes: float, pace: float) -> Path:
+    """Start the processes and the load, and return the file of samples."""
+    SAMPLES.mkdir(parents=True, exist_ok=True)
+    path = SAMPLES / f"{os.getpid()}.jsonl"
+    print(f"samples: {path}", flush=True)
+    with path.open("w") as output, ProbedCluster(brokers=3) as cluster:
+        processes = {
+            f"broker {each.number + 1}": Process(each.pid, cluster.report_of(each.number))
+            for each in cluster._brokers
+        }
+        report = cluster.data_dir / "gateway-caches.json"
+        with probed_gateway(cluster.bootstrap, report) as gateway:
+            processes |= {"gateway": Process(gateway.process.pid, report), "clients": Process(os.getpid())}
+            asyncio.run(soak(Mix(cluster.bootstrap, gateway.ready, pace), processes, 60 * minutes, output))
+    return path
 
 
 def main() -> int:
     """0: clean."""
     parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
-    parser.add_argument("--pace", type=float, default=1.0, help="of the load")
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument("--pace", type=float, default=1.0, help="of the load")
+    source.add_argument("--replay", type=Path, help="judge the first --minutes of this file of samples")
     options = parser.parse_args()
-    with LocalCluster(brokers=3) as cluster, running(cluster.bootstrap, *PROTOCOLS) as gateway:
-        mix = Mix(cluster.bootstrap, gateway.ready, options.pace)
-        brokers = {f"broker {each.number + 1}": each.pid for each in cluster._brokers}
-        pids = {**brokers, "gateway": gateway.process.pid, "clients": os.getpid()}
-        samples, peak = asyncio.run(soak(mix, pids, 60 * options.minutes))
-    print(f"\n{'growth an hour':<16}" + "".join(f"{what:>14}" for what in Usage._fields))
-    for name, found in samples.items():
-        print(f"{name:<16}" + "".join(f"{slope:14.1f}" for slope in slopes(found)))
-    wrong = [each for name, found in samples.items() for each in leaks(name, found)]
-    for what, held, bound in zip(Pools._fields, peak, POOLS_MAX, strict=True):
-        print(f"{what}: at most {held} of {bound}")
-        wrong += [f"{what}: {held}, more than {bound}"] if held > bound else []
-    wrong += [f"{count} times {error}" for error, count in mix.errors.items()]
-    for each in wrong:
-        print("WRONG:", each)
-    most = max(slopes(found).memory_mib for found in samples.values())
-    told = f"{mix.counts.total()} operations; memory grows by at most {most:.1f} MiB an hour"
-    line = f"soak MINUTES={options.minutes:g} {f'FAILED ({len(wrong)})' if wrong else 'clean'}: {told}"
-    print_result(line)
-    return int(bool(wrong))
+    path = options.replay or run(options.minutes, options.pace)
+    samples = [Sample.from_json(line) for line in path.read_text().splitlines()]
+    if options.replay:
+        if not samples or samples[-1].seconds < 60 * options.minutes:
+            parser.error(f"{path} covers less than {options.minutes:g} minutes")
+        samples = [each for each in samples if each.seconds < 60 * options.minutes]
+    return int(bool(judge(samples, options.minutes)))
 
 
 if __name__ == "__main__":

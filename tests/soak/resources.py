@@ -29,9 +29,6 @@ class Usage(NamedTuple):
     descriptors: int
     threads: int
 
-    def __str__(self) -> str:
-        return f"{self.memory_mib:.0f} MiB, {self.descriptors} descriptors, {self.threads} threads"
-
 
 BOUNDS: Final = Usage(30.0, 20, 2)
 """What a process may grow in an hour. A leak of 10 bytes a message is more than that."""
