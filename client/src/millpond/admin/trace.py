@@ -40,9 +40,10 @@ AT_ONCE: Final = 16
 """The most groups that are described concurrently."""
 SCHEDULED_MAX: Final = 10_000
 """The most scheduled messages that brokers list."""
-FIRST_SEARCH_RECORDS: Final = 10_000
+FIRST_SEARCH_RECORDS: Final = 200
 """How many records at the end of a partition are searched for a key first. Each further step goes back four
-times as far.
+times as far. The first step is short because each record may be a batch of its own, which takes about a
+kilobyte in the broker and in the client while it is read.
 """
 SEARCH_RECORDS_MAX: Final = 1_000_000
 """The most records that one step of that search reads."""
