@@ -64,11 +64,8 @@ def _has_reached(level: int, image: MetadataImage) -> bool:
 
 def check_hold(hold: int, level: int, *, may_rise: bool) -> None:
     """Raise InvalidConfig unless `hold` is the cluster's level. A new cluster `may_rise` to it."""
-    if level > hold:
-        reason = (
-            f"is {hold}, but the cluster already has level {level} and cannot go back; remove the variable"
-        )
-        raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)
-    if level < hold and not may_rise:
-        reason = f"is {hold}, which would raise the cluster's level; set it to the current level, {level}"
-        raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)
+    if level == hold or (level < hold and may_rise):
+        return
+    problem = "the level cannot go back" if level > hold else "that would raise the level"
+    reason = f"is {hold}, but {problem}; set it to the current level, {level}"
+    raise InvalidConfig(key=HOLD_VARIABLE, reason=reason)

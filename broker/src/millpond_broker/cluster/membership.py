@@ -18,7 +18,13 @@ from millpond_broker.cluster.feature_level import check_hold
 from millpond_broker.cluster.heartbeats import Heartbeats
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.apply import BrokerImage, BrokerState, MetadataImage
-from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Barrier, RegisterBroker, StopBroker
+from millpond_broker.core.metadata.commands import (
+    FEATURE_LEVEL,
+    REPLICATION_LEVEL,
+    Barrier,
+    RegisterBroker,
+    StopBroker,
+)
 from millpond_broker.core.metadata.replicas import running
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
@@ -125,9 +131,7 @@ class Membership:
             await self._wait_for_fencing()
             try:
                 if hold is not None:
-                    image = await self._fetch_latest_metadata()
-                    is_new = self.broker_id not in image.brokers or not image.topics
-                    check_hold(hold, image.feature_level, may_rise=is_new)
+                    await self._check_hold(hold)
                 lost = await self.partitions.recover_missing_logs(self._fetch_latest_metadata)
                 registration = replace(registration, cuts=(*registration.cuts, *lost))
                 is_plain = self.metadata.image.feature_level < REPLICATION_LEVEL
@@ -149,6 +153,14 @@ class Membership:
                     raise
             else:
                 return
+
+    async def _check_hold(self, hold: int) -> None:
+        image = await self._fetch_latest_metadata()
+        is_being_created = not image.topics and image.feature_level < FEATURE_LEVEL - 1
+        check_hold(
+            hold, image.feature_level, may_rise=is_being_created or self.broker_id not in image.brokers
+        )
+        event(_log, logging.INFO, "feature_level_held", feature_level=hold)
 
     async def _fetch_latest_metadata(self) -> MetadataImage:
         """Return up-to-date metadata. The image of a voter that has just started may be as old as its last

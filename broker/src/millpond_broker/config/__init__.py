@@ -335,6 +335,9 @@ def load(path: Path | None, environ: Mapping[str, str], overrides: Mapping[str, 
     for key, value in _read_file_values(path).items():
         values[key] = _parse(key, value)
     for name, text in sorted(environ.items()):
+        if name.startswith(ENVIRONMENT_PREFIX) and "FEATURE_LEVEL" in name and name != HOLD_VARIABLE:
+            # Ignoring a misspelled hold would make an upgrade final.
+            raise InvalidConfig(key=_printable_key(name), reason=f"unknown variable{_did_you_mean(name, {})}")
         # Names without a double underscore, such as MILLPOND_BOOTSTRAP, belong to the client.
         if name.startswith(ENVIRONMENT_PREFIX) and "__" in (rest := name[len(ENVIRONMENT_PREFIX) :]):
             section, _, key = rest.lower().partition("__")
@@ -414,6 +417,8 @@ def _check_section(section: str, key: str, where: str) -> None:
 
 
 def _did_you_mean(word: str, known: Mapping[str, Any]) -> str:
+    if "feature_level" in word.lower():
+        return f"; did you mean the environment variable {HOLD_VARIABLE}?"
     close = get_close_matches(word, known, n=1)
     return f"; did you mean {close[0]}?" if close else ""
 

@@ -356,4 +356,5 @@ def limit_settings_from_environment() -> dict[str, str]:
 
 
 def _is_setting(variable: str) -> bool:
-    return variable.startswith("MILLPOND_") and "__" in variable
+    # A misspelled hold on the feature level must reach the broker, which rejects it.
+    return variable.startswith("MILLPOND_") and "__" in variable and "FEATURE_LEVEL" not in variable

@@ -103,3 +103,9 @@ def test_a_hold_names_the_current_level_unless_the_cluster_is_new():
 def test_a_hold_that_is_no_level_is_rejected(text):
     with pytest.raises(InvalidConfig, match=HOLD_VARIABLE):
         load(None, {HOLD_VARIABLE: text}, {"broker.id": "1", "broker.data_dir": "data"})
+
+
+@pytest.mark.parametrize("name", ["MILLPOND_FEATURE_LEVEL_HOLD", "MILLPOND_CLUSTER__HOLD_FEATURE_LEVEL"])
+def test_a_misspelled_hold_is_rejected(name):
+    with pytest.raises(InvalidConfig, match=f"did you mean the environment variable {HOLD_VARIABLE}"):
+        load(None, {name: "23"}, {"broker.id": "1", "broker.data_dir": "data"})
