@@ -62,7 +62,7 @@ class Mix:
 
     async def run(self) -> None:
         """Until `stop`, and until every message has been worked on."""
-        app = App("soak", bootstrap=self._bootstrap, timeout=ANSWER_SECONDS)
+        app = App("soak", bootstrap=self._bootstrap)
         rounds = rounds_of(app)
         async with millpond.connect(self._bootstrap, client_id="soak") as client, app.running():
             await self._create_topics(client)
