@@ -55,7 +55,8 @@ async def record_rises(files: Files, directory: DataDirectory, metadata: Metadat
             except OSError as error:
                 event(_log, logging.WARNING, "feature_level_not_recorded", error=str(error))
                 await asyncio.sleep(RECORD_BACKOFF.fixed_s)
-        event(_log, logging.INFO, "feature_level_raised", feature_level=level)
+        if not directory.is_new:  # a first start is no upgrade
+            event(_log, logging.INFO, "feature_level_raised", feature_level=level)
 
 
 def _has_reached(level: int, image: MetadataImage) -> bool:
