@@ -267,8 +267,11 @@ def test_a_closed_cluster_has_stored_each_outcome_that_it_took_and_lets_no_lease
         (dispatcher,) = world.hosts[state_of(world, "orders").leader].broker.queues()._dispatchers
         async with client.worker("orders", group="packers") as worker:
             message = await anext(aiter(worker))
+            await asyncio.sleep(1)  # a step that is already scheduled would store the ack too
             monkeypatch.setattr(dispatcher._step_writer, "store_soon", lambda _table: None)
             acked = asyncio.ensure_future(message.ack())
+            await asyncio.sleep(0.1)
+            assert dispatcher.table.changes.has_changes, "the ack has arrived, and is not stored"
             await set_role(client, "closed")
             request = pb.ReadProgressRequest(group="packers", topic_id=dispatcher.partition.topic_id)
             key = TopicPartition("orders", 0)
