@@ -109,7 +109,6 @@ class PendingBatch:
         "last_error",
         "leased",
         "left",
-        "message",
         "number",
         "parts",
         "patience_s",
@@ -120,7 +119,6 @@ class PendingBatch:
         "reported",
         "root",
         "rows",
-        "sent_at",
         "separations",
         "settled",
         "stamps",
@@ -172,12 +170,6 @@ class PendingBatch:
         """
         self.attempt = 0
         """The id of the latest attempt. 0: it was never sent."""
-        self.sent_at = 0.0
-        """When the latest attempt began."""
-        self.message: list[int] | None = None
-        """A counter (a list of one item) that all batches of the latest attempt's message share: how many of
-        them are unanswered.
-        """
         self.unknown = False
         """Whether some attempt may be in the log, or may still get there. Never reset (rule 8)."""
         self.last_error: MillpondError | None = None

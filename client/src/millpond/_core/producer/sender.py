@@ -4,9 +4,7 @@ The sender receives events (a stream was opened or lost, a broker answered, the 
 and returns messages (`take`). It has one *session*, which is one stream, for each broker that leads a
 partition with records. Times are seconds of one monotonic clock. Its policies, each with a bound:
 
-- Adaptive linger: a batch that is not full waits for more records only while its session has several
-  unanswered messages, and for `NAGLE_SECONDS` at most. An idle producer thus sends without delay, and a busy
-  one fills its batches. `_should_close_batch` has the numbers.
+- A batch that is not full waits for `linger` if that is set, and otherwise as `backpressure` decides.
 - After a refusal, a partition queue pauses: up to a second if refusals repeat, or until the metadata of its
   partition change. A broker whose stream was lost is retried after similar pauses.
 - A session is closed if it has unanswered attempts and received no answer for `stall_s`.
@@ -27,6 +25,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from millpond._core.cluster_view import ClusterView, is_turned_away
 from millpond._core.producer.accumulator import Accumulator
+from millpond._core.producer.backpressure import Backpressure
 from millpond._core.producer.batch import BatchState, PendingBatch
 from millpond._core.producer.diverting import divert
 from millpond._core.producer.keyed import KeyedQueue
@@ -54,22 +53,6 @@ MESSAGE_BYTES: Final = 384 << 10
 message held all batches that a partition may have in flight, client and broker would take turns instead of
 both working.
 """
-NAGLE_MESSAGES: Final = 2
-"""Unanswered messages at which batches start to linger: one that the broker processes, and one in transit."""
-SMALL_BYTES: Final = 16 << 10
-"""A batch below this size lingers behind a single unanswered message, because a message this small costs
-client and brokers about the same whatever is in it.
-"""
-NAGLE_SECONDS: Final = 0.005
-"""The longest time that a batch lingers, unless the program has set `linger`."""
-FAR_SECONDS: Final = 0.0015
-"""A session is *far* if none of its answers came sooner than this. Its answers then wait for a disk or a
-network, and not for a busy broker.
-"""
-FAR_MESSAGES: Final = 3
-"""Unanswered messages at which a batch starts to linger in a far session, if its own partition has nothing in
-flight. A higher limit would gain little, and each message costs three brokers a millisecond or more.
-"""
 STALL_SECONDS: Final = 20.0
 """How long a session may get no answer. This is twice the time that a replica may lag before it leaves the
 ISR (rule 9), which can delay acks="all".
@@ -95,7 +78,7 @@ class SenderOptions:
 
     codec: Codec = Codec.NONE
     linger: float | None = None
-    """Seconds that a batch waits for more records. None: adaptive, as the module docstring describes."""
+    """Seconds that a batch waits for more records. None: as `backpressure` decides."""
     max_in_flight: int = IN_FLIGHT_MAX
     """The limit of unanswered batches per partition."""
     delivery_timeout: float = 120.0
@@ -131,10 +114,7 @@ class SenderSession:
         self.number = number
         self.outstanding: dict[int, PendingBatch] = {}
         """Unanswered attempts by id."""
-        self.messages = 0
-        """The number of messages with unanswered batches."""
-        self.quickest_s = math.inf
-        """The shortest time that an answer has taken."""
+        self.backpressure = Backpressure()
         self.heard_at = 0.0
         """The time of the last answer, or of the first unanswered attempt if that is later."""
         self.wake_at = math.inf
@@ -418,17 +398,8 @@ class Sender:
 
     def _forget_attempt(self, session: SenderSession | None, batch: PendingBatch) -> None:
         """Stop waiting for the answer to a batch's attempt. An answer that still comes is ignored."""
-        if session is not None and session.outstanding.pop(batch.attempt, None) is not None:
-            self._count_answered_batch(session, batch)
-
-    def _count_answered_batch(self, session: SenderSession, batch: PendingBatch) -> None:
-        """Count a batch's attempt as ended. Its message counts as answered once all its attempts
-        have ended.
-        """
-        assert batch.message is not None, "it was sent in a message"
-        batch.message[0] -= 1
-        if not batch.message[0]:
-            session.messages -= 1
+        if session is not None:
+            session.outstanding.pop(batch.attempt, None)
 
     # --- sending ----------------------------------------------------------------------------------------
 
@@ -441,7 +412,7 @@ class Sender:
         peer = self.peers[session.broker]
         session.wake_at = math.inf
         attempts: list[Attempt] = []
-        message = [0]  # counts the message's batches; see `PendingBatch.message`
+        session.backpressure.update(now, is_idle=not session.outstanding)
         size = 0
         for queue in peer.in_turn(self.accumulator.active):
             if queue not in self.accumulator.active:
@@ -449,14 +420,11 @@ class Sender:
             served = False
             while (
                 size < MESSAGE_BYTES
-                and message[0] < MESSAGE_BATCHES_MAX
+                and len(attempts) < MESSAGE_BATCHES_MAX
                 and (batch := self._next_batch_to_send(queue, session, now)) is not None
             ):
                 if (attempt := self._start_attempt(queue, batch)) is None:
                     continue
-                batch.message = message
-                batch.sent_at = now
-                message[0] += 1
                 if not session.outstanding:
                     session.heard_at = now
                 session.outstanding[attempt.id] = batch
@@ -465,10 +433,10 @@ class Sender:
                 served = True
             if served and len(peer.queues) > 1:
                 peer.put_last(queue)
-            if size >= MESSAGE_BYTES or message[0] >= MESSAGE_BATCHES_MAX:
+            if size >= MESSAGE_BYTES or len(attempts) >= MESSAGE_BATCHES_MAX:
                 break
         if attempts:
-            session.messages += 1
+            session.backpressure.sent(attempts[0].id, self.accumulator.last_number, now)
         # Only a stream that has its connection asks for messages, so the wait for a connection is over.
         if peer.connect_by < math.inf:
             peer.connect_by = math.inf
@@ -506,25 +474,18 @@ class Sender:
         return batch
 
     def _should_close_batch(self, batch: PendingBatch, session: SenderSession, now: float) -> bool:
-        """Whether an open batch is to be sent without waiting for more records. If not yet, set `wake_at`.
-
-        With adaptive linger, the batch waits only if the session has enough unanswered messages: one for a
-        small batch, NAGLE_MESSAGES for a larger one, and FAR_MESSAGES in a far session if the batch's own
-        partition has nothing in flight.
-        """
+        """Whether an open batch is due to be sent. If not, set `wake_at`."""
         if not (batch.rows or batch.values):
             return False
         if batch.number <= self.flush_up_to:
             return True
         linger = self.options.linger
-        if linger is None:
-            if not session.messages:
-                return True
-            enough = 1 if batch.size_bytes < SMALL_BYTES else NAGLE_MESSAGES
-            if FAR_SECONDS <= session.quickest_s < math.inf and not batch.queue.in_flight:
-                enough = FAR_MESSAGES
-            linger = NAGLE_SECONDS if session.messages >= enough else 0.0
-        due_at = batch.created_at + linger
+        if linger is not None:
+            due_at = batch.created_at + linger
+        elif session.backpressure.holds(batch):
+            due_at = session.backpressure.holds_until
+        else:
+            return True
         if now >= due_at:
             return True
         session.wake_at = min(session.wake_at, due_at)
@@ -598,11 +559,9 @@ class Sender:
             batch = session.outstanding.pop(attempt, None)
             if batch is None:
                 continue
-            self._count_answered_batch(session, batch)
+            session.backpressure.responded(attempt, now, is_acknowledged=error is None)
             queue = batch.queue
             if error is None:
-                if now - batch.sent_at < session.quickest_s:  # noqa: PLR1730 - a call of `min` costs more
-                    session.quickest_s = now - batch.sent_at
                 if peer is not None:
                     peer.failures = 0
                     peer.last_error = None
@@ -649,7 +608,6 @@ class Sender:
         for attempt in attempts:
             batch = session.outstanding.pop(attempt.id, None)
             if batch is not None:
-                self._count_answered_batch(session, batch)
                 batch.queue.acked(batch, -1)
                 self._retire_if_idle(batch.queue)
 

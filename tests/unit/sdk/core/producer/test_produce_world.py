@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from millpond._core.producer import sender
+from millpond._core.producer import backpressure, sender
 from millpond.wire.errors import NotEnoughReplicas
 from tests.unit.sdk.core.producer.produce_world import World
 
@@ -129,7 +129,9 @@ def test_small_records_that_come_while_one_is_under_way_leave_together() -> None
         world.send(0)
         world.end_tick()
         assert world.write(number) == [], "they wait for the answer"
-    assert wire.session.wake_at == pytest.approx(world.now + sender.NAGLE_SECONDS), "but not for long"
+    assert wire.session.wake_at == pytest.approx(world.now + backpressure.HOLD_SECONDS_MIN), (
+        "but not for long"
+    )
     world.sender.answered(wire.session, [(first.id, 0, None)], world.now)
     (second,) = world.write(number)
     assert len(second.batch) == 3

@@ -1,0 +1,104 @@
+"""Decides how long a batch that is not full waits for more records, unless the program has set `linger`.
+
+A batch waits for the requests that were pending when it was created. An idle producer therefore sends
+immediately, and a broker that falls behind gets fewer and larger batches. Three rules limit the wait:
+
+- A request is pending only until the broker responds to any batch of it, or of a later request. A stalled
+  partition therefore does not hold back the others.
+- While responses are about as fast as they have ever been, their latency comes from a disk or the network,
+  and waiting would not reduce it. Requests then overlap.
+- A request holds batches back for at most a few typical response times.
+
+`sender` keeps one `Backpressure` per session. Times are seconds of its clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final
+
+from millpond._core.producer.batch import PendingBatch
+
+OVERLAP_SECONDS: Final = 0.005
+"""How long a request holds batches back while the broker keeps up."""
+HOLD_FACTOR: Final = 4
+"""How many typical response times a request holds batches back while the broker is behind."""
+HOLD_SECONDS_MIN: Final = 0.01
+HOLD_SECONDS_MAX: Final = 0.25
+BEHIND_FACTOR: Final = 1.5
+BEHIND_SECONDS: Final = 0.003
+"""A broker is behind if responses take longer than BEHIND_FACTOR times the fastest one, plus this."""
+SMOOTHING: Final = 0.25
+"""The weight of the latest response time in the typical one."""
+SMALL_BYTES: Final = 16 << 10
+"""Below this size, the cost of a batch hardly depends on its content."""
+FAR_SECONDS: Final = 0.0015
+"""If no response was faster than this, responses wait for a disk or the network."""
+FAR_REQUESTS: Final = 3
+"""How many requests for different partitions may then be pending before a batch waits."""
+
+
+class Backpressure:
+    """The pending requests and the response times of one session."""
+
+    def __init__(self) -> None:
+        self._pending: deque[tuple[int, int, float]] = deque()
+        """For each request, oldest first: the id of its first attempt, the number of the producer's newest
+        batch at that time, and the time. Bounded by the batches in flight.
+        """
+        self._fastest_s = math.inf
+        self._typical_s = 0.0
+        self._is_behind = False
+        self._holds_after: float = math.inf
+        """Batches with a higher number wait."""
+        self.holds_until = math.inf
+        """When the oldest waiting batches are released if no response arrives."""
+
+    def sent(self, first_attempt: int, newest_batch: int, now: float) -> None:
+        """Record a request."""
+        self._pending.append((first_attempt, newest_batch, now))
+
+    def responded(self, attempt: int, now: float, *, is_acknowledged: bool) -> None:
+        """Record a response. Rejections are not timed, because they do not wait for replication."""
+        pending = self._pending
+        sent_at = None
+        while pending and pending[0][0] <= attempt:
+            _, _, sent_at = pending.popleft()
+        if sent_at is not None and is_acknowledged:
+            took_s = now - sent_at
+            self._fastest_s = min(self._fastest_s, took_s)
+            # The sample is capped, so that a single stall does not lengthen later waits much.
+            self._typical_s += SMOOTHING * (min(took_s, 2 * self._hold_s()) - self._typical_s)
+
+    def update(self, now: float, *, is_idle: bool) -> None:
+        """Work out which batches wait now. `is_idle`: the session expects no response."""
+        self._holds_after = math.inf
+        if is_idle:
+            self._pending.clear()
+        if not self._pending:
+            return
+        _, _, oldest_at = self._pending[0]
+        latency_s = max(self._typical_s, now - oldest_at)
+        is_untimed = self._fastest_s == math.inf
+        self._is_behind = is_untimed or latency_s > BEHIND_FACTOR * self._fastest_s + BEHIND_SECONDS
+        hold_s = self._hold_s() if self._is_behind else OVERLAP_SECONDS
+        for _, newest_batch, sent_at in self._pending:
+            if now < sent_at + hold_s:
+                self._holds_after = newest_batch
+                self.holds_until = sent_at + hold_s
+                return
+
+    def holds(self, batch: PendingBatch) -> bool:
+        """Whether an open batch waits, as of the last `update`."""
+        if batch.number <= self._holds_after:
+            return False
+        if self._is_behind:
+            return True
+        if self._fastest_s >= FAR_SECONDS and not batch.queue.in_flight:
+            return len(self._pending) >= FAR_REQUESTS
+        # A large batch may be in transit while the broker processes one request.
+        return len(self._pending) > 1 or batch.size_bytes < SMALL_BYTES
+
+    def _hold_s(self) -> float:
+        return min(max(HOLD_FACTOR * self._typical_s, HOLD_SECONDS_MIN), HOLD_SECONDS_MAX)

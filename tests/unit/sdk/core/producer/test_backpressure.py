@@ -1,0 +1,129 @@
+"""When a batch that is not full is sent."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.unit.sdk.core.producer.produce_world import World
+
+
+class Link:
+    """A producer's session with the leader of the even partitions, after responses that took these times."""
+
+    def __init__(self, *response_times_s, linger=None):
+        self.world = World(1, faults=0.0, partitions=64, batch_bytes=1000)
+        for seconds in response_times_s:
+            self.respond(self.send(*range(0, 64, 2)), after_s=seconds)
+        self.world.sender.options = replace(self.world.sender.options, linger=linger)
+
+    def send(self, *partitions, after_s=0.0):
+        """Add a record to each partition, and return the next request."""
+        self.world.now += after_s
+        for partition in partitions:
+            self.world.send(partition)
+        self.world.end_tick()
+        (wire,) = self.world.wires.values()
+        self.session = wire.session
+        return self.world.write(wire.session.number)
+
+    def respond(self, attempts, after_s=0.0):
+        self.world.now += after_s
+        self.world.sender.answered(self.session, [(each.id, 0, None) for each in attempts], self.world.now)
+
+    def wait(self):
+        """Advance to the session's timer. Returns the seconds until then, and the next request."""
+        seconds = self.session.wake_at - self.world.now
+        self.world.now = self.session.wake_at
+        return seconds, self.send()
+
+
+FAST = (0.001,)
+OVERLOADED = (0.001, *[0.05] * 10)
+
+
+def records(request):
+    return {each.batch.queue.partition: len(each.batch) for each in request}
+
+
+@pytest.mark.parametrize("history", [(), FAST, OVERLOADED])
+def test_a_send_on_an_idle_connection_leaves_immediately(history):
+    assert records(Link(*history).send(0)) == {0: 1}
+
+
+def test_batches_wait_for_the_response_of_a_broker_that_is_behind():
+    link = Link(*OVERLOADED)
+    first = link.send(0)
+    for _ in range(8):
+        assert not link.send(0, 2, after_s=0.01)
+    link.respond(first)
+    assert records(link.send()) == {0: 8, 2: 8}
+
+
+def test_waiting_batches_leave_together_if_no_response_arrives():
+    link = Link(0.001, *[2.0] * 20)
+    link.send(0)
+    assert not link.send(2)
+    assert not link.send(4, after_s=0.1)
+    seconds, request = link.wait()
+    assert seconds == pytest.approx(0.15)
+    assert records(request) == {2: 1, 4: 1}
+
+
+def test_full_batches_neither_wait_nor_starve_a_quiet_partition():
+    link = Link(*OVERLOADED)
+    first = link.send(0)
+    assert records(link.send(2, *[0] * 60)).keys() == {0}
+    link.respond(first)
+    assert 2 in records(link.send())
+
+
+@pytest.mark.parametrize("linger", [None, 5.0])
+def test_flush_ends_the_wait(linger):
+    link = Link(*OVERLOADED, linger=linger)
+    link.send(0)
+    assert not link.send(2)
+    link.world.sender.flush()
+    assert 2 in records(link.send())
+
+
+def test_an_explicit_linger_holds_on_an_idle_and_on_a_busy_connection():
+    link = Link(*OVERLOADED, linger=0.02)
+    for partition in 0, 2:
+        assert not link.send(partition)
+        seconds, request = link.wait()
+        assert seconds == pytest.approx(0.02)
+        assert records(request) == {partition: 1}
+
+
+def test_a_stalled_partition_does_not_delay_those_that_share_its_requests():
+    link = Link(*FAST)
+    for _ in range(10):
+        healthy = [each for each in link.send(0, 2) if each.batch.queue.partition == 2]
+        assert healthy
+        link.respond(healthy, after_s=0.001)
+
+
+def test_a_request_for_only_a_stalled_partition_delays_others_briefly_and_once():
+    link = Link(*FAST)
+    link.send(0)
+    assert not link.send(2)
+    link.respond(request := link.send(after_s=0.0101), after_s=0.001)
+    assert records(request) == {2: 1}
+    assert link.send(2)
+
+
+def test_one_long_stall_does_not_lengthen_later_waits_much():
+    link = Link(0.001, 5.0)
+    link.send(0)
+    assert link.send(2, after_s=0.025)
+
+
+@pytest.mark.parametrize("latency_ms", [8, 30])
+def test_a_slow_disk_or_network_delays_no_batch_by_more_than_5_ms(latency_ms):
+    link = Link(*[latency_ms / 1000] * 10)
+    requests = []
+    for ms in range(100):
+        if ms >= latency_ms:
+            link.respond(requests[ms - latency_ms])
+        requests.append(link.send(ms * 2 % 64, after_s=0.001))
+        assert sum(map(len, requests)) >= len(requests) - 5
