@@ -11,10 +11,11 @@ import math
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, Final, Generic, TypeVar, overload
 
 from millpond._core.arrays import from_plain, is_numpy, to_plain
+from millpond._core.plain_values import PlainTests
 from millpond._core.unknown_fields import unknown_field
 from millpond.wire.errors import InvalidRecord
 
@@ -64,7 +65,10 @@ class Json(Generic[T]):
                 return
         adapter = _adapter(annotation) if is_pydantic(annotation) else _new_adapter(annotation)
         self._dump = partial(_dump_pydantic, annotation, adapter)
-        self._load = adapter.validate_json
+        # The adapter's own methods only forward their options, which costs a microsecond per value. Only
+        # they can complete a model with forward references, though.
+        is_complete = getattr(adapter, "pydantic_complete", False)
+        self._load = (adapter.validator if is_complete else adapter).validate_json
 
     def _check_parts(self, part: Any, seen: set[int]) -> None:
         """Refuse a class without a JSON form now. msgspec would do so only at the first value."""
@@ -89,7 +93,19 @@ class Json(Generic[T]):
         It also refuses what a reader would not get back: NaN and infinity; and in a Pydantic model, a secret
         without a serializer, a field of a subclass, an ambiguous member of a union, or a one-way alias.
         """
+        try:
+            if self._is_plain(value):
+                return self._dump(value)
+        except (KeyError, AttributeError, TypeError, ValueError, RecursionError):
+            pass  # such as a missing field or a lone surrogate, which the round trip reports
         return self._round_trip(value, ctx)[0]
+
+    @cached_property
+    def _is_plain(self) -> Callable[[Any], bool]:
+        """The test for values that need not be read back."""
+        # A class's test is shared, because some callers create a converter for each value.
+        build = _shared_plain_test if isinstance(self._annotation, type) else _new_plain_test
+        return build(self._annotation, needs_pydantic=self._needs_pydantic)
 
     def _round_trip(self, value: T, ctx: object = None) -> tuple[bytes, T, bool]:
         """Return the JSON of a value, what is read from it, and whether that equals the value."""
@@ -273,6 +289,18 @@ def _new_adapter(annotation: Any) -> Any:
 _adapter: Final = lru_cache(maxsize=1024)(_new_adapter)
 
 
+def _new_plain_test(annotation: Any, *, needs_pydantic: bool) -> Callable[[Any], bool]:
+    import msgspec.inspect  # noqa: PLC0415 - as above
+
+    tests = PlainTests(lambda kind: _adapter(kind).core_schema if is_pydantic(kind) else None)
+    if needs_pydantic or is_pydantic(annotation):
+        return tests.compile(tests.of_pydantic(_new_adapter(annotation).core_schema))
+    return tests.compile(tests.of_msgspec(msgspec.inspect.type_info(annotation)))
+
+
+_shared_plain_test: Final = lru_cache(maxsize=1024)(_new_plain_test)
+
+
 def _is_known_to_pydantic(annotation: Any) -> bool:
     try:
         return bool(getattr(_new_adapter(annotation), "pydantic_complete", True))
@@ -282,7 +310,7 @@ def _is_known_to_pydantic(annotation: Any) -> bool:
 
 def _dump_pydantic(annotation: Any, adapter: Any, value: object) -> bytes:
     try:
-        data: bytes = adapter.dump_json(value, by_alias=True, round_trip=True, warnings="error")
+        data: bytes = adapter.serializer.to_json(value, by_alias=True, round_trip=True, warnings="error")
     except ValueError:
         if type(value) is dict and is_pydantic(annotation):
             raise TypeError(f"it is a dict; pass `{annotation.__name__}(**value)`") from None

@@ -1,0 +1,239 @@
+"""Compiles, once per type, a quick test for values that a reader is certain to get back from their JSON.
+
+A value is *plain* if each of its parts has exactly the declared class and meets the declared bounds. Only the
+types and options listed here count. A part with any other, such as a validator, a secret or a union, is never
+plain. The test rejects nothing: `typed_json` reads the other values back, and decides from the result.
+
+The test is generated as source code, because a call per field would cost as much as reading the value back.
+Each method returns a *condition*: a Python expression about the variable `x`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, date, datetime
+from typing import Any, Final
+from uuid import UUID
+
+_NEVER: Final = "False"
+_SCALARS: Final = {
+    "none": "x is None",
+    "bool": "type(x) is bool",
+    "str": "type(x) is str",
+    "int": "type(x) is int and x.bit_length() < 64",  # parsers limit the number of digits
+    "float": "type(x) is float and x - x == 0.0",  # false for NaN and infinity
+    "uuid": "type(x) is UUID",
+    "date": "type(x) is date",
+    "datetime": "type(x) is datetime and x.tzinfo in (None, UTC)",
+}
+_BOUNDS: Final = {
+    "gt": "x >",
+    "ge": "x >=",
+    "lt": "x <",
+    "le": "x <=",
+    "min_length": "len(x) >=",
+    "max_length": "len(x) <=",
+}
+_EXACT_FLOAT_MAX: Final = 2**53
+"""The libraries may round a larger bound."""
+
+_HARMLESS_KEYS: Final = frozenset(("type", "ref", "metadata", "strict", "frozen"))
+_KNOWN_KEYS: Final[Mapping[str, Iterable[str]]] = {
+    "definitions": ("schema", "definitions"),
+    "definition-ref": ("schema_ref",),
+    "default": ("schema", "default", "default_factory", "default_factory_takes_data"),
+    "nullable": ("schema",),
+    "list": ("items_schema",),
+    "dict": ("keys_schema", "values_schema"),
+    "literal": ("expected",),
+    "enum": ("cls", "members", "sub_type"),
+    "datetime": ("microseconds_precision",),
+    "model": ("cls", "schema", "config", "generic_origin", "custom_init", "root_model"),
+    "model-fields": ("fields", "model_name", "computed_fields"),
+    "model-field": ("schema", "validation_alias", "serialization_alias"),
+}
+"""The keys of Pydantic's core schemas that this module accounts for, by schema type."""
+_HARMLESS_CONFIG: Final[Mapping[str, tuple[object, ...]]] = {
+    "extra_fields_behavior": ("ignore", "forbid"),
+    "strict": (True, False),
+    "from_attributes": (True, False),
+    "validate_by_name": (True, False),
+    "validate_by_alias": (True,),
+    "serialize_by_alias": (True, False),
+}
+
+
+class PlainTests:
+    """Builds the test for one annotation. `schema_of` returns a Pydantic class's core schema, or None."""
+
+    def __init__(self, schema_of: Callable[[type], Any]) -> None:
+        self._schema_of = schema_of
+        self._globals: dict[str, Any] = {"UTC": UTC, "UUID": UUID, "date": date, "datetime": datetime}
+        self._definitions: dict[str, Any] = {}
+        self._conditions: dict[object, str] = {}
+        """The condition of each class or definition. It is `_NEVER` while it is being built, so a recursive
+        value, which may be too deep for a reader, is not plain.
+        """
+
+    def compile(self, condition: str) -> Callable[[Any], bool]:
+        """Return a condition as a function. It raises KeyError or AttributeError for a missing field."""
+        test: Callable[[Any], bool] = self._globals[self._function_of(condition)]
+        return test
+
+    def of_pydantic(self, schema: Any) -> str:
+        """Return the condition for a Pydantic core schema."""
+        if not _is_known(schema):
+            return _NEVER
+        match kind := schema["type"]:
+            case "definitions":
+                self._definitions |= {each["ref"]: each for each in schema["definitions"]}
+                condition = self.of_pydantic(schema["schema"])
+            case "definition-ref":
+                name = schema["schema_ref"]
+                condition = self._once(name, lambda: self.of_pydantic(self._definitions.get(name)))
+            case "default":  # every field is written, so a reader never uses its default
+                condition = self.of_pydantic(schema["schema"])
+            case "nullable":
+                condition = f"(x is None or {self.of_pydantic(schema['schema'])})"
+            case "list":
+                condition = self._list(self.of_pydantic(schema.get("items_schema")))
+            case "dict":
+                keys = self.of_pydantic(schema.get("keys_schema"))
+                condition = self._dict(keys, self.of_pydantic(schema.get("values_schema")))
+            case "literal" | "enum":
+                condition = self._one_of(schema["expected" if kind == "literal" else "members"])
+            case "model":
+                condition = self._model(schema)
+            case _:
+                condition = _SCALARS.get(kind, _NEVER)
+        return _bounded(condition, {name: schema[name] for name in _BOUNDS if name in schema})
+
+    def of_msgspec(self, info: Any) -> str:
+        """Return the condition for a result of `msgspec.inspect.type_info`."""
+        options = {name: getattr(info, name) for name in info.__struct_fields__}
+        match kind := type(info).__name__.removesuffix("Type").lower():
+            case "custom":
+                return self.of_pydantic(self._schema_of(info.cls))
+            case "dataclass" | "struct":
+                return self._once(id(info), lambda: self._class(info.cls, info.fields))
+            case "union" if info.includes_none and len(info.types) == 2:
+                return f"({' or '.join(map(self.of_msgspec, info.types))})"
+            case "list":
+                condition = self._list(self.of_msgspec(options.pop("item_type")))
+            case "dict":
+                keys = self.of_msgspec(options.pop("key_type"))
+                condition = self._dict(keys, self.of_msgspec(options.pop("value_type")))
+            case "literal" | "enum":
+                condition = self._one_of(options.pop("values" if kind == "literal" else "cls"))
+            case _:
+                condition = _SCALARS.get(kind, _NEVER)
+        return _bounded(condition, {name: value for name, value in options.items() if value is not None})
+
+    def _once(self, key: object, build: Callable[[], str]) -> str:
+        if key not in self._conditions:
+            self._conditions[key] = _NEVER
+            self._conditions[key] = build()
+        return self._conditions[key]
+
+    def _list(self, item: str) -> str:
+        return f"type(x) is list and all(map({self._function_of(item)}, x))"
+
+    def _dict(self, key: str, value: str) -> str:
+        if key != _SCALARS["str"]:
+            return _NEVER
+        keys = f"all(map({self._function_of(key)}, x))"
+        return f"type(x) is dict and {keys} and all(map({self._function_of(value)}, x.values()))"
+
+    def _one_of(self, choices: Iterable[Any]) -> str:
+        """Return the condition for the members of a string enum, or for the strings of a `Literal`."""
+        kinds = set(map(type, choices))
+        are_strings = all(isinstance(each, str) and getattr(each, "value", each) == each for each in choices)
+        if len(kinds) != 1 or not are_strings:
+            return _NEVER
+        return f"type(x) is {self._name(kinds.pop())} and x in {self._name(tuple(choices))}"
+
+    def _model(self, schema: Any) -> str:
+        if not _is_plain_model(schema):
+            return _NEVER
+        fields = schema["schema"]["fields"]
+        return self._instance(
+            schema["cls"],
+            {
+                "value.__pydantic_extra__": "x is None",
+                "fields = value.__dict__": f"len(x) == {len(fields)}",
+                **{f"fields[{name!r}]": self.of_pydantic(field["schema"]) for name, field in fields.items()},
+            },
+        )
+
+    def _class(self, kind: Any, fields: Iterable[Any]) -> str:
+        if not isinstance(kind, type) or hasattr(kind, "__post_init__"):
+            return _NEVER
+        if not all(_is_plain_attribute(kind, field.name) for field in fields):
+            return _NEVER
+        parts = {f"getattr(value, {field.name!r})": self.of_msgspec(field.type) for field in fields}
+        return self._instance(kind, parts)
+
+    def _instance(self, kind: type, parts: Mapping[str, str]) -> str:
+        """Return the condition for an instance. `parts` maps expressions about `value` to conditions."""
+        lines = [f"if type(value) is not {self._name(kind)}: return False"]
+        for expression, condition in parts.items():
+            lines += [f"x = {expression}", f"if not ({condition}): return False"]
+        return self._define("value", [*lines, "return True"]) + "(x)"
+
+    def _function_of(self, condition: str) -> str:
+        """Return the name of a function that evaluates a condition."""
+        called = condition.removesuffix("(x)")
+        return called if called in self._globals else self._define("x", [f"return {condition}"])
+
+    def _define(self, parameter: str, lines: list[str]) -> str:
+        name = self._name(None)
+        source = "\n    ".join((f"def {name}({parameter}):", *lines))
+        exec(source, self._globals)  # noqa: S102 - a type contributes only quoted field names and numbers
+        return name
+
+    def _name(self, constant: object) -> str:
+        name = f"_{len(self._globals)}"
+        self._globals[name] = constant
+        return name
+
+
+def _bounded(condition: str, constraints: Mapping[str, Any]) -> str:
+    """Add constraints to a condition. Only numeric bounds are known."""
+    for name, bound in constraints.items():
+        is_exact_number = type(bound) in (int, float) and abs(bound) < _EXACT_FLOAT_MAX
+        is_comparable = condition.startswith((_SCALARS["int"], _SCALARS["float"])) or name.endswith("_length")
+        if not (name in _BOUNDS and is_exact_number and is_comparable):
+            return _NEVER
+        condition += f" and {_BOUNDS[name]} {bound!r}"
+    return condition
+
+
+def _is_known(schema: Any) -> bool:
+    """Whether a core schema has only keys that this module accounts for."""
+    if type(schema) is not dict:
+        return False
+    return schema.keys() <= _HARMLESS_KEYS.union(_BOUNDS, _KNOWN_KEYS.get(schema["type"], ()))
+
+
+def _is_plain_model(schema: Any) -> bool:
+    """Whether a Pydantic model reads each field under the name that it writes, and runs no user code."""
+    inner = schema["schema"]
+    if schema.get("custom_init") or schema.get("root_model") or schema["cls"].__new__ is not object.__new__:
+        return False
+    if inner["type"] != "model-fields" or not _is_known(inner) or inner.get("computed_fields"):
+        return False
+    config = schema.get("config", {})
+    if not all(key == "title" or value in _HARMLESS_CONFIG.get(key, ()) for key, value in config.items()):
+        return False
+    fields = inner["fields"]
+    written = [field.get("serialization_alias", name) for name, field in fields.items()]
+    read = [field.get("validation_alias", name) for name, field in fields.items()]
+    return written == read and len(set(written)) == len(written) and all(map(_is_known, fields.values()))
+
+
+def _is_plain_attribute(kind: type, name: str) -> bool:
+    """Whether a field is public, and setting it runs no user code."""
+    member = inspect.getattr_static(kind, name, None)
+    has_setter = inspect.isdatadescriptor(member) and not inspect.ismemberdescriptor(member)
+    return not (has_setter or name.startswith("_"))

@@ -1,0 +1,150 @@
+"""`Json.encode` skips the round trip only for values that would pass it."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import math
+import random
+from datetime import UTC, date, datetime
+from typing import Annotated, Any, Literal
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import Field
+
+from millpond import Json, SerdeContext
+from millpond.errors import InvalidRecord
+
+
+class Size(enum.StrEnum):
+    SMALL = "small"
+
+
+class Cat(pydantic.BaseModel):
+    name: str
+
+
+class Dog(pydantic.BaseModel):
+    name: str
+
+
+class Tabby(Cat):
+    stripes: int
+
+
+class Chain(pydantic.BaseModel):
+    link: Chain | None = None
+
+
+def reject(*_: object) -> None:
+    raise ValueError("rejected")
+
+
+def chain(length: int) -> Chain | None:
+    return Chain(link=chain(length - 1)) if length else None
+
+
+CAT = Cat(name="a")
+ODD_CATS = [
+    Tabby(name="a", stripes=1),
+    Cat.model_construct(),
+    CAT.model_copy(update={"age": 1}),
+    Cat.model_validate({"name": "a", "age": 1}, extra="allow"),
+]
+LEAVES: list[tuple[Any, list[Any]]] = [
+    (int, [0, -(2**63), 10**5000]),
+    (float, [0.5, 1e308, math.nan, -math.inf]),
+    (str, ["", "Köln", "\ud800"]),
+    (bool, [True]),
+    (UUID, [UUID(int=1)]),
+    (date, [date.min, datetime.max.replace(tzinfo=UTC)]),
+    (datetime, [datetime.min.replace(tzinfo=UTC), datetime.fromisoformat("2026-01-01")]),
+    (pydantic.AwareDatetime, [datetime.fromisoformat("2026-01-01")]),
+    (Size, [Size.SMALL, "large"]),
+    (Literal["a", "b"], ["a", "c"]),
+    (Literal[Size.SMALL], [Size.SMALL]),
+    (Annotated[int, Field(gt=0, le=2), msgspec.Meta(gt=0, le=2)], [0, 1, 2, 3]),
+    (Annotated[float, Field(ge=0, lt=2), msgspec.Meta(ge=0, lt=2)], [-1.0, 0.0, 2.0]),
+    (Annotated[str, Field(min_length=2), msgspec.Meta(max_length=1)], ["ö", "öö"]),
+    (Annotated[str, Field(pattern="a"), msgspec.Meta(pattern="a")], ["a", "b"]),
+    (Annotated[int, pydantic.AfterValidator(reject)], [1]),
+    (Annotated[int, pydantic.PlainSerializer(lambda _: "x")], [1]),
+    (pydantic.SecretStr, [pydantic.SecretStr("a")]),
+    (set[int], [{1}]),
+    (Cat, [CAT, *ODD_CATS]),
+    (Cat | Dog, [CAT, Dog(name="a")]),
+    (Chain, [chain(1), chain(220)]),
+]
+MISFITS = [None, True, 1, 1.5, "a", b"a", [None], {1: 1}, CAT]
+FIELD_OPTIONS = [{"alias": "A"}, {"alias": "b"}, {"serialization_alias": "A"}, {"exclude": True}, *[{}] * 6]
+CONFIGS = [{"strict": True}, {"extra": "forbid"}, {"extra": "allow"}, {"str_max_length": 1}, {}, {}]
+
+
+def draw(rng: random.Random, depth: int, leaf: tuple[Any, list[Any]]) -> tuple[Any, list[Any]]:
+    """Return a random annotation around a leaf, with values that fit it and values that do not."""
+    kind, values = draw(rng, depth - 1, leaf) if depth else leaf
+    values = [*values, rng.choice(MISFITS)]
+    shape = rng.choice(["list", "dict", "optional", "dataclass", "struct", "model", "model"])
+    if shape == "list":
+        return list[kind], [[values[0], each] for each in values]
+    if shape == "dict":
+        return dict[str, kind], [{"k": each} for each in values]
+    if shape == "optional":
+        return kind | None, [*values, None]
+    if shape == "model":
+        field = Field(**rng.choice(FIELD_OPTIONS))
+        model = pydantic.create_model("M", __config__=rng.choice(CONFIGS), a=(kind, field), b=(int, 0))
+        return model, [model.model_construct().model_copy(update={"a": each}) for each in values]
+    define = dataclasses.make_dataclass if shape == "dataclass" else msgspec.defstruct
+    model = define("C", [("a", kind)])
+    instances = [model(each) for each in values]
+    if shape == "dataclass" and rng.random() < 0.2:
+        model.__post_init__ = reject
+    return model, instances
+
+
+def outcome(encode: Any, value: object) -> bytes | str:
+    try:
+        result = encode(value, SerdeContext("t", "key"))
+    except (InvalidRecord, AttributeError) as error:
+        return str(error)
+    return result if isinstance(result, bytes) else result[0]
+
+
+def test_encoding_has_the_same_outcome_as_the_full_round_trip():
+    outcomes = []
+    for seed in range(20 * len(LEAVES)):
+        rng = random.Random(seed)
+        try:
+            annotation, values = draw(rng, rng.randrange(3), LEAVES[seed % len(LEAVES)])
+            converter = Json(annotation)
+        except (TypeError, pydantic.PydanticUserError):  # such as a struct inside a Pydantic model
+            continue
+        for value in values:
+            outcomes.append(outcome(converter.encode, value))
+            assert outcomes[-1] == outcome(converter._round_trip, value), f"seed {seed}"
+    assert 300 < sum(isinstance(each, bytes) for each in outcomes) < len(outcomes) - 300
+
+
+class Shelter(pydantic.BaseModel, extra="forbid", frozen=True):
+    cats: list[Cat] = Field(alias="Cats", min_length=1)
+    oldest: Cat | None = None
+    fees: dict[str, float] = Field(default_factory=lambda: {"day": 1.5})
+    size: Size = Size.SMALL
+    opened: datetime = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+@dataclasses.dataclass(slots=True)
+class Town:
+    id: int | None
+    shelters: list[Shelter]
+
+
+@pytest.mark.parametrize("value", [Shelter(Cats=[CAT]), Town(1, [Shelter(Cats=[CAT], oldest=CAT)])])
+def test_an_ordinary_value_is_not_read_back(value):
+    converter = Json(type(value))
+    converter._load = reject
+    assert Json(type(value)).decode(converter.encode(value)) == value
