@@ -28,9 +28,9 @@ class OtherLoad:
         return round(max(0.0, seconds) / (time.monotonic() - self._began), 3)
 
 
-def undisturbed(measure: Callable[[], T]) -> tuple[T, float]:
+def undisturbed(measure: Callable[[], T], attempts: int = ATTEMPTS) -> tuple[T, float]:
     """Repeat a disturbed measurement a few times. Return its last result, and the cores that others took."""
-    for _ in range(ATTEMPTS):
+    for _ in range(attempts):
         others = OtherLoad()
         result = measure()
         if (cores := others.cores()) <= CORES_MAX:

@@ -2,8 +2,8 @@
 
 The systems take turns, each measured by client processes of its own, in several rounds. One thing is varied
 at a time. The tables have medians, their spread, and how many times as fast this product is. They are also
-written as a picture, `compare.svg`, and as `compare.json`, with versions. Systems that are not installed are
-skipped, and named.
+written as a picture, `compare.svg`, and as `compare.json`, with versions and ratios of medians. Systems
+that are not installed are skipped, and named.
 """
 
 from __future__ import annotations
@@ -13,18 +13,21 @@ import json
 import os
 import platform
 import sysconfig
+import time
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
 from rich.console import Console
 
-from bench.compare.report import table
+from bench.compare.report import figure, ratios, table
 from bench.compare.settings import ORDINARY_DISK, QUICK, SETTINGS, WORKS, Setting
-from bench.compare.systems import MODULES
-from bench.compare.turns import Measured, measure
+from bench.compare.systems import MODULES, VARIANTS
+from bench.compare.turns import Measured, Plan, measure
 
-ROUNDS: Final = 3
+DEFAULT: Final = Plan()
+ONLY_PLAIN: Final = ("bare gRPC", *VARIANTS)
+"""These systems take part only in settings that vary nothing but the number of nodes."""
 
 
 def machine() -> dict[str, Any]:
@@ -40,6 +43,17 @@ def machine() -> dict[str, Any]:
     }
 
 
+def save(path: Path, found: list[Measured], skipped: dict[str, str]) -> None:
+    """Write the results so far, so that an interrupted run keeps them."""
+    report = {
+        "machine": machine(),
+        "skipped": skipped,
+        "measured": list(map(asdict, found)),
+        "ratios": list(ratios(found)),
+    }
+    path.write_text(json.dumps(report, indent=2) + "\n")
+
+
 def main() -> None:
     """The command."""
     parser = argparse.ArgumentParser(
@@ -47,31 +61,48 @@ def main() -> None:
     )
     add = parser.add_argument
     add("--quick", action="store_true", help="only sending and reading 100 bytes, on disk, on 1 and 3 nodes")
-    add("--rounds", type=int, default=ROUNDS, help=f"by default {ROUNDS}")
+    add("--rounds", type=int, default=DEFAULT.rounds, help="by default %(default)s")
+    add("--seconds", type=float, default=DEFAULT.seconds, help="of one round; by default %(default)s")
+    add("--warm-seconds", type=float, default=DEFAULT.warm_seconds, help="Kafka's longest warm-up per work")
+    add("--attempts", type=int, default=DEFAULT.attempts, help="per work, if other programs disturb it")
+    add("--json", type=Path, default=Path("compare.json"), help="the picture is written next to it")
+    add("--nodes", type=int, nargs="+", help="one cluster of each size for all --works, in the order given")
     add("--works", nargs="+", choices=WORKS, default=list(WORKS), help="only these")
     add("--systems", nargs="+", choices=MODULES, default=list(MODULES), help="only these")
     add("--setting", default="", help='only settings whose title has this text, such as "3 nodes"')
     add("--sync-ms", type=float, help="only the settings with slower syncs, which then take so much longer")
     arguments = parser.parse_args()
+    plan = Plan(arguments.rounds, arguments.seconds, arguments.warm_seconds, arguments.attempts)
+    if min(plan.rounds, plan.seconds, plan.attempts, *arguments.nodes or ()) <= 0:
+        parser.error("--rounds, --seconds, --attempts and --nodes must be positive")
     console = Console(record=True, width=190)
     skipped: dict[str, str] = {}
     everything: list[Measured] = []
     settings = QUICK if arguments.quick else SETTINGS
-    if arguments.sync_ms is not None:
+    if arguments.nodes:
+        chosen = Setting(sync_ms=arguments.sync_ms or 0.0, works=tuple(arguments.works))
+        settings = tuple(replace(chosen, nodes=nodes) for nodes in arguments.nodes)
+    elif arguments.sync_ms is not None:
         settings = tuple(replace(each, sync_ms=arguments.sync_ms) for each in ORDINARY_DISK)
     for whole in settings:
         setting = replace(whole, works=tuple(work for work in whole.works if work in arguments.works))
         if setting.works and arguments.setting in str(setting):
             is_plain = setting == Setting(nodes=setting.nodes, works=setting.works)
-            names = [name for name in arguments.systems if is_plain or name != "bare gRPC"]
-            found = list(measure(setting, names, arguments.rounds, skipped))
+            names = [name for name in arguments.systems if is_plain or name not in ONLY_PLAIN]
+            found = []
+            for each in measure(setting, names, plan, skipped):
+                print(
+                    f"{time.strftime('%X')} {each.work}, {each.system}: {figure(each.work, each.median)}",
+                    flush=True,
+                )
+                found.append(each)
+                save(arguments.json, everything + found, skipped)
             everything += found
             console.print(table(str(setting), found))
-            report = {"machine": machine(), "skipped": skipped, "measured": list(map(asdict, everything))}
-            Path("compare.json").write_text(json.dumps(report, indent=2) + "\n")
+    save(arguments.json, everything, skipped)
     for name, reason in skipped.items():
         console.print(f"SKIPPED {name}: {reason}")
-    console.save_svg("compare.svg", title="millpond beside others")
+    console.save_svg(str(arguments.json.with_suffix(".svg")), title="millpond beside others")
     if any(reason.startswith("FAILED") for reason in skipped.values()):
         raise SystemExit(1)
 

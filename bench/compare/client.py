@@ -1,21 +1,25 @@
-"""The process that does one part of a measurement with the client of one system.
+"""The process that does parts of measurements with the client of one system.
 
-Its argument is an `Order` as JSON. It connects, prints an empty line, and begins when a line comes in, so
-that several processes begin together. Its last line is an object of JSON with what it has found. Times are
-those of the monotonic clock, which all processes of a machine share.
+It reads an `Order` as a line of JSON, connects, prints an empty line, and starts at the next input line, so
+that several processes start together. It then prints its result as JSON, and waits for another order. Times
+are those of the monotonic clock, which all processes of a machine share.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
+import random
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack
-from itertools import cycle
+from contextlib import AsyncExitStack, closing
+from functools import partial
+from itertools import cycle, islice
 from typing import Any, Final, NamedTuple
 
+from bench.compare.records import KEYS, PART_RECORDS, ModelRecord, invoices
 from bench.compare.settings import Setting
 from bench.compare.system import TOGETHER, Client
 from bench.compare.systems import load
@@ -31,6 +35,8 @@ NOTHING_MORE_SECONDS: Final = 1.0
 """After which a member of a group has read its share."""
 LATE_SECONDS_MAX: Final = 20.0
 """For the last records, where a system cannot keep up with a rate."""
+BURST_RECORDS_MAX: Final = 100
+"""A sender that is behind its schedule yields to its event loop after this many records."""
 
 Found = dict[str, float]
 
@@ -78,13 +84,15 @@ async def one_by_one(send: Callable[[bytes], Awaitable[Any]], column: list[bytes
     return times(took)
 
 
-async def in_parts(send: Callable[[Any], Awaitable[None]], column: list[bytes], order: Order) -> Found:
-    """Send the column again and again, until there are enough records or the time is over."""
+async def in_parts(send: Callable[[Any], Awaitable[None]], columns: list[list[Any]], order: Order) -> Found:
+    """Send the columns again and again, until there are enough records or the time is over."""
     sent, end = 0, time.monotonic() + order.seconds
 
-    def parts() -> Iterator[list[bytes]]:
+    def parts() -> Iterator[list[Any]]:
         nonlocal sent
-        while sent < order.records and time.monotonic() < end:
+        for column in cycle(columns):
+            if sent >= order.records or time.monotonic() >= end:
+                return
             sent += len(column)
             yield column
 
@@ -128,6 +136,87 @@ async def ages(following: asyncio.Task[None], took: list[float], order: Order) -
     return times(took[int(WARM_SECONDS * order.rate) :]) | {"records": order.records}
 
 
+async def keyed_at_rate(client: Any, order: Order) -> Found:
+    """Like `at_rate`, for one of several producers that share the rate and the records."""
+    producers, size = order.setting["producers"], order.setting["size"]
+    interval = producers / order.rate
+    keys = random.choices(KEYS, k=order.records // producers)
+    began = time.monotonic() + random.uniform(0, interval)
+    for number, key in enumerate(keys):
+        due = began + number * interval
+        if (early := due - time.monotonic()) > 0 or not number % BURST_RECORDS_MAX:
+            await asyncio.sleep(early)
+        await client.offer_keyed(key, (b"%.6f" % due).ljust(size))
+    await asyncio.sleep(0.1)  # closing the client would delay the last records
+    return {"records": 0}
+
+
+async def following_keyed(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
+    """Start a reader, and return when it receives records from all partitions."""
+    took: list[float] = []
+    primed = 0
+
+    def note(value: bytes) -> None:
+        nonlocal primed
+        if due := float(value[:32]):
+            took.append(time.monotonic() - due)
+        else:
+            primed += 1
+
+    following = asyncio.create_task(client.follow_keyed(note))
+    while primed < order.setting["partitions"] and not following.done():
+        primed = 0
+        await client.prime()
+        await asyncio.sleep(0.1)
+    return lambda: ages(following, took, order)
+
+
+def reading_models(records: Iterator[ModelRecord], order: Order) -> Found:
+    """Use each record's key, value and a header. The time to join the group does not count."""
+    with closing(records):
+        next(records)
+        began = time.monotonic()
+        for key, invoice, headers in islice(records, order.records - 1):
+            assert key
+            assert invoice.items
+            assert headers["event"]
+        return {"records": order.records, "rate": order.records / (time.monotonic() - began)}
+
+
+async def requesting(send: Callable[[], Awaitable[int]], order: Order) -> Found:
+    """Send each request when the previous one is acknowledged."""
+    sent, end = 0, time.monotonic() + order.seconds
+    while time.monotonic() < end:
+        sent += await send()
+    return {"records": sent}
+
+
+async def prepared_keyed(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
+    """Like `prepared`, for keyed workloads."""
+    call, column = getattr(client, order.call), values(PART_RECORDS, order.setting["size"])
+    match order.call:
+        case "model_writer":
+            write = partial(asyncio.to_thread, await asyncio.to_thread(call))
+            await write([invoices()])
+            return lambda: in_parts(write, [invoices()], order)
+        case "read_models":
+            return lambda: asyncio.to_thread(reading_models, call(order.group), order)
+        case "follow_keyed":
+            return await following_keyed(client, order)
+    await client.prime()
+    match order.call:
+        case "offer_keyed":
+            return lambda: keyed_at_rate(client, order)
+        case "small_batches":
+            send = await call(column[0])
+            await send()
+            return lambda: requesting(send, order)
+        case _:
+            starts = range(0, len(KEYS), PART_RECORDS)
+            parts = [list(zip(KEYS[start:], column, strict=False)) for start in starts]
+            return lambda: in_parts(call, parts, order)
+
+
 async def prepared(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
     """Do what does not count, and return the rest."""
     call, size = getattr(client, order.call), order.setting["size"]
@@ -144,7 +233,7 @@ async def prepared(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
         case "send_each" | "send_many":
             if order.purpose == "sent":
                 await call([column[:WARM_RECORDS]])
-            return lambda: in_parts(call, column, order)
+            return lambda: in_parts(call, [column], order)
         case "read" | "read_columns":
             return lambda: reading(call(), order)
         case "join":
@@ -172,9 +261,17 @@ async def drained(drain: Callable[[int], Awaitable[None]], order: Order) -> Foun
     return {"records": order.records, "ended": time.monotonic()}
 
 
+def cpu_at_signal() -> float:
+    """Wait for the signal to start, and return this process's CPU time."""
+    sys.stdin.readline()
+    return time.process_time()
+
+
 async def carry_out(order: Order) -> Found:
     """Connect, wait for the signal to begin, and do the part of a measurement that the order names."""
     kind = load(order.system).client
+    is_keyed = order.purpose in ("keyed", "models") and order.call != "create"
+    prepare = prepared_keyed if is_keyed else prepared
     async with AsyncExitStack() as stack:
         works = []
         for _ in range(order.clients):
@@ -182,13 +279,14 @@ async def carry_out(order: Order) -> Found:
             client.is_alone = order.clients == 1
             await client.open(is_prompt=order.call == "send" or order.rate > 0)
             stack.push_async_callback(client.close)
-            works.append(await prepared(client, order))
+            works.append(await prepare(client, order))
         print(flush=True)
-        await asyncio.to_thread(sys.stdin.readline)
-        before = time.process_time()
+        before = await asyncio.to_thread(cpu_at_signal)
         found = await (works[0]() if order.clients == 1 else side_by_side(works))
         return found | {"cpu": time.process_time() - before}
 
 
 if __name__ == "__main__":
-    print(json.dumps(asyncio.run(carry_out(Order(**json.loads(sys.argv[1]))))))
+    while line := sys.stdin.readline():
+        gc.collect()  # the previous order's garbage
+        print(json.dumps(asyncio.run(carry_out(Order(**json.loads(line))))), flush=True)

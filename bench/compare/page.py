@@ -21,8 +21,12 @@ from bench.targets import two_digits
 PAGE: Final = Path(__file__).parents[2] / "docs/about/benchmarks.md"
 README: Final = Path(__file__).parents[2] / "README.md"
 HEADLINES: Final = (
-    ("records written a second, by one producer", "each", 0.0),
-    ("records read a second", "read", 0.0),
+    ("keyed records written per second, 12 partitions", "keys-12", 0.0),
+    ("1 kB models written per second: synchronous, keys, headers, lz4", "models-write", 0.0),
+    ("those models read per second", "models-read", 0.0),
+    ("from a send to a reader at 2,000 keyed records per second, median", "steady-12", 0.0),
+    ("best case (no keys, one partition): records written per second", "each", 0.0),
+    ("best case: records read per second", "read", 0.0),
     ("messages of a work queue a second, by one worker", "jobs", 0.0),
     ("one awaited send, median", "await", 0.0),
     ("the same on a disk whose syncs take 2 ms, as in a cloud", "await", SYNC_MS),
@@ -63,7 +67,7 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
 
 
 def _figure(measured: Measured) -> str:
-    shown = two_digits(median(measured["rounds"])) + (" ms" if WORKS[measured["work"]].is_latency else "/s")
+    shown = two_digits(median(measured["rounds"])) + WORKS[measured["work"]].unit
     return shown if measured["p99_ms"] is None else f"{shown}, {two_digits(measured['p99_ms'])} ms"
 
 

@@ -16,7 +16,8 @@ from typing import Any, Final
 from bench.compare.system import Skipped
 
 START_SECONDS_MAX: Final = 120.0
-END_SECONDS_MAX: Final = 10.0
+END_SECONDS_MAX: Final = 3.0
+"""The last nodes of a cluster wait for a quorum that is gone, and their data is discarded anyway."""
 
 
 def program(name: str, *places: str) -> str:

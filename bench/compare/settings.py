@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-Purpose = Literal["sent", "log", "shared", "jobs"]
+Purpose = Literal["sent", "log", "shared", "jobs", "keyed", "models"]
 """What a topic is for: records that are only sent, that are read again and again, by one reader or by a
-group, or that are taken from a work queue.
+group, or that are taken from a work queue; or keyed records, with bytes or models as values.
 """
 MEMBERS: Final = 3
 """Of a group, and the partitions of a topic that a group or a worker reads."""
@@ -26,11 +26,33 @@ class Work(NamedTuple):
     """The work by which systems without this call are compared."""
     clients: int = 1
     """How many clients of one process do it side by side, each with its own connection."""
+    partitions: int = 0
+    """If set, it overrides the setting, as do `size` and `producers`."""
+    size: int = 0
+    producers: int = 0
+    p99_ms_max: float = 0.0
+    """If set, the result is the highest rate whose p99 latency is below it."""
+
+    @property
+    def unit(self) -> str:
+        """The unit of its result: a latency, the servers' CPU time per record, or a rate."""
+        if self.call == "small_batches":
+            return " µs"
+        return " ms" if self.is_latency else "/s"
+
+    def speed(self, result: float) -> float:
+        """Convert a result so that more is better."""
+        return result if self.unit == "/s" else 1 / result
 
     @property
     def is_latency(self) -> bool:
         """Whether its figure is a time, and not records a second."""
         return (self.call == "send" and self.clients == 1) or self.rate > 0
+
+
+def _steady(title: str, partitions: int, **pace: float) -> Work:
+    title = f"{title} (keys, 1 kB, 3 producers, {partitions} partitions)"
+    return Work(title, "follow_keyed", "keyed", partitions=partitions, size=1024, producers=3, **pace)
 
 
 WORKS: Final = {
@@ -45,6 +67,33 @@ WORKS: Final = {
     "follow-200": Work("from a send to a reader, at 200/s", "follow", "log", rate=200),
     "follow-2000": Work("from a send to a reader, at 2,000/s", "follow", "log", rate=2_000),
     "handle-200": Work("from a send to a worker, at 200/s (3 partitions)", "handle", "jobs", rate=200),
+    "keys-12": Work("writing with keys (12 partitions)", "send_keyed", "keyed", partitions=12),
+    "keys-100": Work("writing with keys (100 partitions)", "send_keyed", "keyed", partitions=100),
+    "keys-many": Work(
+        "500 keyed records per call (100 partitions)",
+        "send_keyed_many",
+        "keyed",
+        instead="keys-100",
+        partitions=100,
+    ),
+    "models-write": Work(
+        "writing 1 kB models (synchronous, keys, headers, lz4, 12 partitions)",
+        "model_writer",
+        "keyed",
+        partitions=12,
+    ),
+    "models-read": Work("reading those models in a group", "read_models", "models", partitions=12),
+    "steady-12": _steady("from a send to a reader, at 2,000/s", 12, rate=2_000),
+    "steady-100": _steady("from a send to a reader, at 2,000/s", 100, rate=2_000),
+    "steady-20k": _steady("from a send to a reader, at 20,000/s", 12, rate=20_000),
+    "highest-rate": _steady("the highest rate with a p99 below 10 ms", 12, p99_ms_max=10.0),
+    "small-batch": Work(
+        "brokers' CPU time per batch of one 1 kB record, 30 in a request",
+        "small_batches",
+        "keyed",
+        partitions=100,
+        size=1024,
+    ),
 }
 
 

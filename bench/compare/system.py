@@ -15,6 +15,7 @@ QUIET_SECONDS: Final = 0.01
 """How long a reader waits for a list to fill."""
 
 Parts = Iterable[list[bytes]]
+KeyedParts = Iterable[list[tuple[bytes, bytes]]]
 Note = Callable[[bytes], None]
 
 
@@ -47,7 +48,19 @@ class Client:
     - `drain(count)` takes so many jobs, acknowledges each, and returns when that is stored.
     - `follow(note)` calls a function with each record as it comes; `handle(note)` also acknowledges each job.
       Both go on until they are cancelled.
+
+    For keyed workloads:
+
+    - `prime()` writes the value `0` to each partition, so that all leaders are known and connected.
+    - `send_keyed(parts)`, `send_keyed_many(parts)` and `offer_keyed(key, value)` take keys with the values.
+    - `follow_keyed(note)` follows all partitions from their ends.
+    - `small_batches(value)` returns a function that sends one request.
+    - `model_writer()` and `read_models(group)` are synchronous. The first returns a function that writes
+      parts of `records.invoices`, and the second yields those records.
     """
+
+    can_sync = True
+    """False if its topics acknowledge records in memory, whatever the setting."""
 
     is_alone = True
     """False if other clients share its event loop, so that it must not block."""
@@ -69,10 +82,13 @@ class System(NamedTuple):
     """One system to compare: its servers and its client."""
 
     serve: Callable[[Path, Setting, ExitStack], Server]
-    """Starts servers with their data in a directory. The stack ends them. Raises Skipped."""
+    """Starts servers with their data in a directory. The stack ends them. Raises Skipped.
+
+    Systems with the same function share their servers.
+    """
     client: type[Client]
     needs_warming: bool = False
-    """Whether it compiles itself while it runs, and so gets a long round that does not count."""
+    """Whether it compiles itself while it runs, and so gets warm-up rounds."""
     can_be_slowed: bool = True
     """Whether it syncs through the C library (`slow_disk`)."""
 

@@ -136,6 +136,8 @@ def main() -> None:
         )
     if given.kept:
         print(*memory.measure(given.kept), sep="\n")
+        if "earlier" in given.systems:
+            print("\nThe earlier release:\n", *memory.measure(given.kept, "earlier"), sep="\n")
 
 
 if __name__ == "__main__":

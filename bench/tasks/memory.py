@@ -19,16 +19,16 @@ from typing import Final
 from bench.compare.processes import memory_mib, with_descendants
 from bench.tasks.apps import WAIT_SECONDS, with_millpond
 from bench.tasks.caller import MANY, MANY_THREADS
-from bench.tasks.contenders import CONTENDERS, OURS, Started, start
+from bench.tasks.contenders import CONTENDERS, OURS, YARDSTICKS, Started, start
 
 REQUESTS: Final = 1_000
 """The jobs that the web process enqueues and waits for."""
 
 
-def measure(kept: int) -> Iterator[str]:
+def measure(kept: int, name: str = OURS) -> Iterator[str]:
     """Yield the lines of a table."""
     with tempfile.TemporaryDirectory(prefix="bench-", dir=Path.cwd()) as directory, ExitStack() as stack:
-        started = start(CONTENDERS[OURS], Path(directory), stack)
+        started = start((CONTENDERS | YARDSTICKS)[name], Path(directory), stack)
         yield "| MiB resident | a web process | the worker | the broker |\n| --- | --- | --- | --- |"
         yield f"| at first | {_memory(started, [])} |"
         ids = _run(started, str(kept)).split()

@@ -10,7 +10,8 @@ from bench.compare.system import Skipped, System
 OURS: Final = "millpond"
 PEERS: Final = {"Kafka": "kafka", "NATS": "nats", "Redis": "redis", "RabbitMQ": "rabbitmq"}
 YARDSTICKS: Final = {"earlier": "earlier", "bare gRPC": "bare_grpc"}
-MODULES: Final = {OURS: "ours", **PEERS, **YARDSTICKS}
+VARIANTS: Final = {"gRPC only": "grpc_only", "Kafka unsynced": "kafka_unsynced"}
+MODULES: Final = {OURS: "ours", **PEERS, **VARIANTS, **YARDSTICKS}
 
 
 def load(name: str) -> System:

@@ -10,12 +10,14 @@ from bench.compare.settings import Setting
 from bench.compare.system import Server, Skipped, System
 from bench.compare.systems.ours import Millpond
 from tests.support.history import RELEASED, SOURCES, NoHistory, extract_source
-from tests.upgrade.cluster import UpgradedCluster
 
 COMMIT: Final = RELEASED[-1]
 
 
 def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
+    # Clients import this module with the earlier release on their path, and this import needs today's.
+    from tests.upgrade.cluster import UpgradedCluster  # noqa: PLC0415 - see above
+
     try:
         extract_source(COMMIT, directory)
     except NoHistory as missing:

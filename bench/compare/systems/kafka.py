@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import OFFSET_END, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench.compare.processes import output, ports, program, running, until, until_listening
+from bench.compare.records import Invoice, ModelRecord
 from bench.compare.settings import MEMBERS, Setting
 from bench.compare.system import (
     QUIET_SECONDS,
     TOGETHER,
     Client,
+    KeyedParts,
     Note,
     Parts,
     Server,
@@ -35,6 +37,7 @@ advertised.listeners=PLAINTEXT://127.0.0.1:{client}
 controller.listener.names=CONTROLLER
 log.dirs={data}
 offsets.topic.replication.factor={nodes}
+offsets.topic.num.partitions=3
 group.initial.rebalance.delay.ms=0
 """
 SHARED_POLL_SECONDS: Final = 0.001
@@ -77,7 +80,8 @@ class Kafka(Client):
         options = {"linger.ms": 0} if is_prompt else {"linger.ms": 5, "delivery.report.only.error": True}
         options |= {"acks": "all", "enable.idempotence": True, "on_delivery": self._delivered}
         options |= {"log_level": 3}  # a new cluster has no producer ids at first, which it would warn of
-        self._producer = Producer(self.address | options)
+        self._options = self.address | options
+        self._producer = Producer(self._options)
         if self.purpose == "log":
             self._reader = self._consumer("alone", **{"enable.auto.commit": False})
             self._reader.list_topics(timeout=30)  # connects, as the other clients have done by now
@@ -87,7 +91,8 @@ class Kafka(Client):
             self._failed.append(error)
 
     async def close(self) -> None:
-        self._producer.flush()
+        self._flush()
+        del self._producer, self._options  # they refer to this object, and would keep their threads
         for consumer in self._consumers:
             consumer.close()
         assert not self._failed, self._failed[0]
@@ -95,7 +100,7 @@ class Kafka(Client):
     async def create(self) -> None:
         nodes = self.setting.nodes
         config = {"min.insync.replicas": str(nodes // 2 + 1)}
-        config |= {"flush.messages": "1"} if self.setting.sync else {}
+        config |= {"flush.messages": "1"} if self.setting.sync and self.can_sync else {}
         partitions = MEMBERS if self.purpose == "shared" else self.setting.partitions
         topic = NewTopic(self.topic, num_partitions=partitions, replication_factor=nodes, config=config)
         admin = AdminClient(self.address)
@@ -123,6 +128,9 @@ class Kafka(Client):
                         break
                     except BufferError:
                         self._producer.poll(0.001)
+        self._flush()
+
+    def _flush(self) -> None:
         while self._producer.flush(QUIET_SECONDS):
             pass
 
@@ -161,12 +169,76 @@ class Kafka(Client):
             yield [message.value() for message in self._member.consume(TOGETHER, QUIET_SECONDS)]
 
     async def follow(self, note: Note) -> None:
-        consumer = self._alone()
+        await self._follow(self._alone(), note)
+
+    async def _follow(self, consumer: Consumer, note: Note) -> None:
         while True:
             while (message := consumer.poll(0.1)) is not None:
                 if message.error() is None:  # the topic is new, and not known at once
                     note(message.value())
             await asyncio.sleep(0)
+
+    def _await_topic(self) -> None:
+        """Fetch the topic's metadata, which the client would otherwise do up to a second later."""
+        last = self.setting.partitions - 1
+        until(
+            lambda: self._producer.list_topics(self.topic, 30).topics[self.topic].partitions[last], KeyError
+        )
+
+    async def prime(self) -> None:
+        self._await_topic()
+        for partition in range(self.setting.partitions):
+            self._producer.produce(self.topic, b"0", partition=partition)
+        self._flush()
+
+    def _produce(self, key: bytes, value: bytes, headers: dict[str, bytes] | None = None) -> None:
+        while True:
+            try:
+                return self._producer.produce(self.topic, value, key, headers=headers)
+            except BufferError:
+                self._producer.poll(0.001)
+
+    async def send_keyed(self, parts: KeyedParts) -> None:
+        produce, topic = self._producer.produce, self.topic
+        for part in parts:
+            for key, value in part:
+                try:
+                    produce(topic, value, key)
+                except BufferError:
+                    self._produce(key, value)
+        self._flush()
+
+    async def offer_keyed(self, key: bytes, value: bytes) -> None:
+        self._produce(key, value)
+        self._producer.poll(0)
+
+    async def follow_keyed(self, note: Note) -> None:
+        consumer = self._consumer("alone", **{"enable.auto.commit": False})
+        consumer.list_topics(self.topic, 30)
+        consumer.assign(
+            [TopicPartition(self.topic, each, OFFSET_END) for each in range(self.setting.partitions)]
+        )
+        await self._follow(consumer, note)
+
+    def model_writer(self) -> Callable[[Iterable[list[ModelRecord]]], None]:
+        self._producer = Producer(self._options | {"compression.type": "lz4"})
+        self._await_topic()
+
+        def write(parts: Iterable[list[ModelRecord]]) -> None:
+            for part in parts:
+                for key, invoice, headers in part:
+                    self._produce(key, invoice.model_dump_json().encode(), headers)
+            self._flush()
+
+        return write
+
+    def read_models(self, group: str) -> Iterator[ModelRecord]:
+        consumer = self._consumer(group, **{"auto.offset.reset": "earliest"})
+        consumer.subscribe([self.topic])
+        while True:
+            for message in consumer.consume(TOGETHER, QUIET_SECONDS):
+                if message.error() is None:
+                    yield message.key(), Invoice.model_validate_json(message.value()), dict(message.headers())
 
 
 SYSTEM = System(serve, Kafka, needs_warming=True)

@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
 import millpond
+import millpond.sync
+from bench.compare.records import Invoice, ModelRecord
 from bench.compare.settings import MEMBERS, Setting
-from bench.compare.system import QUIET_SECONDS, TOGETHER, Client, Note, Parts, Server, System, key_of
+from bench.compare.small_batches import open_requests
+from bench.compare.system import (
+    QUIET_SECONDS,
+    TOGETHER,
+    Client,
+    KeyedParts,
+    Note,
+    Parts,
+    Server,
+    System,
+    key_of,
+)
 from millpond.testing import LocalCluster
 
 
-def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
-    cluster = stack.enter_context(LocalCluster(brokers=setting.nodes, data_dir=directory))
+def serve(
+    directory: Path, setting: Setting, stack: ExitStack, config: dict[str, int] | None = None
+) -> Server:
+    cluster = stack.enter_context(LocalCluster(brokers=setting.nodes, data_dir=directory, config=config))
     return Server({"bootstrap": cluster.bootstrap}, millpond.__version__)
 
 
@@ -110,6 +125,56 @@ class Millpond(Sender):
 
         worker = await self._stack.enter_async_context(self._client.worker(self.topic, group=self.topic))
         await worker.run(take)
+
+    async def prime(self) -> None:
+        for partition in range(self.setting.partitions):
+            await self._producer.enqueue(self.topic, b"0", partition=partition)
+        await self._producer.flush()
+
+    async def send_keyed(self, parts: KeyedParts) -> None:
+        for part in parts:
+            for key, value in part:
+                await self._producer.enqueue(self.topic, value, key=key)
+        await self._producer.flush()
+
+    async def send_keyed_many(self, parts: KeyedParts) -> None:
+        for part in parts:
+            keys, values = zip(*part, strict=True)
+            await self._producer.send_many(self.topic, values, keys=keys)
+
+    async def offer_keyed(self, key: bytes, value: bytes) -> None:
+        await self._producer.enqueue(self.topic, value, key=key)
+
+    async def follow_keyed(self, note: Note) -> None:
+        async for record in await self._stack.enter_async_context(
+            self._client.consumer(self.topic, start="end")
+        ):
+            note(record.value)
+
+    async def small_batches(self, value: bytes) -> Callable[[], Awaitable[int]]:
+        return await open_requests(self.address["bootstrap"], self.topic, value, self._stack)
+
+    def model_writer(self) -> Callable[[Iterable[list[ModelRecord]]], None]:
+        stack = ExitStack()
+        self._stack.push_async_callback(asyncio.to_thread, stack.close)
+        client = stack.enter_context(millpond.sync.connect(self.address["bootstrap"]))
+        producer = stack.enter_context(client.producer(value_serializer=Invoice, compression="lz4"))
+
+        def write(parts: Iterable[list[ModelRecord]]) -> None:
+            for part in parts:
+                for key, invoice, headers in part:
+                    producer.enqueue(self.topic, invoice, key=key, headers=headers)
+            producer.flush()
+
+        return write
+
+    def read_models(self, group: str) -> Iterator[ModelRecord]:
+        with (
+            millpond.sync.connect(self.address["bootstrap"]) as client,
+            client.consumer(self.topic, group=group, value_deserializer=Invoice) as consumer,
+        ):
+            for record in consumer:
+                yield record.key, record.value, record.headers
 
 
 SYSTEM = System(serve, Millpond)

@@ -1,4 +1,4 @@
-"""`make figures` publishes only an undisturbed run."""
+"""`make figures` publishes only an undisturbed run, and its searches converge."""
 
 import itertools
 import json
@@ -6,7 +6,7 @@ import json
 import pytest
 
 from bench import other_load
-from bench.compare import page
+from bench.compare import page, searches
 
 
 def test_one_disturbed_row_keeps_all_figures_from_the_manual(tmp_path, monkeypatch):
@@ -30,3 +30,18 @@ def test_only_a_disturbed_row_is_repeated_and_at_most_twice(monkeypatch, loads, 
     monkeypatch.setattr(other_load.OtherLoad, "cores", lambda _: next(remaining))
     attempts = itertools.count(1)
     assert other_load.undisturbed(lambda: next(attempts)) == expected
+
+
+@pytest.mark.parametrize("limit", [130, 999, 1_000, 37_000])
+def test_the_search_finds_a_rate_just_below_the_limit(limit):
+    assert limit / searches.RATE_PRECISION <= searches.highest_rate(lambda rate: rate <= limit) <= limit
+
+
+def test_the_search_ends_if_every_rate_passes_or_fails():
+    assert searches.highest_rate(lambda _: False) == 0
+    assert searches.highest_rate(lambda _: True) == searches.RATE_MAX
+
+
+def test_a_warm_up_ends_only_after_several_rounds_without_improvement():
+    speeds = [10, 20, 15, 19, 30, 29, 30.5, 28]
+    assert [count for count in range(9) if searches.is_warm(speeds[:count])] == [8]
