@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, Literal, TypedDict, TypeVar
 
 from millpond import _system
 from millpond._core.cluster_view import ClusterView
-from millpond._core.producer.accumulator import AccumulatorOptions, Partitioner
+from millpond._core.producer.accumulator import AccumulatorOptions, NoRoomError, Partitioner
 from millpond._core.producer.batch import Ack
 from millpond._core.producer.partition_queue import IN_FLIGHT_MAX
 from millpond._core.producer.sender import SenderOptions
@@ -27,7 +27,7 @@ from millpond._runtime import at_exit
 from millpond._runtime.leaving import Delivering
 from millpond._transactions.parts import AnyWorker, Encoders, HasPart, ProducerPart, WorkerPart, find_part
 from millpond._transport.connection import Connection
-from millpond._transport.producer.delivery import Delivery, SendResult
+from millpond._transport.producer.delivery import BlankDelivery, Delivery, SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.topic import BoundTopic, HeadersLike, Where
@@ -365,14 +365,18 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
         bound = self._topics.get(topic) if priority is None else None
         if bound is None:
             bound = self.topic(topic, priority=priority)
-        elif key is None and headers is None and partition is None and timestamp is None:
-            # A record with only a value tries the hot batch here, which saves the call of `bound.enqueue`.
-            # This check is enough: every other reason to stop sending also removes the hot batch.
+        elif bound._hot:  # noqa: SLF001 - the end of `bound.enqueue` is inlined, which saves a coroutine
+            pipeline = self._pipeline
             self._connection.check_open()
-            if (delivery := bound.put_plain(value)) is not None:
-                if self._pipeline.is_yield_due():
+            try:
+                delivery = bound._append(BlankDelivery(), value, key, headers, partition, timestamp, None)  # noqa: SLF001 - as above
+            except NoRoomError as full:
+                record = full.record
+            else:
+                if pipeline.now() >= pipeline.yield_at:
                     await asyncio.sleep(0)
                 return delivery
+            return await bound._add_with_room(record, partition, pipeline.deadline(timeout))  # noqa: SLF001 - as above
         return await bound.enqueue(
             value, key=key, headers=headers, partition=partition, timestamp=timestamp, timeout=timeout
         )
@@ -604,8 +608,7 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
     @property
     def unsettled_bytes(self) -> int:
         """Bytes of the buffer taken by records that are not acknowledged yet."""
-        accumulator = self._pipeline.accumulator
-        return accumulator.options.buffer_bytes - accumulator.free_bytes
+        return self._pipeline.accumulator.used_bytes
 
 
 def _transactional(

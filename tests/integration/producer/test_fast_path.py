@@ -1,4 +1,4 @@
-"""Records that have only a value are appended to a hot batch without most checks. What still has to hold."""
+"""Records are appended to a hot batch without most checks. What still has to hold."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond.wire.errors import MillpondError
-from millpond.wire.record import NO_HEADERS, Headers, Record
+from millpond.wire.record import Headers, Record
 from millpond.wire.trace_context import (
     SPAN_ID_BITS,
     TRACE_ID_BITS,
@@ -183,7 +183,7 @@ class Tracer:
 
     def begun(self, headers: Headers) -> OpenSpan | None:
         """Return the span that `sent` has begun for these headers, once. None: the record is not traced."""
-        if headers is NO_HEADERS or (context := context_in(headers)) is None:
+        if not self._sent or (context := context_in(headers)) is None:
             return None
         return self._sent.pop(context.span_id, None)
 

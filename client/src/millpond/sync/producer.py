@@ -16,13 +16,13 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from millpond import producer as asyncio_producer
-from millpond._core.producer.accumulator import VALUE_OVERHEAD_BYTES, RoomWaiter
-from millpond._core.producer.batch import Ack, PendingBatch
+from millpond._core.producer.accumulator import NoRoomError, Receipt, Record, RoomWaiter
+from millpond._core.producer.batch import RECORD_FIELDS, Ack, PendingBatch
 from millpond._core.serdes import Deserializer, Value
 from millpond._runtime.loop_thread import LoopThread
 from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
-from millpond._transport.producer.fast_path import FastSend, Record, fast_send
+from millpond._transport.producer.fast_path import FastSend, fast_send
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
 from millpond._transport.socket_pool import WAIT_SECONDS
@@ -40,6 +40,8 @@ from millpond.wire.errors import BufferFull, ClientClosed, MillpondError, Outcom
 K = TypeVar("K")
 V = TypeVar("V")
 
+_REJECTIONS: Final = (NoRoomError, MillpondError, TypeError, ValueError)
+"""What adding a record raises without changing the buffer."""
 RESTORES_MAX: Final = 1000
 """How often restoring the buffer's accounting is tried if further interrupts keep cutting it short."""
 
@@ -54,14 +56,14 @@ class _LockAndThread:
         self.lock = lock
 
 
-class Delivery:
+class Delivery(Receipt):
     """The pending result of one send. Any thread can call `result`, any number of times."""
 
-    __slots__ = ("_batch", "_index", "_shared")
+    __slots__ = ("_shared",)
 
     def __init__(self, batch: PendingBatch, index: int, shared: _LockAndThread) -> None:
         self._batch = batch
-        self._index = index
+        self._position = index * RECORD_FIELDS
         self._shared = shared
 
     def done(self) -> bool:
@@ -118,6 +120,13 @@ class Delivery:
         queue = self._batch.queue
         state = "pending" if not self.done() else "failed" if self._batch.error else "acknowledged"
         return f"<Delivery to {queue.topic}-{queue.partition}: {state}>"
+
+
+class _BlankDelivery(Delivery):
+    """A Delivery for `TopicIntake._append` to fill in. Creating it runs no Python code."""
+
+    __slots__ = ()
+    __init__ = object.__init__
 
 
 class Producer(Closing, Generic[K, V]):
@@ -184,7 +193,8 @@ class Producer(Closing, Generic[K, V]):
         """Send one record, waiting only for room in the buffer; see `millpond.Producer.enqueue`."""
         if ttl is not None:
             headers = expiring(headers, ttl)
-        return self.topic(topic, priority=priority).enqueue(
+        bound = self._topics.get(topic) if priority is None else None
+        return (bound or self.topic(topic, priority=priority)).enqueue(
             value, key=key, headers=headers, partition=partition, timestamp=timestamp, timeout=timeout
         )
 
@@ -367,40 +377,21 @@ class BoundTopic(Generic[K, V]):
         Raises BufferFull if the buffer has no room, or others wait for room;
         call `producer.room()` and try again.
         """
-        inner = self._inner
         if self._thread.forked:  # in a forked child, the lock may never be released
             self._thread.check()
+        inner = self._inner
+        delivery = _BlankDelivery()
+        delivery._shared = self._shared  # noqa: SLF001 - made in this module
         with self._lock:
-            batch = inner.hot
-            if (
-                batch is not None
-                and key is None
-                and headers is None
-                and partition is None
-                and timestamp is None
-                and type(value) is bytes
-            ):
-                if inner.is_transactional:
-                    inner.pipeline.check_writable()
-                left = batch.left - len(value) - VALUE_OVERHEAD_BYTES
-                if left >= 0:
-                    batch.left = left
-                    values = batch.values
-                    index = len(values)
-                    values.append(value)
-                    return Delivery(batch, index, self._shared)
-            return self._put(lambda: inner.put(value, key, headers, partition, timestamp))
-
-    def _put(self, put: Callable[[], tuple[PendingBatch, int]]) -> Delivery:
-        """Add a record under the lock. If it is interrupted, the buffer's accounting is restored."""
-        try:
-            batch, index = put()
-        except (MillpondError, TypeError, ValueError):
-            raise
-        except BaseException:  # raised by a signal handler, at any step
-            self._repair_accounting(self._inner.accumulator.recount)
-            raise
-        return Delivery(batch, index, self._shared)
+            try:
+                return inner._append(delivery, value, key, headers, partition, timestamp, None)  # noqa: SLF001 - its asyncio counterpart
+            except NoRoomError:
+                raise BufferFull(buffer_bytes=inner.accumulator.options.buffer_bytes) from None
+            except _REJECTIONS:
+                raise
+            except BaseException:  # raised by a signal handler, at any step
+                self._repair_accounting(inner.accumulator.recount)
+                raise
 
     def _repair_accounting(self, restore: Callable[[], None]) -> None:
         """Restore the buffer's accounting after an interrupt. If this is interrupted too, start again, and
@@ -441,7 +432,7 @@ class BoundTopic(Generic[K, V]):
     def _learn_topic(self, timeout: Duration | None) -> float:
         """Ask the cluster for the topic if it is not known. Returns the seconds of a send's timeout."""
         inner = self._inner
-        given = in_seconds(timeout)
+        given = None if timeout is None else in_seconds(timeout)
         self._thread.check()
         seconds = inner.pipeline.delivery_timeout if given is None else given
         if not inner.view.topic_id:
@@ -451,21 +442,35 @@ class BoundTopic(Generic[K, V]):
     def _enqueue(self, record: Record, partition: Where | None, timeout: float, began: float) -> Delivery:
         """Add a record to the buffer. If there is no room, wait for it behind the earlier waiters."""
         inner = self._inner
-        accumulator = self._inner.accumulator
-        done = threading.Lock()
-        done.acquire()
-        writes = None
+        value, key, headers, timestamp = record
+        delivery = _BlankDelivery()
+        delivery._shared = self._shared  # noqa: SLF001 - made in this module
         # The `try` is outside of the `with`: after an interrupt at the end of an `except`, Python 3.12 would
         # not release the lock.
         try:
             with self._lock:
-                writes = inner.pipeline.check_writable()
-                inner.require()
-                if not accumulator.crowded:
-                    return self._put(lambda: inner.add(record[0], record[1], record[2], partition, record[3]))
-        except BufferFull:
+                try:
+                    if not inner.accumulator.crowded:
+                        return inner._append(delivery, value, key, headers, partition, timestamp, 0)  # noqa: SLF001 - its asyncio counterpart
+                except _REJECTIONS:
+                    raise
+                except BaseException:  # raised by a signal handler, at any step
+                    self._repair_accounting(inner.accumulator.recount)
+                    raise
+        except NoRoomError:
             pass
+        return self._add_with_room(record, partition, timeout, began)
+
+    def _add_with_room(
+        self, record: Record, partition: Where | None, timeout: float, began: float
+    ) -> Delivery:
+        inner = self._inner
+        accumulator = inner.accumulator
+        done = threading.Lock()
+        done.acquire()
         with self._lock:
+            writes = inner.pipeline.check_writable()
+            inner.require()
             size = inner.measure(record[0], record[1], record[2])
         waiter = RoomWaiter(size, done.release, only_notify=False)
         try:
@@ -475,10 +480,9 @@ class BoundTopic(Generic[K, V]):
                 raise accumulator.no_room(timeout)
             with self._lock:
                 inner.pipeline.check_writable(writes)
-                inner.require()
                 added = inner.add(record[0], record[1], record[2], partition, record[3], granted_bytes=size)
                 accumulator.use(waiter)
-        except (MillpondError, TypeError, ValueError):
+        except _REJECTIONS:
             with self._lock:
                 accumulator.leave(waiter)
             raise

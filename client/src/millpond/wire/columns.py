@@ -20,6 +20,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from io import BytesIO
 from itertools import accumulate, chain
+from operator import countOf
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
@@ -147,21 +148,23 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
     if headers is not None:
         assert len(headers) == len(values), "headers for each value"
         pairs = [each.multi_items() for each in headers]
-        names = [name.encode() for name, _ in chain.from_iterable(pairs)]
-        contents = [content for _, content in chain.from_iterable(pairs)]
-        for column in (pairs, names, contents):
-            head.append(_little_endian_bytes(array(_U32, map(len, column))))
-        blobs += [*names, *contents]
+        flat: list[Any] = list(chain.from_iterable(chain.from_iterable(pairs)))
+        names = list(map(str.encode, flat[::2]))
+        contents = flat[1::2]
+        head += map(_pack_lengths, (pairs, names, contents))
+        blobs += names
+        blobs += contents
         flags |= Attributes.HEADERS
     if timestamp_deltas is not None:
         assert len(timestamp_deltas) == len(values), "a timestamp for each value"
-        head.append(_little_endian_bytes(array(_I64, timestamp_deltas)))
+        head.append(struct.pack(f"<{len(values)}q", *timestamp_deltas))
         flags |= Attributes.TIMESTAMP_DELTAS
     if offset_deltas is not None:
         assert len(offset_deltas) == len(values), "an offset for each value"
-        head.append(_little_endian_bytes(array(_U32, offset_deltas)))
+        head.append(struct.pack(f"<{len(values)}I", *offset_deltas))
         flags |= Attributes.OFFSET_DELTAS
-    return flags, b"".join(head + blobs)
+    blobs[:0] = head
+    return flags, b"".join(blobs)
 
 
 def decode_columns(flags: int, count: int, body: bytes) -> Columns:
@@ -378,12 +381,14 @@ def locate_columns(flags: int, count: int, body: bytes) -> Layout:
 
 def _encode_lengths(what: str, column: Sequence[Any]) -> tuple[bytes, bool, Iterable[bytes]]:
     """Return the encoded lengths of a column, whether any item is None, and the bytes to join."""
+    if countOf(map(type, column), bytes) == len(column):
+        return _pack_lengths(column), False, column
     kinds = set(map(type, column))
     if has_nulls := NoneType in kinds:
         column = [b"" if item is None else item for item in column]
     if others := kinds - {bytes, NoneType}:  # a str would otherwise fail later, with a less helpful error
         raise TypeError(f"{what} must be bytes or None, not {min(kind.__name__ for kind in others)}")
-    return _little_endian_bytes(array(_U32, map(len, column))), has_nulls, column
+    return _pack_lengths(column), has_nulls, column
 
 
 def _encode_null_bitmap(column: Sequence[bytes | None]) -> bytes:
@@ -395,10 +400,8 @@ def _encode_null_bitmap(column: Sequence[bytes | None]) -> bytes:
     return bytes(bits)
 
 
-def _little_endian_bytes(column: array[int]) -> bytes:
-    if _SWAP:
-        column.byteswap()
-    return column.tobytes()
+def _pack_lengths(column: Sequence[Any]) -> bytes:
+    return struct.pack(f"<{len(column)}I", *map(len, column))  # faster than filling an array
 
 
 class _Reader:

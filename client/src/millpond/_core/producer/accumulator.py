@@ -1,9 +1,9 @@
 """Collects records: it chooses the partition and the batch of each, and bounds the memory of the buffer.
 
 A *tick* is all sends between two iterations of the event loop; its records share one timestamp. A batch
-*leases* the bytes of the buffer that it holds. Each topic can keep one batch *hot*: a hot batch leases bytes
-in advance, so that adding a record without a key takes only a subtraction and an append. *Cooling* returns
-the unused bytes, at the latest at the end of the tick. The invariants:
+*leases* the bytes of the buffer that it holds. Each partition's open batch can be *hot*: it leases bytes in
+advance, so that adding a record takes only a lookup, a subtraction and an append. *Cooling* returns the
+unused bytes, at the latest at the end of the tick. The invariants:
 
     free_bytes + the leases of all unsettled batches + room granted and not yet used == buffer_bytes
     unsettled batches are ordered by creation, and therefore by deadline
@@ -18,11 +18,18 @@ import math
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.producer.batch import BatchState, Columns, PendingBatch, Position, UnawaitedFailures
+from millpond._core.producer.batch import (
+    RECORD_FIELDS,
+    BatchState,
+    Columns,
+    PendingBatch,
+    Position,
+    UnawaitedFailures,
+)
 from millpond._core.producer.keyed import IdempotencyKey, KeyedQueue
 from millpond._core.producer.partition_queue import PartitionQueue
 from millpond.wire.errors import (
@@ -37,10 +44,8 @@ from millpond.wire.errors import (
 from millpond.wire.header import RECORDS_MAX
 from millpond.wire.record import NO_HEADERS, Headers
 
-VALUE_OVERHEAD_BYTES: Final = 16
-"""Bytes of a batch that a record takes besides its value: lengths, null bits and a timestamp."""
 ROW_OVERHEAD_BYTES: Final = 24
-"""Like VALUE_OVERHEAD_BYTES, for a record that may have a key and headers."""
+"""Bytes of a batch that a record takes besides its content: lengths, null bits and a timestamp."""
 HEADER_OVERHEAD_BYTES: Final = 8
 """Bytes of a batch that each header takes besides its name and value."""
 BATCH_MARGIN_BYTES: Final = 256
@@ -58,6 +63,8 @@ ORDER_SECONDS: Final = 10.0
 batch move behind later records.
 """
 
+Record = tuple[bytes | None, bytes | None, Headers, int | None]
+"""The serialized value and key of a record, its headers, and its timestamp if it has its own."""
 Partitioner = Callable[[bytes | None, bytes | None, int], int]
 """Maps (key, value, number of partitions) to a partition. Key and value are the serialized bytes."""
 
@@ -105,6 +112,29 @@ class AccumulatorOptions:
     """Seconds from when a record enters the buffer until it fails."""
     partitioner: Partitioner | None = None
     """For records sent without a partition. None: by key, and sticky for records without a key."""
+
+
+class Receipt:
+    """The batch of a record, and its position in `fields`. `TopicIntake._append` sets them."""
+
+    __slots__ = ("_batch", "_position")
+
+    _batch: PendingBatch
+    _position: int
+
+    @property
+    def _index(self) -> int:
+        return self._position // RECORD_FIELDS
+
+
+R = TypeVar("R", bound=Receipt)
+
+
+class NoRoomError(Exception):
+    """The buffer has no room for `record`. A caller that waits for room need not serialize it again."""
+
+    def __init__(self, record: Record) -> None:
+        self.record = record
 
 
 class RoomWaiter:
@@ -162,8 +192,8 @@ class Accumulator:
         self.now_ms = 0
         self._begin_tick = begin_tick
         self._in_tick = False
-        self._hot: list[TopicIntake] = []
-        """The topics that have a hot batch."""
+        self._hot: dict[TopicIntake, None] = {}
+        """The topics that have hot batches."""
         self._number = 0
         self._keyed_queues = 0
         """How many queues with an idempotency key were created. It numbers them."""
@@ -198,34 +228,30 @@ class Accumulator:
         """Return the unused leases of all hot batches. No batch is hot afterwards."""
         if not self._hot:
             return
-        for topic in self._hot:
-            batch = topic.hot
-            topic.hot = None
-            if batch is not None:
-                self._return_lease(batch)
-        self._hot = []
+        for topic in list(self._hot):
+            topic._cool()  # noqa: SLF001 - a public name would be part of `BoundTopic`
+        self._hot = {}
 
-    def heat(self, topic: TopicIntake, batch: PendingBatch) -> None:
-        """Make a batch hot: lease room for the records to come, if there is any."""
-        room = min(topic.batch_bytes - batch.size_bytes, self.free_bytes)
-        if room <= 0 or self._waiters:
-            return
+    def lease(self, topic: TopicIntake, batch: PendingBatch, size_bytes: int) -> None:
+        """Lease room for the records to come. The topic is cooled with the others."""
+        self._hot[topic] = None
         # If an interrupt comes before the batch knows of its lease, `recount` finds the missing bytes.
-        self.free_bytes -= room
-        batch.leased += room
-        batch.left += room
-        # This comes first: after an interrupt, a hot batch that is missing from `_hot` would never be cooled.
-        self._hot.append(topic)
-        topic.hot = batch
+        self.free_bytes -= size_bytes
+        batch.leased += size_bytes
+        batch.left += size_bytes
 
-    def _return_lease(self, batch: PendingBatch) -> None:
-        # Sends to a hot batch do not update `filled_at`, so assume that the batch got a record just now.
-        batch.filled_at = batch.queue.filled_at = self._number
+    def return_lease(self, batch: PendingBatch) -> None:
+        """Return the bytes that a batch has leased and not used."""
         left = batch.left
         batch.left = 0
-        if not batch.settled:
-            batch.leased -= left
-            self.free_bytes += left
+        batch.leased -= left
+        self.free_bytes += left
+
+    @property
+    def used_bytes(self) -> int:
+        """Bytes of the buffer in use, without unused leases. Any thread may read this, without the lock."""
+        hot = {batch for topic in self._hot.copy() for batch in topic._hot.copy().values()}  # noqa: SLF001 - as in `cool`
+        return max(0, self.options.buffer_bytes - self.free_bytes - sum(batch.left for batch in hot))
 
     def recount(self) -> None:
         """Restore the accounting of the buffer after an interrupt in the middle of a send.
@@ -233,16 +259,12 @@ class Accumulator:
         A signal handler can raise between any two instructions of the main thread. `add` is written so that a
         record is then either in its batch or not; everything else that was left unfinished is repaired here.
         """
-        for topic in self._hot:
-            topic.hot = None
-        self._hot = []
+        self.cool()
         for batch in list(self.unsettled.values()):
             batch.queue.repair()
             if batch.state is BatchState.OPEN and not batch:
                 batch.queue.discard(batch)
-        for batch in self.unsettled.values():
-            batch.leased = batch.size_bytes
-            batch.left = 0
+            self.return_lease(batch)
         self.free_bytes = self.options.buffer_bytes - sum(b.leased for b in self.unsettled.values())
         self.free_bytes -= sum(waiter.size_bytes for waiter in self._granted)
 
@@ -374,6 +396,8 @@ class Accumulator:
         queue.filled_at = batch.number
         if patience_s < math.inf:
             self.has_choice = True
+        if self.has_choice and self._hot:
+            self.cool()  # the next record of each batch has to update its `filled_at`
         self.unsettled[batch.number] = batch
         self.active[queue] = None
         return batch
@@ -410,11 +434,6 @@ class Accumulator:
         batch.close()
         queue.ready.append(batch)
         return batch
-
-    def discard_empty(self, batch: PendingBatch) -> None:
-        """Discard a batch if it is empty, after it was created for a record that did not fit."""
-        if not batch:
-            batch.queue.discard(batch)
 
     @property
     def last_number(self) -> int:
@@ -472,7 +491,15 @@ class TopicIntake:
         self.view = view
         self.place_key = view.key_placer
         self.hot: PendingBatch | None = None
-        """The batch that accepts records without a key directly, while its lease lasts."""
+        """The hot batch for records that may go to any partition."""
+        self._hot: dict[int | None, PendingBatch] = {}
+        """All hot batches by partition, with `hot` under None."""
+        self._is_checked = False
+        """Whether records can skip `_check` until the batches are cooled."""
+        self._checks_each_record = False
+        self._ready_type: type | None = bytes
+        """The type of keys and values that `record` returns unchanged, if there is one."""
+        self._partitioner = accumulator.options.partitioner
         self.record_bytes_max = 0
         """Size of the largest record, with key and headers but without overhead."""
         self.keyed_bytes_max = 0
@@ -483,7 +510,6 @@ class TopicIntake:
         self._sticky_since = 0.0
         self._turn: int | None = None
         """Counts the turns of partitions, as an index into `_leaders`. None before the first turn."""
-        self._hot_allowed = False
         self._leaders: Sequence[int] = ()
         """The partitions for records that may go anywhere. They are found again when `_avoided` is no longer
         the accumulator's `avoided`.
@@ -495,14 +521,12 @@ class TopicIntake:
         self.view = topic
         self.place_key = topic.key_placer
         batch_bytes_max = view.batch_bytes_max - BATCH_MARGIN_BYTES
-        self._batch_bytes = min(self.accumulator.options.batch_bytes, batch_bytes_max)
+        self._batch_bytes = min(
+            self.accumulator.options.batch_bytes, batch_bytes_max, RECORDS_MAX * ROW_OVERHEAD_BYTES
+        )
         self.record_bytes_max = min(topic.record_bytes_max, batch_bytes_max - ROW_OVERHEAD_BYTES)
         self.keyed_bytes_max = min(batch_bytes_max, self.accumulator.options.buffer_bytes)
         self._find_leaders()
-        # Records in a hot batch are not measured one by one, so any record that fits the batch must be valid.
-        self._hot_allowed = (
-            self.accumulator.options.partitioner is None and self.record_bytes_max >= self._batch_bytes
-        )
         self._sticky = None
         self.accumulator.cool()
 
@@ -524,7 +548,7 @@ class TopicIntake:
         size = (0 if value is None else len(value)) + (0 if key is None else len(key))
         overhead = ROW_OVERHEAD_BYTES
         for name, content in () if headers is NO_HEADERS else headers.multi_items():
-            size += len(name.encode()) + len(content)
+            size += len(name if name.isascii() else name.encode()) + len(content)
             overhead += HEADER_OVERHEAD_BYTES
         if size > self.record_bytes_max:
             raise RecordTooLarge(size_bytes=size, limit_bytes=self.record_bytes_max)
@@ -543,53 +567,110 @@ class TopicIntake:
         *,
         granted_bytes: int = 0,
     ) -> tuple[PendingBatch, int]:
-        """Add one record, and return its batch and its index there. `granted_bytes` is room already granted.
+        """Add a serialized record, and return its batch and index. `granted_bytes` is room already granted.
 
         Raises BufferFull, RecordTooLarge, UnknownPartition. Nothing has changed then, and the caller still
         owns granted room.
         """
-        # This runs for each record that misses the hot batch, so it avoids calls and objects.
+        try:
+            receipt = self._append(Receipt(), value, key, headers, partition, timestamp, granted_bytes)
+        except NoRoomError:
+            raise BufferFull(buffer_bytes=self.accumulator.options.buffer_bytes) from None
+        return receipt._batch, receipt._index  # noqa: SLF001 - made in this module
+
+    def _check(self) -> None:
+        """Raise if the caller may not send now. `BoundTopic` overrides this."""
+
+    def record(self, value: Any, key: Any, headers: Any, timestamp: Any) -> Record:
+        """Serialize a record. `BoundTopic` overrides this."""
+        return value, key, headers_of(headers), timestamp
+
+    def _append(  # noqa: PLR0917 - keywords would slow down every send
+        self,
+        receipt: R,
+        value: Any,
+        key: Any,
+        headers: Any,
+        partition: int | Partitioner | None,
+        timestamp: Any,
+        granted_bytes: int | None,
+    ) -> R:
+        """Add a record to its partition's open batch. Every record that is sent singly takes this path.
+
+        `granted_bytes` is None for a record that is not serialized yet, and otherwise as for `add`. Raises
+        as `add` and `record`, but NoRoomError in place of BufferFull. The usual cases of `measure` and
+        `partition_of` are inlined, since calls are most of a send's cost.
+        """
+        if not self._is_checked:
+            self._check()
+        if (
+            type(value) is self._ready_type
+            and headers is None
+            and timestamp is None
+            and (key is None or type(key) is bytes)
+        ):
+            headers = NO_HEADERS
+            size = len(value) + (ROW_OVERHEAD_BYTES if key is None else len(key) + ROW_OVERHEAD_BYTES)
+        else:
+            if granted_bytes is None:
+                value, key, headers, timestamp = self.record(value, key, headers, timestamp)
+            elif granted_bytes:
+                self._cool()  # the record has its own room, and must not use a lease
+            size = self.measure(value, key, headers)
+        if partition is not None or self._partitioner is not None:
+            batch = self._hot.get(number := self.partition_of(value, key, partition))
+        elif key is None:
+            number = None
+            batch = self.hot
+        else:
+            batch = self._hot.get(number := self.place_key(key, len(self.view.partitions)))
+        if batch is not None and (left := batch.left - size) >= 0:
+            batch.left = left
+        else:
+            size = self.measure(value, key, headers)  # checks the limits, which no lease exceeds
+            batch = self._reserve(number, size, patience_of(partition, number), granted_bytes)
+            if batch is None:
+                raise NoRoomError((value, key, headers, timestamp))
+        fields = batch.fields
+        receipt._batch = batch  # noqa: SLF001 - made in this module
+        receipt._position = len(fields)  # noqa: SLF001 - as above
+        # A single operation adds the record, so that an interrupt cannot leave it half added.
+        fields += value, key, headers, self.accumulator.now_ms if timestamp is None else timestamp
+        return receipt
+
+    def _reserve(
+        self, number: int | None, size: int, patience_s: float, granted_bytes: int | None
+    ) -> PendingBatch | None:
+        """Take room for a record in the buffer and in an open batch. Returns None if the buffer has none."""
         accumulator = self.accumulator
         accumulator.tick()
-        size = self.measure(value, key, headers)
-        number = self.partition_of(value, key, partition)
-        is_by_key = partition is None and number is not None  # the usual case is spared a call
-        batch = self._open_batch(number, size, math.inf if is_by_key else patience_of(partition, number))
-        # Find the record's room: granted to a waiter, leased by a hot batch, or free in the buffer.
-        if granted_bytes:
-            assert granted_bytes == size, "the record uses exactly the room that it waited for"
-            batch.leased += size
-        elif batch.left >= size:
-            batch.left -= size
-        elif accumulator.take_room(size):
-            batch.leased += size
-        else:
-            accumulator.discard_empty(batch)
-            raise BufferFull(buffer_bytes=accumulator.options.buffer_bytes)
-        # A record with only a value goes into `values`, unless the batch has rows already.
-        if (
-            key is None
-            and timestamp is None
-            and (headers is NO_HEADERS or not headers)
-            and batch.rows is None
-        ):
-            # A single append adds the record, so that an interrupt cannot leave it half added.
-            values = batch.values
-            batch.stamp(accumulator.now_ms)
-            index = len(values)
-            values.append(value)
-            # Heat the sticky batch, but only from its second record on: a sender that awaits each record
-            # never adds a second one, and would lease room in vain.
-            if index and self._hot_allowed and batch.queue is self._sticky and self.hot is None:
-                accumulator.heat(self, batch)
-        else:
-            # A hot batch takes appends to `values`, so it must be cooled before it changes to rows.
-            if self.hot is batch:
-                accumulator.cool()
-            rows = batch.to_rows()
-            index = len(rows)
-            rows.append((value, key, headers, accumulator.now_ms if timestamp is None else timestamp))
-        return batch, index
+        assert granted_bytes in (None, 0, size), "the record uses exactly the room that it waited for"
+        batch = self._open_batch(number, size, patience_s)
+        if batch.left:
+            accumulator.return_lease(batch)
+        if not (granted_bytes or accumulator.take_room(size)):
+            if not batch:
+                batch.queue.discard(batch)
+            return None
+        batch.leased += size
+        # A sender that awaits each record never adds a second one, and would lease room in vain. Records that
+        # find a hot batch do not raise its patience, so that has to suffice already.
+        if batch.fields and (number is None or batch.patience_s == math.inf) and not accumulator.crowded:
+            share_bytes = accumulator.free_bytes // len(self.view.partitions)
+            accumulator.lease(
+                self, batch, min(self._batch_bytes - batch.leased, self.record_bytes_max, share_bytes)
+            )
+            self._hot[number] = batch
+            if number is None:
+                self.hot = batch
+            self._is_checked = not self._checks_each_record
+        return batch
+
+    def _cool(self) -> None:
+        self._is_checked = False
+        self.hot = None
+        while self._hot:
+            self.accumulator.return_lease(self._hot.popitem()[1])
 
     def _open_batch(self, number: int | None, size: int, patience_s: float) -> PendingBatch:
         """Return an open batch that a record of `size` fits: of partition `number`, or else the
@@ -602,6 +683,7 @@ class TopicIntake:
             if number is None:
                 queue = self.sticky()
                 if not self._fits(queue.open, size):
+                    self.accumulator.cool()
                     queue.close_open()
         if (batch := queue.open) is None:
             batch = queue.open = self._new_batch(queue, patience_s)
@@ -621,15 +703,15 @@ class TopicIntake:
         """Whether an open batch, if any, accepts a record of `size`. An empty batch accepts any record."""
         if batch is None or not (used := batch.leased - batch.left):
             return True
-        if used + size > self._batch_bytes or len(batch) >= RECORDS_MAX:
+        if used + size > self._batch_bytes:
             return False
         return self.accumulator.now - batch.created_at <= OPEN_SECONDS_MAX
 
     def close(self, queue: PartitionQueue) -> None:
         """Close a queue's open batch. The next record without a key can go to another partition."""
-        if self.hot is not None and self.hot is queue.open:
-            self.accumulator.cool()
-        queue.close_open()
+        if queue.open is not None:
+            self.accumulator.return_lease(queue.open)
+            queue.close_open()
         if self._sticky is queue:
             self._sticky = None
 
@@ -637,7 +719,7 @@ class TopicIntake:
         self, value: bytes | None, key: bytes | None, partition: int | Partitioner | None
     ) -> int | None:
         """The partition of a record, or None if any will do. Raises UnknownPartition."""
-        chosen = self.accumulator.options.partitioner if partition is None else partition
+        chosen = self._partitioner if partition is None else partition
         if chosen is None:
             return None if key is None else self.place_key(key, len(self.view.partitions))
         count = len(self.view.partitions)
@@ -715,4 +797,11 @@ def headers_of(headers: Headers | Mapping[str, bytes] | Any | None) -> Headers:
     """Convert what a user passed as headers. Raises TypeError."""
     if headers is None:
         return NO_HEADERS
+    if type(headers) is dict:  # the usual case needs few of the constructor's checks
+        items = tuple(headers.items())
+        for name, content in items:
+            if type(name) is not str or type(content) is not bytes or not name.isascii():
+                break
+        else:
+            return Headers.from_items(items)
     return headers if type(headers) is Headers else Headers(headers)

@@ -4,7 +4,7 @@ A batch is *settled* once it is acknowledged or has failed. Its records share th
 that a send returns (`Delivery`) is only a batch and an index. The invariants:
 
 - A batch is settled once. It then releases its records, and keeps only what the results need.
-- The records are in one form at a time: `values`, `rows`, `columns` or `encoded`.
+- The records are in one form at a time: `fields`, `columns` or `encoded`.
 - Every failure reaches the program. A caller that awaits a record *claims* it. Failed records without a claim
   are counted in `UnawaitedFailures`, which the next `flush` or `close` raises.
 
@@ -16,11 +16,8 @@ from __future__ import annotations
 import copy
 import enum
 import math
-from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from itertools import repeat
-from operator import is_not
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from millpond.wire.batch import Batch, Producer, decode_batch, encode_batch, seal
 from millpond.wire.compression import Codec
@@ -31,6 +28,8 @@ from millpond.wire.record import NO_HEADERS, Headers
 if TYPE_CHECKING:
     from millpond._core.producer.partition_queue import PartitionQueue
 
+RECORD_FIELDS: Final = 4
+"""The items of one record in `PendingBatch.fields`."""
 FAILED_BATCHES_KEPT: Final = 16
 """Failed batches kept in order to report the first error that was not awaited. Others are only counted."""
 
@@ -45,10 +44,6 @@ class Ack(NamedTuple):
     partition: int
     offset: int
     timestamp: int
-
-
-Row = tuple[bytes | None, bytes | None, Headers, int]
-"""Value, key, headers and timestamp of one record. A named tuple would take several times as long to make."""
 
 
 class Columns(NamedTuple):
@@ -104,6 +99,7 @@ class PendingBatch:
         "deadline",
         "encoded",
         "error",
+        "fields",
         "filled_at",
         "indexes",
         "last_error",
@@ -118,14 +114,12 @@ class PendingBatch:
         "refusal",
         "reported",
         "root",
-        "rows",
         "separations",
         "settled",
-        "stamps",
         "state",
         "tally",
+        "times",
         "unknown",
-        "values",
         "waiters",
     )
 
@@ -149,14 +143,12 @@ class PendingBatch:
         """Bytes of the buffer that the batch holds."""
         self.left = 0
         """Leased bytes that no record uses yet. Only a hot batch (see `accumulator`) has any."""
-        self.values: list[bytes | None] = []
-        """Records that have only a value. Empty if `rows` or `columns` holds the records."""
-        self.stamps: list[tuple[int, int]] = []
-        """(index, ms) for each run of records with one timestamp: the records from that index on have that
-        time. Before encoding this describes only `values`; afterwards, the records of any batch.
+        self.fields: list[Any] = []
+        """The value, key, headers and timestamp of each record that was added singly. One flat list takes a
+        record atomically, needs no object per record, and is sliced into columns.
         """
-        self.rows: list[Row] | None = None
-        """The records, once any of them has a key, headers or a timestamp of its own."""
+        self.times: Sequence[int] | int = 0
+        """After encoding: the timestamp of each record, or one for all."""
         self.columns: Columns | None = None
         """The records of a batch that got them all at once: from `send_many`, the fast path, or a split."""
         self.count = 0
@@ -206,7 +198,7 @@ class PendingBatch:
     def __len__(self) -> int:
         if self.state is not BatchState.OPEN:
             return self.count
-        return len(self.values) if self.rows is None else len(self.rows)
+        return len(self.fields) // RECORD_FIELDS
 
     @property
     def size_bytes(self) -> int:
@@ -241,26 +233,11 @@ class PendingBatch:
 
     # --- filling ----------------------------------------------------------------------------------------
 
-    def stamp(self, now_ms: int) -> None:
-        """Set the timestamp of the values that are added from now on."""
-        if not self.stamps or self.stamps[-1][1] != now_ms:
-            self.stamps.append((len(self.values), now_ms))
-
-    def to_rows(self) -> list[Row]:
-        """Convert the records to rows, which can have keys, headers and timestamps of their own."""
-        if self.rows is None:
-            times = self._timestamps_of_values() if self.values else []
-            rows: list[Row] = list(zip(self.values, repeat(None), repeat(NO_HEADERS), times))
-            # An interrupt between these two assignments loses nothing, since `rows` takes precedence over
-            # `values`.
-            self.rows = rows
-            self.values = []
-        return self.rows
-
     def close(self) -> None:
         """Accept no more records."""
         assert self.state is BatchState.OPEN, "a batch is closed once"
-        self.count = len(self.columns.values if self.columns is not None else self.rows or self.values)
+        self.left = 0
+        self.count = len(self.fields) // RECORD_FIELDS if self.columns is None else len(self.columns.values)
         self.state = BatchState.READY
 
     # --- separating ---------------------------------------------------------------------------------------
@@ -281,8 +258,7 @@ class PendingBatch:
         root.parts = [part for part in root.parts or () if part is not self] + parts
         for part in parts:
             root.places.update({index: (part, at) for at, index in enumerate(part.indexes)})
-        self.values = []
-        self.rows = None
+        self.fields = []
         self.columns = None
         self.encoded = None
 
@@ -299,6 +275,7 @@ class PendingBatch:
         assert self.count > 0, "an empty batch is not sent"
         if self.encoded is None:
             columns = self._columns()
+            self.times = columns.timestamps
             self.encoded = encode_batch(
                 columns.values,
                 columns.timestamps,
@@ -308,7 +285,8 @@ class PendingBatch:
                 producer=producer,
                 is_transactional=is_transactional,
             )
-            self._keep_only_timestamps(columns.timestamps)
+            self.fields = []
+            self.columns = None
         elif _producer_of(self.encoded) != producer:
             # The batch was renumbered since its last attempt. Only its header and checksum change.
             header, data = self.encoded
@@ -324,57 +302,25 @@ class PendingBatch:
         """Return the records of a batch that is not encoded yet. A column without content is None."""
         if self.columns is not None:
             return self.columns
-        if self.rows is None:
-            times = self.stamps[0][1] if len(self.stamps) == 1 else self._timestamps_of_values()
-            return Columns(self.values, None, None, times)
-        values, keys, headers, timestamps = zip(*self.rows, strict=True)
-        # These tests compare by identity with `map`, so that no Python code runs for each record.
-        has_keys = any(map(is_not, keys, repeat(None)))
-        has_headers = any(map(is_not, headers, repeat(NO_HEADERS))) and any(headers)
-        has_one_timestamp = timestamps.count(timestamps[0]) == len(timestamps)
+        fields = self.fields
+        keys = fields[1::RECORD_FIELDS]
+        headers = fields[2::RECORD_FIELDS]
+        times = fields[3::RECORD_FIELDS]
+        count = len(times)
         return Columns(
-            values,
-            keys if has_keys else None,
-            headers if has_headers else None,
-            timestamps[0] if has_one_timestamp else timestamps,
+            fields[::RECORD_FIELDS],
+            None if keys[0] is None and keys.count(None) == count else keys,
+            None if headers == [NO_HEADERS] * count else headers,  # stops at the first difference
+            times[0] if times[0] == times[-1] and times.count(times[0]) == count else times,
         )
 
-    def _timestamps_of_values(self) -> list[int]:
-        """Expand `stamps` to one timestamp for each item of `values`."""
-        times: list[int] = []
-        ends = [index for index, _ in self.stamps[1:]] + [len(self.values)]
-        for (start, now_ms), end in zip(self.stamps, ends, strict=True):
-            times += [now_ms] * (end - start)
-        return times
-
-    def _keep_only_timestamps(self, timestamps: Sequence[int] | int) -> None:
-        """Release the records after encoding, but keep their timestamps, which are part of each Ack."""
-        if isinstance(timestamps, int):
-            self.stamps = [(0, timestamps)]
-        elif self.rows is not None or self.columns is not None:
-            self.stamps = []
-            for index, timestamp in enumerate(timestamps):
-                if not self.stamps or self.stamps[-1][1] != timestamp:
-                    self.stamps.append((index, timestamp))
-        self.values = []
-        self.rows = None
-        self.columns = None
-
-    def timestamps(self) -> list[int]:
+    def timestamps(self) -> Sequence[int]:
         """The timestamps of all records. Only after encoding."""
-        ends = [index for index, _ in self.stamps[1:]] + [self.count]
-        times: list[int] = []
-        for (start, at), end in zip(self.stamps, ends, strict=True):
-            times += [at] * (end - start)
-        return times
+        return [self.times] * self.count if isinstance(self.times, int) else self.times
 
     def timestamp(self, index: int) -> int:
         """The timestamp of one record. Only after encoding."""
-        start, last_ms = self.stamps[-1]
-        if index >= start:
-            return last_ms
-        _, at_ms = self.stamps[bisect_right(self.stamps, index, key=_index_of) - 1]
-        return at_ms
+        return self.times if isinstance(self.times, int) else self.times[index]
 
     # --- the end ----------------------------------------------------------------------------------------
 
@@ -386,8 +332,7 @@ class PendingBatch:
         self.acked_base_offset = base_offset
         self.error = error
         self.settled = True
-        self.values = []
-        self.rows = None
+        self.fields = []
         self.columns = None
         self.encoded = None
         waiters = self.waiters
@@ -480,10 +425,6 @@ class UnawaitedFailures:
 def _producer_of(batch: Batch) -> Producer:
     header = batch.header
     return Producer(header.producer_id, header.producer_epoch, header.base_sequence)
-
-
-def _index_of(stamp: tuple[int, int]) -> int:
-    return stamp[0]
 
 
 def copy_of(error: MillpondError) -> MillpondError:

@@ -144,7 +144,7 @@ class PartitionQueue:
         batch = self.open
         if batch is None:
             return
-        if not (batch.rows or batch.values):
+        if not batch.fields:
             self.discard(batch)
             return
         # In this order, `repair` can complete what an interrupt leaves unfinished.
@@ -374,6 +374,9 @@ class PartitionQueue:
             return
         while in_flight and in_flight[0].state is BatchState.ACKED:
             in_flight.popleft()
+        if not in_flight:
+            self.holed = False
+            return
         lost = (BatchState.GIVEN_UP, BatchState.RESEQUENCE)
         self.holed = has_hole = False
         for batch in in_flight:

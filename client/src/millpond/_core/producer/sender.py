@@ -154,11 +154,9 @@ class Peer:
         self.queues[queue] = place
 
     def in_turn(self, active: Collection[PartitionQueue]) -> list[PartitionQueue]:
-        """Return the queues in the order of service. If few are `active`, return only those, so that idle
-        queues cost nothing.
-        """
+        """Return the `active` queues in the order of service. If they are few, idle queues cost nothing."""
         if len(active) * SORTING_COST >= len(self.queues):
-            return list(self.queues)
+            return list(filter(active.__contains__, self.queues))
         return sorted(filter(self.queues.__contains__, active), key=self.queues.__getitem__)
 
     def takes_nothing(self, now: float) -> bool:
@@ -415,14 +413,8 @@ class Sender:
         session.backpressure.update(now, is_idle=not session.outstanding)
         size = 0
         for queue in peer.in_turn(self.accumulator.active):
-            if queue not in self.accumulator.active:
-                continue
-            served = False
-            while (
-                size < MESSAGE_BYTES
-                and len(attempts) < MESSAGE_BATCHES_MAX
-                and (batch := self._next_batch_to_send(queue, session, now)) is not None
-            ):
+            served = is_full = False
+            while not is_full and (batch := self._next_batch_to_send(queue, session, now)) is not None:
                 if (attempt := self._start_attempt(queue, batch)) is None:
                     continue
                 if not session.outstanding:
@@ -431,9 +423,10 @@ class Sender:
                 attempts.append(attempt)
                 size += len(attempt.data)
                 served = True
+                is_full = size >= MESSAGE_BYTES or len(attempts) >= MESSAGE_BATCHES_MAX
             if served and len(peer.queues) > 1:
                 peer.put_last(queue)
-            if size >= MESSAGE_BYTES or len(attempts) >= MESSAGE_BATCHES_MAX:
+            if is_full:
                 break
         if attempts:
             session.backpressure.sent(attempts[0].id, self.accumulator.last_number, now)
@@ -475,7 +468,7 @@ class Sender:
 
     def _should_close_batch(self, batch: PendingBatch, session: SenderSession, now: float) -> bool:
         """Whether an open batch is due to be sent. If not, set `wake_at`."""
-        if not (batch.rows or batch.values):
+        if not batch.fields:
             return False
         if batch.number <= self.flush_up_to:
             return True
@@ -538,7 +531,7 @@ class Sender:
         queue.sent(batch, self._attempts)
         if self.transaction is not None:
             self.transaction.sending(batch, encoded)
-        return Attempt(self._attempts, batch, encoded.data)
+        return tuple.__new__(Attempt, (self._attempts, batch, encoded.data))  # saves a call
 
     # --- answers ----------------------------------------------------------------------------------------
 

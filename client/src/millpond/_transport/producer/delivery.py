@@ -15,17 +15,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from millpond._core.producer.batch import Ack, PendingBatch
+from millpond._core.producer.accumulator import Receipt
+from millpond._core.producer.batch import RECORD_FIELDS, Ack, PendingBatch
 
 
-class Delivery:
+class Delivery(Receipt):
     """The pending result of one send. Await it, any number of times, for its Ack or its error."""
 
-    __slots__ = ("_batch", "_index")
+    __slots__ = ()
 
     def __init__(self, batch: PendingBatch, index: int) -> None:
         self._batch = batch
-        self._index = index
+        self._position = index * RECORD_FIELDS
 
     def done(self) -> bool:
         """Return True if the record is acknowledged or has failed."""
@@ -54,6 +55,13 @@ class Delivery:
         else:
             state = "acknowledged"
         return f"<Delivery to {queue.topic}-{queue.partition}: {state}>"
+
+
+class BlankDelivery(Delivery):
+    """A Delivery for `TopicIntake._append` to fill in. Creating it runs no Python code."""
+
+    __slots__ = ()
+    __init__ = object.__init__
 
 
 def claim(delivery: Delivery) -> PendingBatch:

@@ -14,7 +14,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.cluster_view import TopicView
-from millpond._core.producer.accumulator import Partitioner, Preferred
+from millpond._core.producer.accumulator import Partitioner, Preferred, Record
 from millpond._core.producer.batch import Ack, Columns, Position
 from millpond._core.producer.partition_queue import SEQUENCE_MODULUS
 from millpond._transport.convert import error_of
@@ -23,13 +23,9 @@ from millpond.v1 import produce_pb2
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import Outcome, OutOfOrderSequence, ProducerFenced
 from millpond.wire.needs import NEED_CODES
-from millpond.wire.record import Headers
 
 if TYPE_CHECKING:
     from millpond._transport.producer.topic import BoundTopic
-
-Record = tuple[bytes | None, bytes | None, Headers, int | None]
-"""Value, key, headers and timestamp, as `BoundTopic.record` returns them."""
 
 HAND_OVER_SECONDS: Final = 2 * WAIT_SECONDS
 """How long a flush waits for a `FastSend`. A send that has neither an outcome nor been adopted by then was

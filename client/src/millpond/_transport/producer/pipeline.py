@@ -105,7 +105,9 @@ class Pipeline:
         self._streams: ProduceStreams | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
-        self._now = clock_of(connection.loop)
+        self.now = clock_of(connection.loop)
+        self.yield_at = 0.0
+        """When a sending task should let others run, since no batch leaves until the event loop runs."""
         self._flushing: dict[Callable[[], None], int] = {}
         """For each waiting flush: its callback, and the number of the last batch that it waits for."""
 
@@ -177,7 +179,9 @@ class Pipeline:
             loop.call_soon(self._end_tick)
         else:
             loop.call_soon_threadsafe(self._end_tick)
-        return self._now(), time.time_ns() // 1_000_000
+        now = self.now()
+        self.yield_at = now + YIELD_SECONDS
+        return now, time.time_ns() // 1_000_000
 
     def _end_tick(self) -> None:
         if self._streams is not None and not self.connection.closed:
@@ -185,13 +189,6 @@ class Pipeline:
         else:
             with self.lock:
                 self.accumulator.end_tick()
-
-    def is_yield_due(self) -> bool:
-        """Whether the sending task should let others run now.
-
-        A send never waits while the buffer has room, and no batch leaves until the event loop runs.
-        """
-        return self._now() >= self.accumulator.now + YIELD_SECONDS
 
     # --- waiting ----------------------------------------------------------------------------------------
 
@@ -303,7 +300,7 @@ class Pipeline:
         return sum(map(len, self.accumulator.unsettled.values()))
 
     def _on_batch_settled(self, batch: PendingBatch) -> None:
-        self.connection.telemetry.counters.settled(batch, self._now())
+        self.connection.telemetry.counters.settled(batch, self.now())
         if self.sender.transaction is not None:
             self.sender.transaction.settled(batch)
         if self._flushing:
@@ -318,7 +315,7 @@ class Pipeline:
 
         The producer stays open unless the time runs out. Raises DeliveryFailed.
         """
-        ends_at = self._now() + timeout
+        ends_at = self.now() + timeout
         try:
             await self.flush(timeout)
         except OperationTimeout:
@@ -327,7 +324,7 @@ class Pipeline:
         else:
             if self._acks == "none" and self._streams is not None:
                 # The exit cancels the streams, which drops what the brokers have not read yet.
-                await self._streams.end_streams(max(0.0, ends_at - self._now()))
+                await self._streams.end_streams(max(0.0, ends_at - self.now()))
         self.raise_unawaited()
 
     @property

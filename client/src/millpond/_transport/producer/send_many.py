@@ -37,11 +37,12 @@ from millpond.wire.errors import (
     RecordTooLarge,
     UnknownTopic,
 )
-from millpond.wire.header import RECORDS_MAX
 from millpond.wire.record import Headers
 
-YIELD_BATCHES: Final = 4
-"""The number of batches after which other tasks run, which encode and write meanwhile."""
+YIELD_BYTES: Final = 768 << 10
+"""After queueing this much, other tasks run, which encode and write meanwhile. Smaller calls are queued in
+one tick, so that their batches share requests.
+"""
 
 ColumnOf = Callable[[list[Any], Literal["key", "value"], list[Headers] | None], list[bytes | None]]
 """Serializes a column of keys or values, given the headers of its records."""
@@ -109,6 +110,8 @@ class SendMany:
         self._chunks: list[_Chunk] = []
         self._failed: dict[int, MillpondError] = {}
         """The error of each failed record, by its index in the call."""
+        self._largest_bytes = 0
+        """The size of the largest record, overhead included. `_record_sizes` sets it."""
         self._sizes = self._record_sizes()
         if key is not None:
             self._check_fits_one_batch()
@@ -137,8 +140,9 @@ class SendMany:
             sizes = list(map(add, sizes, overheads))
             largest = max(sizes, default=0)
         buffer_bytes = self._topic.accumulator.options.buffer_bytes
-        if sizes and largest + ROW_OVERHEAD_BYTES > buffer_bytes:
-            raise RecordTooLarge(size_bytes=largest + ROW_OVERHEAD_BYTES, limit_bytes=buffer_bytes)
+        self._largest_bytes = largest + ROW_OVERHEAD_BYTES
+        if sizes and self._largest_bytes > buffer_bytes:
+            raise RecordTooLarge(size_bytes=self._largest_bytes, limit_bytes=buffer_bytes)
         return sizes
 
     def _size_of(self, indexes: range | list[int]) -> int:
@@ -168,7 +172,7 @@ class SendMany:
 
     async def _send(self, deadline: Deadline) -> None:
         accumulator = self._topic.accumulator
-        sent = 0
+        queued_bytes = 0
         for number, indexes in self._interleave_batches():
             size = self._size_of(indexes)
             if (refusal := await self._acquire_room(size, deadline)) is not None:
@@ -200,8 +204,9 @@ class SendMany:
                 batch = self._topic.add_columns(queue, columns, size, patience_s)
                 batch.reported = True
             self._chunks.append(_Chunk(batch, indexes))
-            sent += 1
-            if sent % YIELD_BATCHES == 0:
+            queued_bytes += size
+            if queued_bytes >= YIELD_BYTES:
+                queued_bytes = 0
                 await asyncio.sleep(0)
 
     async def _acquire_room(self, size: int, deadline: Deadline) -> MillpondError | None:
@@ -225,13 +230,12 @@ class SendMany:
             (number, self._split_into_batches(indexes)) for number, indexes in self._by_partition().items()
         ]
         while groups:
-            for group in list(groups):
-                number, batches = group
-                indexes = next(batches, None)
-                if indexes is None:
-                    groups.remove(group)
-                else:
+            unfinished = []
+            for number, batches in groups:
+                if (indexes := next(batches, None)) is not None:
+                    unfinished.append((number, batches))
                     yield number, indexes
+            groups = unfinished
 
     def _by_partition(self) -> dict[int | None, range | list[int]]:
         """Return the indexes of the records by partition. The key None has those that may go anywhere."""
@@ -269,10 +273,10 @@ class SendMany:
         """Split indexes into groups that fit into one batch each. With an idempotency key, there is one
         group.
         """
-        if self._key is not None:
+        limit = min(self._topic.batch_bytes, self._topic.accumulator.options.buffer_bytes)
+        if self._key is not None or len(indexes) * self._largest_bytes <= limit:
             yield indexes
             return
-        limit = min(self._topic.batch_bytes, self._topic.accumulator.options.buffer_bytes)
         # With the running totals of the sizes, a binary search finds where each batch is full.
         ends: list[int] = list(accumulate(_items_at(self._sizes, indexes)))
 
@@ -283,7 +287,6 @@ class SendMany:
         while start < len(indexes):
             # A record above the limit gets a batch of its own.
             end = max(start + 1, bisect_right(range(len(ends)), base + limit, lo=start, key=end_of))
-            end = min(end, start + RECORDS_MAX)
             base = end_of(end - 1)
             yield indexes[start:end]
             start = end
@@ -340,9 +343,17 @@ class SendMany:
         else:
             offsets = [-1] * batch.count  # acks="none"
         times = batch.timestamps()
-        _set_items_at(result.partitions, indexes, [batch.queue.partition] * batch.count)
-        _set_items_at(result.offsets, indexes, offsets)
-        _set_items_at(result.timestamps, indexes, times)
+        partition = batch.queue.partition
+        if isinstance(indexes, range):
+            run = slice(indexes.start, indexes.stop)
+            result.partitions[run] = [partition] * batch.count
+            result.offsets[run] = offsets
+            result.timestamps[run] = times
+            return
+        for at, index in enumerate(indexes):
+            result.partitions[index] = partition
+            result.offsets[index] = offsets[at]
+            result.timestamps[index] = times[at]
 
 
 def _lengths(column: Sequence[bytes | None]) -> list[int]:
@@ -355,12 +366,4 @@ def _lengths(column: Sequence[bytes | None]) -> list[int]:
 def _items_at(column: Sequence[Any], indexes: range | list[int]) -> Sequence[Any]:
     if isinstance(indexes, range):
         return column[indexes.start : indexes.stop]
-    return list(map(column.__getitem__, indexes))
-
-
-def _set_items_at(column: list[int], indexes: range | list[int], items: Sequence[int]) -> None:
-    if isinstance(indexes, range):
-        column[indexes.start : indexes.stop] = items
-    else:
-        for index, item in zip(indexes, items, strict=True):
-            column[index] = item
+    return [column[index] for index in indexes]

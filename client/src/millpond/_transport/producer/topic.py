@@ -13,12 +13,7 @@ from datetime import datetime
 from typing import Any, Final, Generic, Literal, TypeVar
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.producer.accumulator import (
-    VALUE_OVERHEAD_BYTES,
-    Partitioner,
-    TopicIntake,
-    headers_of,
-)
+from millpond._core.producer.accumulator import NoRoomError, Partitioner, Record, TopicIntake, headers_of
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.producer.keyed import IdempotencyKey
 from millpond._core.queue_topics import check_priority_topic
@@ -26,7 +21,7 @@ from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, SerdeContext
 from millpond._runtime.process import check_clock
 from millpond._transport.admin.topics import create_companion
-from millpond._transport.producer.delivery import Delivery, SendResult, claim
+from millpond._transport.producer.delivery import BlankDelivery, Delivery, SendResult, claim
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.send_many import SendMany, columns_of
 from millpond._transport.socket_pool import WAIT_SECONDS
@@ -73,6 +68,9 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         """Whether the producer's options allow the fast path (rule N6)."""
         self._key_encode = key_encode
         self._value_encode = value_encode
+        if key_encode is not None or value_encode is not None:
+            self._ready_type = None
+        self._checks_each_record = self.is_transactional  # the caller may be outside the transaction
         self._key_context = SerdeContext(name, "key")
         self._value_context = SerdeContext(name, "value")
         self._seen: ClusterView | None = None
@@ -92,6 +90,10 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         # Another released name of `pipeline`.
         return self.pipeline
 
+    def put_plain(self, value: V | None) -> Delivery | None:
+        # A released name. None told the caller to use `put`.
+        return None if self.hot is None else self.send_nowait(value)
+
     # --- the topic --------------------------------------------------------------------------------------
 
     def follow_view(self, view: ClusterView) -> None:
@@ -103,8 +105,6 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             self.view = TopicView(self.name, _UNKNOWN_ID, (), 0, 0, {})
         elif topic is not self.view:
             self.follow(topic, view)
-            if self._value_encode is not None:
-                self._hot_allowed = False  # each value must be serialized first
 
     @property
     def _is_current(self) -> bool:
@@ -171,28 +171,16 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         again. Raises UnknownTopic also for a new topic that this client does not know yet, because only
         `send` and `enqueue` ask the cluster. For the arguments and other errors see `send`.
         """
-        is_plain = key is None and headers is None and partition is None and timestamp is None
-        if is_plain and (delivery := self.put_plain(value)) is not None:
-            return delivery
-        return Delivery(*self.put(value, key, headers, partition, timestamp))
+        try:
+            return self._append(BlankDelivery(), value, key, headers, partition, timestamp, None)
+        except NoRoomError:
+            raise BufferFull(buffer_bytes=self.accumulator.options.buffer_bytes) from None
 
-    def put_plain(self, value: V | None) -> Delivery | None:
-        """Append a record that has only a value to the hot batch. Returns None if it needs `put`."""
-        # The hottest path of the producer. A hot batch has its partition, its timestamp and its room already,
-        # and the value needs no serializer.
-        batch = self.hot
-        if batch is None or type(value) is not bytes:
-            return None
-        if self.is_transactional:
-            self.pipeline.check_writable()
-        left = batch.left - len(value) - VALUE_OVERHEAD_BYTES
-        if left < 0:
-            return None
-        batch.left = left
-        values = batch.values
-        index = len(values)
-        values.append(value)
-        return Delivery(batch, index)
+    def _check(self) -> None:
+        pipeline = self.pipeline
+        pipeline.check_writable()
+        if pipeline.connection.view is not self._seen or not self.view.topic_id:
+            self.require()
 
     def put(
         self,
@@ -203,8 +191,6 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         timestamp: int | datetime | None,
     ) -> tuple[PendingBatch, int]:
         """Add a record of any kind without waiting, and return its batch and its index there."""
-        self.pipeline.check_writable()
-        self.require()
         value_bytes, key_bytes, checked_headers, timestamp_ms = self.record(value, key, headers, timestamp)
         return self.add(value_bytes, key_bytes, checked_headers, partition, timestamp_ms)
 
@@ -225,43 +211,37 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         `delivery_timeout`, and otherwise the errors of `send`.
         """
         pipeline = self.pipeline
-        writes = pipeline.check_writable()
-        # The cheapest case: a record with only a value fits into the hot batch.
-        is_plain = key is None and headers is None and partition is None and timestamp is None
-        if is_plain and self.hot is not None and (delivery := self.put_plain(value)) is not None:
-            if pipeline.is_yield_due():
+        deadline: Deadline | None = None
+        if not self._hot:
+            self.catch_up()
+            if not self.view.topic_id:
+                writes = pipeline.check_writable()
+                deadline = pipeline.deadline(timeout)
+                await self.learn(deadline)
+                pipeline.check_writable(writes)
+            if self.accumulator.crowded:
+                record = self.record(value, key, headers, timestamp)
+                return await self._add_with_room(record, partition, deadline or pipeline.deadline(timeout))
+        try:
+            delivery = self._append(BlankDelivery(), value, key, headers, partition, timestamp, None)
+        except NoRoomError as full:
+            record = full.record
+        else:
+            if pipeline.now() >= pipeline.yield_at:
                 await asyncio.sleep(0)
             return delivery
-        # Otherwise the record needs current metadata of the topic.
-        if pipeline.connection.view is not self._seen:
-            self.catch_up()
-        deadline: Deadline | None = None
-        if not self.view.topic_id:
-            deadline = pipeline.deadline(timeout)
-            await self.learn(deadline)
-            pipeline.check_writable(writes)
-        value_bytes, key_bytes, checked_headers, timestamp_ms = self.record(value, key, headers, timestamp)
-        if not self.accumulator.crowded:
-            try:
-                delivery = Delivery(
-                    *self.add(value_bytes, key_bytes, checked_headers, partition, timestamp_ms)
-                )
-            except BufferFull:
-                pass
-            else:
-                if pipeline.is_yield_due():
-                    await asyncio.sleep(0)
-                return delivery
-        # The buffer is full, or others wait for room: get in line.
-        if deadline is None:
-            deadline = pipeline.deadline(timeout)
+        return await self._add_with_room(record, partition, deadline or pipeline.deadline(timeout))
+
+    async def _add_with_room(self, record: Record, partition: Where | None, deadline: Deadline) -> Delivery:
+        """Wait for room behind the earlier waiters, then add a serialized record."""
+        pipeline = self.pipeline
+        writes = pipeline.check_writable()
+        value_bytes, key_bytes, checked_headers, timestamp_ms = record
         size = self.measure(value_bytes, key_bytes, checked_headers)
         if not await pipeline.wait_for_room(size, deadline):
             raise self.accumulator.no_room(deadline.timeout)
         try:
             pipeline.check_writable(writes)
-            # The topic may have been deleted during the wait.
-            self.require()
             batch, index = self.add(
                 value_bytes, key_bytes, checked_headers, partition, timestamp_ms, granted_bytes=size
             )
@@ -365,7 +345,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         key: K | None,
         headers: HeadersLike | None,
         timestamp: int | datetime | None,
-    ) -> tuple[bytes | None, bytes | None, Headers, int | None]:
+    ) -> Record:
         """Serialize and check a record. Raises TypeError, ValueError, InvalidRecord."""
         checked_headers = NO_HEADERS if headers is None else headers_of(headers)
         is_value_ready = self._value_encode is None and type(value) is bytes
@@ -400,7 +380,9 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             return item
         if encode is not None:
             context = self._key_context if field == "key" else self._value_context
-            encoded = encode(item, context._replace(headers=headers) if headers else context)
+            if headers is not None and headers is not NO_HEADERS:
+                context = tuple.__new__(SerdeContext, (self.name, field, headers))  # saves a call
+            encoded = encode(item, context)
             if encoded is not None and type(encoded) is not bytes:
                 kind = type(encoded).__name__
                 raise TypeError(f"{field}_serializer= must return bytes or None, not {kind}")

@@ -10,8 +10,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
-from millpond._core.cluster_view import ClusterView
-from millpond._core.producer.accumulator import Partitioner, headers_of
+from millpond._core.producer.accumulator import Partitioner, R, headers_of
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.serdes import Encode
 from millpond._core.tracing import OpenSpan, Tracer, reason_of
@@ -41,10 +40,6 @@ class TracedTopic(BoundTopic[K, V]):
         super().__init__(pipeline, name, key_encode, value_encode)
         self._has_fast_path = False  # a span ends with its batch, and the fast path has none
 
-    def follow_view(self, view: ClusterView) -> None:
-        super().follow_view(view)
-        self._hot_allowed = False  # each record may get a header
-
     def record(
         self,
         value: V | None,
@@ -55,20 +50,23 @@ class TracedTopic(BoundTopic[K, V]):
         value_bytes, key_bytes, checked_headers, timestamp_ms = super().record(value, key, headers, timestamp)
         return value_bytes, key_bytes, self._tracer.sent(checked_headers), timestamp_ms
 
-    def add(
+    def _append(  # noqa: PLR0917 - as in the base class
         self,
-        value: bytes | None,
-        key: bytes | None,
-        headers: Headers,
+        receipt: R,
+        value: Any,
+        key: Any,
+        headers: Any,
         partition: int | Partitioner | None,
-        timestamp: int | None,
-        *,
-        granted_bytes: int = 0,
-    ) -> tuple[PendingBatch, int]:
-        batch, index = super().add(value, key, headers, partition, timestamp, granted_bytes=granted_bytes)
-        if (span := self._tracer.begun(headers)) is not None:
+        timestamp: Any,
+        granted_bytes: int | None,
+    ) -> R:
+        if granted_bytes is None:
+            value, key, headers, timestamp = self.record(value, key, headers, timestamp)
+        super()._append(receipt, value, key, headers, partition, timestamp, granted_bytes or 0)
+        if headers is not NO_HEADERS and (span := self._tracer.begun(headers)) is not None:
+            batch, index = receipt._batch, receipt._index  # noqa: SLF001 - the base class has just set them
             batch.waiters[partial(self._end_span, span, batch, index)] = None
-        return batch, index
+        return receipt
 
     def _end_span(self, span: OpenSpan, batch: PendingBatch, index: int) -> None:
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from types import MappingProxyType
 
 import pytest
@@ -11,6 +12,7 @@ from millpond._core.producer.accumulator import (
     STICKY_SECONDS,
     Accumulator,
     AccumulatorOptions,
+    Preferred,
     RoomWaiter,
     TopicIntake,
 )
@@ -128,6 +130,7 @@ def test_leased_and_free_bytes_always_add_up_to_the_buffer() -> None:
     add(topic)
     assert topic.hot is batch
     assert batch.left > 0
+    assert topic.accumulator.used_bytes == batch.size_bytes
     assert books(topic) == 10_000
     topic.accumulator.end_tick()
     assert batch.left == 0
@@ -147,7 +150,7 @@ def test_a_full_buffer_refuses_and_changes_nothing() -> None:
         add(topic, b"x" * 300)
 
 
-def test_values_become_rows_when_a_record_with_a_key_joins_them() -> None:
+def test_records_of_all_kinds_share_a_batch() -> None:
     topic = intake(Clock())
     batch, _ = topic.add(b"a", None, NO_HEADERS, 0, None)
     topic.add(b"b", b"k", Headers({"h": b"1"}), 0, 5)
@@ -163,7 +166,53 @@ def test_values_become_rows_when_a_record_with_a_key_joins_them() -> None:
 def test_a_hot_batch_never_takes_what_the_topic_would_refuse() -> None:
     topic = intake(Clock(), record_bytes_max="500")
     add(topic)
-    assert topic.hot is None, "its records would not be measured one by one"
+    add(topic)
+    with pytest.raises(RecordTooLarge):
+        add(topic, bytes(501))
+    assert add(topic, bytes(500))[1] == 2
+
+
+@pytest.mark.parametrize("key", [None, b"k"])
+def test_a_batch_that_was_closed_within_the_tick_takes_no_more_records(key: bytes | None) -> None:
+    topic = intake(Clock())
+    add(topic, key=key)
+    first, _ = add(topic, key=key)
+    first.queue.close_open()
+    assert add(topic, key=key)[0] is not first
+
+
+def test_a_hot_batch_takes_no_room_ahead_of_a_waiter() -> None:
+    topic = intake(Clock(), buffer_bytes=1000)
+    add(topic, key=b"k")
+    add(topic, key=b"k")
+    topic.accumulator.wait_for_room(1000, lambda: None)
+    with pytest.raises(BufferFull):
+        add(topic, key=b"k")
+
+
+def test_a_record_with_a_partition_pins_a_batch_of_the_same_tick() -> None:
+    topic = intake(Clock())
+    for _ in range(2):
+        batch, _ = topic.add(b"v", None, NO_HEADERS, Preferred(lambda *_: 0), None)
+    topic.add(b"v", None, NO_HEADERS, 0, None)
+    assert batch.patience_s == math.inf
+
+
+def test_a_record_with_granted_room_uses_no_lease() -> None:
+    topic = intake(Clock())
+    size = topic.measure(b"v", None, NO_HEADERS)
+    assert topic.accumulator.take_room(size)
+    add(topic)
+    add(topic)
+    topic.add(b"v", None, NO_HEADERS, None, None, granted_bytes=size)
+    assert books(topic) == 10_000
+
+
+def test_leases_of_other_partitions_never_make_the_buffer_full() -> None:
+    topic = intake(Clock(), buffer_bytes=1000)
+    for partition in [1, 1, 2, 2] + [0] * 36:
+        topic.add(b"v", None, NO_HEADERS, partition, None)
+    assert (topic.accumulator.free_bytes, books(topic)) == (0, 1000)
 
 
 def test_an_old_open_batch_takes_no_young_records() -> None:
@@ -234,8 +283,7 @@ def queue_with(batches: int) -> tuple[PartitionQueue, list[PendingBatch]]:
     queue.confirmed = True
     for number in range(batches):
         batch = PendingBatch(queue, number, 0.0, 1.0)
-        batch.values.append(b"v")
-        batch.stamp(1)
+        batch.fields += b"v", None, NO_HEADERS, 1
         queue.open = batch
         queue.close_open()
         queue.sequence(batch)
