@@ -1,7 +1,7 @@
 """The asyncio consumer, made by `client.consumer(…)`. It reads the records of each partition in order.
 
 Records are fetched in the background into a bounded buffer (`_transport.consumer.stream`). Batches are
-decoded one at a time (`_core.consumer.reader`), so that iteration only walks over a list. The invariants:
+decoded on demand (`_core.consumer.reader`), so that iteration only walks over a list. The invariants:
 
 - The position of a consumer is after the last record that it returned.
 - Cancelling a call loses no record.
@@ -309,6 +309,7 @@ class Consumer(Openable, Generic[K, V]):
         if self._closed:
             return
         self._closed = True
+        self._until = 0
         self._ready.set()
         if self._timer is not None:
             self._timer.cancel()
@@ -349,6 +350,7 @@ class Consumer(Openable, Generic[K, V]):
         for key, cursor in list(self._fetcher.cursors.items()):
             if wanted.get(key) != cursor.topic_id:
                 self._fetcher.remove(key)
+                self._until = 0
                 if self._stop is not None:
                     self._cut_short |= {key.topic}
         if self._stop is None:
@@ -378,6 +380,8 @@ class Consumer(Openable, Generic[K, V]):
             if not await self._more():
                 raise StopAsyncIteration
             at = reader.at
+        if reader.is_raw:
+            return reader.take_raw()
         reader.at = at + 1
         return reader.records[at]
 
@@ -419,12 +423,13 @@ class Consumer(Openable, Generic[K, V]):
             raise ValueError(f"max_records={max_records} is not a count of at least 1; seconds are timeout=")
         deadline = self._connection.deadline(timeout)
         reader = self._record_reader
+        self._unload_later_batches()
         polled: list[Record[K, V]] = []
         while len(polled) < max_records:
-            if reader.at >= len(reader.records):
+            if reader.is_raw or reader.at >= len(reader.records):
                 losses = reader.losses
                 try:
-                    if not await self._load(deadline, wait=not polled):
+                    if not await self._wait_for_result(reader.load, deadline, wait=not polled):
                         break
                 except MillpondError as error:
                     if not polled:
@@ -474,6 +479,7 @@ class Consumer(Openable, Generic[K, V]):
 
     def _position_epoch(self, key: TopicPartition) -> int | None:
         """Return the leader epoch that belongs beside a position, or None if it is unknown (rule 3)."""
+        self._record_reader.catch_up()
         cursor = self._fetcher.cursors.get(key)
         return None if cursor is None else cursor.read_epoch
 
@@ -522,9 +528,9 @@ class Consumer(Openable, Generic[K, V]):
         assert self._fetching is not None, "checked"
         if self._fetcher.cursors.get(cursor.key) is not cursor:
             raise UnknownTopic(topic=topic)  # it was deleted meanwhile
+        self._unload_later_batches()
         self._fetcher.seek(cursor.key, offset, floating=to == "beginning", leader_epoch=leader_epoch)
         self._record_reader.moved(cursor)
-        self._until = 0
         self._fetching.moved()
 
     def pause(self, *partitions: TopicPartition) -> None:
@@ -584,18 +590,20 @@ class Consumer(Openable, Generic[K, V]):
         """Prepare the next records for iteration. Returns False at the end."""
         self._check()
         reader = self._record_reader
+        self._unload_later_batches()
         if reader.at < len(reader.records):
             await self._yield()  # another task may seek or pause meanwhile
-        if reader.at >= len(reader.records) and not await self._load(None, wait=True):
+        has_records = reader.at < len(reader.records)
+        if not has_records and not await self._wait_for_result(reader.load_ready, None, wait=True):
             return False
         self._until = min(len(reader.records), reader.at + YIELD_RECORDS)
         self._since_yield += self._until - reader.at
         return reader.at < self._until
 
-    async def _load(self, deadline: Deadline | None, *, wait: bool) -> bool:
-        """Load the next batch, to return it record by record. Returns False if there is none."""
+    def _unload_later_batches(self) -> None:
+        """Send the next request for a record through `_more`, which checks each later batch again."""
         self._until = 0
-        return await self._wait_for_result(self._record_reader.load, deadline, wait=wait) is True
+        self._record_reader.unload_later_batches()
 
     async def _next_batch(self) -> RecordBatch[K, V] | None:
         """Return the next batch as a whole, or None at the end."""

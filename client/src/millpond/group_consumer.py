@@ -61,7 +61,6 @@ from millpond.wire.durations import Duration, in_seconds
 from millpond.wire.errors import (
     ClientClosed,
     CommitFenced,
-    DeserializationError,
     InvalidRequest,
     MillpondError,
     OffsetOutOfRange,
@@ -558,6 +557,8 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             if not await self._more():
                 raise StopAsyncIteration
             at = reader.at
+        if reader.is_raw:
+            return reader.take_raw()
         reader.at = at + 1
         return reader.records[at]
 
@@ -645,19 +646,13 @@ class GroupConsumer(Consumer[K, V], HasPart[ConsumerPart]):
             if self._is_fenced() or self._callbacks.are_due:
                 return None
             try:
-                result = attempt(now)
-                if result:
-                    self._share.loaded()
-            except DeserializationError:
-                self._share.loaded()
-                raise
+                return attempt(now)
             except OffsetOutOfRange as error:
                 if not self._resume_at_end(error):
                     raise
                 return None
             finally:
                 self._share.touch()
-            return result
 
         return await super()._wait_for_result(attempt_in_session, deadline, wait=wait)
 

@@ -110,8 +110,40 @@ def test_a_deserializer_that_waits_for_its_client_is_refused_and_writes_nothing(
             sync_topic, value_deserializer=lambda value: producer.send(sync_topic, value)
         )
         with sends, pytest.raises(DeserializationError, match="cannot wait for the client"):
-            next(sends)
+            sends.poll(timeout=None)
     assert list(records_of(sync_client, sync_topic).values()) == [b"v"]
+
+
+@pytest.mark.parametrize(
+    ("raised", "on_bad_record"),
+    [(KeyboardInterrupt, "raise"), (TimeoutError, "raise"), (TimeoutError, "deliver")],
+)
+def test_a_signal_inside_a_deserializer_skips_no_record(sync_client, sync_topic, raised, on_bad_record):
+    signals = [signal.SIGUSR1]
+
+    def handler(*_):
+        raise raised
+
+    def decode(data):
+        if data == b"1" and signals:
+            signal.raise_signal(signals.pop())
+        return int(data)
+
+    with sync_client.producer() as producer:
+        for value in (b"0", b"1", b"2"):
+            producer.send(sync_topic, value, partition=0)
+    options = {"group": sync_topic, "value_deserializer": decode, "on_bad_record": on_bad_record}
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with sync_client.consumer(sync_topic, **options) as consumer:
+            assert next(consumer).value == 0
+            with pytest.raises(raised):
+                next(consumer)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    with sync_client.consumer(sync_topic, **options) as consumer:
+        assert next(consumer).value == 1
+        assert [record.value for record in consumer.poll(timeout=None)] == [2]
 
 
 def test_an_open_client_cannot_be_pickled(sync_client: millpond.sync.Client, sync_topic: str) -> None:

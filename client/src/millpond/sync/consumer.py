@@ -7,6 +7,8 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
+from itertools import pairwise
+from traceback import walk_tb
 from typing import Any, Generic, Literal, Self, TypeVar
 
 from millpond import consumer as asyncio_consumer
@@ -17,7 +19,7 @@ from millpond._transport.consumer.callbacks import CallbacksDue
 from millpond.group_consumer import GroupConsumer
 from millpond.sync.closing import Closing
 from millpond.wire.durations import Duration
-from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.errors import DeserializationError, InvalidRequest, MillpondError
 from millpond.wire.record import Record, TopicPartition
 
 K = TypeVar("K")
@@ -96,16 +98,26 @@ class Consumer(Closing, Generic[K, V]):
 
     def __next__(self) -> Record[K, V]:
         inner = self._inner
-        hand = inner._record_reader  # noqa: SLF001 - read its list of records directly
-        at = hand.at
-        is_ready = at < inner._until and not (inner._has_group and inner._is_fenced())  # noqa: SLF001 - likewise
-        if not is_ready or threading.get_ident() != self._owner:
+        reader = inner._record_reader  # noqa: SLF001 - read its list of records directly
+        while True:
+            if threading.get_ident() == self._owner and (at := reader.at) < inner._until:  # noqa: SLF001 - likewise
+                record: Any = reader.records[at]
+                has_failed = False
+                if reader.is_raw:
+                    record = reader.deserialize(record)
+                    if type(record) is not Record:
+                        has_failed = isinstance(record, DeserializationError)
+                        _raise_if_from_signal((record if has_failed else record.error).__cause__)
+                # The loop's thread may have revoked the partition meanwhile. No call comes between this check
+                # of `_until` and the return, so neither that thread nor a signal handler runs in between.
+                if not (inner._has_group and inner._is_fenced()) and at < inner._until:  # noqa: SLF001 - likewise
+                    reader.at = at + 1
+                    if has_failed:
+                        raise record
+                    return record  # type: ignore[no-any-return]  # it is not the error
             self._check()
             if not self._read_with_callbacks(inner._more):  # noqa: SLF001 - likewise
                 raise StopIteration
-            at = hand.at
-        hand.at = at + 1
-        return hand.records[at]
 
     def batches(self) -> Iterator[RecordBatch[K, V]]:
         """Iterate over columns, the fastest way to read: `for batch in consumer.batches()`."""
@@ -214,6 +226,17 @@ class Consumer(Closing, Generic[K, V]):
         nothing.
         """
         self._end(lambda: self._inner.close(timeout))
+
+
+def _raise_if_from_signal(error: BaseException) -> None:
+    """Re-raise an exception that a signal handler raised inside a deserializer, so that it does not count
+    against the record. A handler is recognized by its argument: the frame that it interrupted.
+    """
+    for (interrupted, _), (frame, _) in pairwise(walk_tb(error.__traceback__)):
+        for variable in frame.f_locals.values():
+            arguments = variable if type(variable) is tuple else (variable,)
+            if any(argument is interrupted for argument in arguments):
+                raise error
 
 
 def _first_offsets(taken: list[Record[Any, Any]] | RecordBatch[Any, Any]) -> dict[tuple[str, int], int]:

@@ -65,6 +65,10 @@ class Cursor:
     """
     read_epoch: int | None = None
     """The same as `fetched_epoch`, for `next_offset`."""
+    loaded_to: int = 0
+    """The offset after the records of the latest batch that the program has reached. The position may be
+    higher, past markers, which must not count as pending records (see `share`).
+    """
     place: KnownLeader | None = None
     """Where the cursor last subscribed. A failed cursor waits for `retry_at` only to go there again."""
     follows: bool = False

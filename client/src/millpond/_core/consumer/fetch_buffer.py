@@ -100,6 +100,11 @@ class FetchBuffer:
         if isinstance(item, FetchedBatch):
             self.bytes += len(item.batch.data)
 
+    def has_batch_next(self) -> bool:
+        """Whether the oldest item is a batch, and its partition was not moved since it was fetched."""
+        item = self._items[0] if self._items else None
+        return isinstance(item, FetchedBatch) and item.generation == item.cursor.generation
+
     def pop(self) -> Fetched | None:
         """Remove and return the oldest item, even if its partition was moved by a seek since."""
         if not self._items:

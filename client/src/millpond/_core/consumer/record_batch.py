@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from itertools import repeat
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from millpond._core.consumer.arrow import ArrowSource, stream_capsule, struct_array
 from millpond._core.consumer.fetch_buffer import FetchedBatch
@@ -221,18 +221,19 @@ class Reading(NamedTuple):
 
 def deserialize_record(raw: Record[Any, Any], reading: Reading) -> Record[Any, Any]:
     """Deserialize the key and value of a single record. Raises DeserializationError."""
-
-    def decoded(field: Literal["key", "value"], decode: Decode | None, data: bytes | None) -> Any:
-        if decode is None or data is None:
-            return data
-        try:
-            return decode(data, SerdeContext(raw.topic, field, raw.headers))
-        except Exception as error:  # the user's function may raise anything
-            raise _deserialization_error(raw, field, error) from error
-
-    key = decoded("key", reading.decode_key, raw.key)
-    value = decoded("value", reading.decode_value, raw.value)
-    return Record(raw.topic, raw.partition, raw.offset, raw.timestamp, key, value, raw.headers)
+    # This runs for each record, so it avoids the named tuples' constructors, which are written in Python.
+    topic, partition, offset, timestamp, key, value, headers = raw
+    decode_key, decode_value, _ = reading
+    field = "key"
+    try:
+        if decode_key is not None and key is not None:
+            key = decode_key(key, tuple.__new__(SerdeContext, (topic, field, headers)))
+        field = "value"
+        if decode_value is not None and value is not None:
+            value = decode_value(value, tuple.__new__(SerdeContext, (topic, field, headers)))
+    except Exception as error:  # the user's function may raise anything
+        raise _deserialization_error(raw, field, error) from error
+    return tuple.__new__(Record, (topic, partition, offset, timestamp, key, value, headers))
 
 
 def open_batch(
@@ -257,7 +258,7 @@ def open_batch(
     batch = _trim_to_read_range(item, decoded)
     if not batch.offsets:
         return []
-    return _deserialize_batch(batch, reading)
+    return deserialize_batch(batch, reading)
 
 
 def decode_own_batch(
@@ -275,7 +276,7 @@ def decode_own_batch(
         headers=decoded.headers,
         next_offset=offsets.stop,
     )
-    (deserialized,) = _deserialize_batch(raw, reading._replace(deliver_bad=True))
+    (deserialized,) = deserialize_batch(raw, reading._replace(deliver_bad=True))
     assert isinstance(deserialized, RecordBatch), "nothing is refused"
     return deserialized
 
@@ -328,7 +329,7 @@ def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatc
     return whole.slice(start, stop)
 
 
-def _deserialize_batch(
+def deserialize_batch(
     batch: RecordBatch[Any, Any], reading: Reading
 ) -> list[RecordBatch[Any, Any] | Refused]:
     """Apply the deserializers. Returns one batch, or the pieces between the bad records and their errors."""

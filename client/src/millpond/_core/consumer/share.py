@@ -84,10 +84,6 @@ class Share:
         """The offset of the first pending record of each partition. Automatic commits do not move it."""
         self._floating: set[Partition] = set()
         """Partitions whose pending records begin at the log start, wherever that is."""
-        self._loaded_to: dict[Partition, int] = {}
-        """For each partition, the offset after the latest records that were ready to be handed out. The
-        reader's position may be higher, past markers, which must not count as pending.
-        """
         self.has_forfeited = False
         """Whether a partition was given up with pending records, which another member will read again."""
         self._dropped: dict[Partition, _Dropped] = {}
@@ -196,7 +192,6 @@ class Share:
         self._uncommitted.pop(partition, None)
         self._pending_from.pop(partition, None)
         self._floating.discard(partition)
-        self._loaded_to.pop(partition, None)
 
     def _stop_fetching(self, cursor: Cursor) -> None:
         if self._fetcher.cursors.get(cursor.key) is cursor:
@@ -210,6 +205,7 @@ class Share:
             return
         if self._fetcher.cursors.get(cursor.key) is not cursor:
             self._touched.pop(cursor, None)
+            self._unload_later_batches()
             self._record_reader.moved(cursor)
 
     def _is_in_hand(self, cursor: Cursor) -> bool:
@@ -220,23 +216,11 @@ class Share:
     # --- what is handed out ------------------------------------------------------------------------------
 
     def touch(self) -> None:
-        """Note that the program may receive records of the reader's current partition."""
-        if self._record_reader.cursor is not None:
-            self._touched[self._record_reader.cursor] = None
-
-    def loaded(self) -> None:
-        """Note that the reader has records of a partition ready, or has raised the error of a record."""
-        reader = self._record_reader
-        cursor = reader.cursor
-        if cursor is None:
-            return
-        partition = _partition_of(cursor)
-        if self.reading.get(partition) is not cursor:
-            return
-        if reader.records:
-            self._loaded_to[partition] = reader.records[-1].offset + 1
-        else:
-            self._loaded_to[partition] = reader.position(cursor)
+        """Note that the program may receive the records that the reader has loaded."""
+        if (cursor := self._record_reader.cursor) is not None:
+            self._touched[cursor] = None
+        for later in self._record_reader.loaded_cursors:
+            self._touched[later] = None
 
     def handed_out(self, what: InHand) -> None:
         """Note that the program begins to process records."""
@@ -260,11 +244,17 @@ class Share:
     def _clear_in_hand(self) -> None:
         self._in_hand = InHand.NOTHING
         self._touched.clear()
+        self._unload_later_batches()
         # The program may go on with the rest of the current batch.
         self.touch()
         self._discard_rest_of_batch()
         self.free += self._revoked_in_hand
         self._revoked_in_hand.clear()
+
+    def _unload_later_batches(self) -> None:
+        if self._record_reader.loaded_cursors:
+            self.interrupt()
+            self._record_reader.unload_later_batches()
 
     def finish_all(self) -> None:
         """Mark all delivered records as processed, including those that the program is still working on."""
@@ -275,13 +265,15 @@ class Share:
         """Mark delivered records as processed, except those that the program is still working on."""
         if self._in_hand is InHand.NOTHING:
             self.finish_all()
-        elif self._in_hand is InHand.RECORD and (cursor := self._record_reader.cursor) is not None:
-            # The record in hand is the one before `at`. With a synchronous client, another thread may take
-            # the next record just now, so each field is read once and the index is checked.
-            records = self._record_reader.records
-            at = self._record_reader.at
-            if 0 < at <= len(records):
-                self._finish(cursor, records[at - 1].offset)
+        elif self._in_hand is InHand.RECORD:
+            # With a synchronous client, another thread may take the next record just now, so the reader is
+            # asked only once.
+            current, offset_in_hand = self._record_reader.last_taken()
+            for cursor in self._touched:
+                if cursor is not current:
+                    self._finish(cursor, cursor.next_offset)
+            if current is not None and offset_in_hand is not None:
+                self._finish(current, offset_in_hand)
 
     def _finish(self, cursor: Cursor, next_offset: int) -> None:
         """Mark the records of a cursor below `next_offset` as finished, also if its partition was dropped."""
@@ -323,12 +315,12 @@ class Share:
             return False
         # The cursor of a revoked partition no longer advances, so `_finished` may be ahead of it.
         position = max(self._record_reader.handed_out_to(cursor), self._finished[partition])
-        return min(position, self._loaded_to.get(partition, 0)) > self._pending_from[partition]
+        return min(position, cursor.loaded_to) > self._pending_from[partition]
 
     @property
     def has_pending(self) -> bool:
         """Whether any partition has pending records, including a partition that was given up."""
-        return self.has_forfeited or any(map(self.is_pending, self._loaded_to))
+        return self.has_forfeited or any(map(self.is_pending, self.reading))
 
     def rewind_offsets(self) -> dict[Partition, Position]:
         """Return the first pending record's position in each partition where automatic commits may have
@@ -371,7 +363,7 @@ class Share:
 
     def rewind_pending(self) -> None:
         """Hand out all pending records again, here or at the member that gets their partition."""
-        for partition in [*filter(self.is_pending, self._loaded_to)]:
+        for partition in [*filter(self.is_pending, self.reading)]:
             self._rewind(partition, self._pending_from[partition])
             self._uncommitted.pop(partition, None)
         self.has_forfeited = False
@@ -380,11 +372,12 @@ class Share:
 
     def _rewind(self, partition: Partition, offset: int) -> None:
         """Hand out the records of a partition again from `offset` on, and count them as not finished."""
+        self._unload_later_batches()
         cursor = self.reading[partition]
         if self._fetcher.cursors.get(cursor.key) is cursor:
             floats = partition in self._floating and offset == self._pending_from[partition]
             self._fetcher.rewind(cursor.key, offset, floating=floats)
-        cursor.next_offset = self._finished[partition] = self._loaded_to[partition] = offset
+        cursor.next_offset = self._finished[partition] = cursor.loaded_to = offset
         self._record_reader.moved(cursor)
         self._touched.pop(cursor, None)
         self.interrupt()
@@ -452,9 +445,9 @@ class Share:
         partition = _partition_of(cursor)
         if self.reading.get(partition) is not cursor:
             return
-        for offsets in (self._lowest_read, self._finished, self._pending_from, self._loaded_to):
-            if partition in offsets:
-                offsets[partition] = min(offsets[partition], cursor.next_offset)
+        for offsets in (self._lowest_read, self._finished, self._pending_from):
+            offsets[partition] = min(offsets[partition], cursor.next_offset)
+        cursor.loaded_to = min(cursor.loaded_to, cursor.next_offset)
         self._uncommitted[partition] = self._finished[partition]
 
     def moved(self, cursor: Cursor, *, keeps_pending: bool = False) -> None:
@@ -467,11 +460,11 @@ class Share:
             self._finished[partition] = self._uncommitted[partition] = cursor.next_offset
             self._lowest_read[partition] = min(self._lowest_read[partition], cursor.next_offset)
             if keeps_pending and cursor.next_offset > self._pending_from[partition]:
-                self._loaded_to[partition] = cursor.next_offset
+                cursor.loaded_to = cursor.next_offset
                 return
             self._pending_from[partition] = cursor.next_offset
             self._floating.discard(partition)
-            self._loaded_to.pop(partition, None)
+            cursor.loaded_to = 0
 
 
 def _partition_of(cursor: Cursor) -> Partition:

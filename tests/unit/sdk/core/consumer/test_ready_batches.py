@@ -1,0 +1,125 @@
+"""Iteration loads many batches at once, while positions and commits stay exact for each record."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from millpond._core.consumer.reader import READY_BYTES
+from millpond._core.consumer.record_batch import Reading
+from millpond._core.consumer.share import InHand
+from millpond.wire.errors import DeserializationError, InvalidRequest
+from tests.support.fakes.leader import TOPIC_ID
+from tests.unit.sdk.core.consumer.reading import Table
+from tests.unit.sdk.core.consumer.test_share import Consumer
+
+
+class Program(Consumer):
+    """Reads in every way, and counts the records that it has received."""
+
+    def __init__(self) -> None:
+        super().__init__(Reading.of(None, int))
+        self.reader = self.table.hand
+        self.received = [0, 0]
+        self.in_hand = [0, 0]
+        self.checked_at = -1
+
+    def ask(self) -> None:
+        self.share.asked()
+        self.in_hand = [0, 0]
+        self.checked_at = -1
+
+    def iterate(self) -> list:
+        if self.checked_at != self.interruptions or self.reader.at == len(self.reader.records):
+            self.ask()
+            if self.reader.at == len(self.reader.records) and not self.request(self.reader.load_ready):
+                return []
+            self.share.handed_out(InHand.RECORD)
+            self.checked_at = self.interruptions
+        if self.reader.is_raw:
+            return [self.reader.take_raw()]
+        self.reader.at += 1
+        return [self.reader.records[self.reader.at - 1]]
+
+    def take_batch(self) -> list:
+        self.ask()
+        batch = self.request(self.reader.take)
+        return batch.records() if batch else []
+
+    def request(self, attempt):
+        result = True
+        try:
+            result = attempt(0.0)
+        finally:
+            self.share.touch()
+            self.share.handed_out(InHand.ALL if result else InHand.NOTHING)
+        return result
+
+    def read(self, how) -> None:
+        try:
+            records = how()
+            assert all(record.value == record.offset for record in records)
+        except DeserializationError as error:
+            records = [error.record]
+        self.in_hand = [0, 0]
+        for record in records:
+            assert record.offset == self.received[record.partition]
+            self.received[record.partition] += 1
+            self.in_hand[record.partition] += 1
+
+
+def play(rng: random.Random) -> None:
+    program = Program()
+    ends = [0, 0]
+    for _ in range(12):
+        partition = rng.randrange(2)
+        offsets = range(ends[partition], ends[partition] + rng.randint(1, 3))
+        values = [b"bad" if rng.random() < 0.1 else b"%d" % offset for offset in offsets]
+        program.table.deal(partition, offsets.start, values)
+        ends[partition] = offsets.stop
+    stop_step = rng.randrange(20)
+    for step in range(40):
+        program.read(program.take_batch if rng.random() < 0.15 else program.iterate)
+        if step == stop_step:
+            if rng.random() < 0.5:
+                assert not (program.revoke(0) and program.in_hand[0])
+            else:
+                program.reader.pause(program.table.cursors[0])
+                program.checked_at = -1
+            ends[0] = program.received[0]
+        if rng.random() < 0.3:
+            commits = program.commits()
+            for partition, received in enumerate(program.received):
+                assert commits.get(partition, 0) == received - program.in_hand[partition]
+                assert program.share.is_pending((TOPIC_ID, partition)) == (received > 0)
+            assert program.table.positions[1] == program.received[1]
+    assert program.received == ends
+
+
+def test_commits_follow_each_record_through_errors_pauses_and_revocations():
+    for seed in range(200):
+        play(random.Random(seed))
+
+
+def test_ready_batches_are_loaded_together_up_to_an_error():
+    table = Table()
+    table.deal(0, 0, [b"a"])
+    table.deal(1, 0, [b"b"])
+    table.fetcher.fail(InvalidRequest(reason="test"))
+    table.deal(0, 1, [b"c"])
+    assert table.hand.load_ready(0.0)
+    assert [record.value for record in table.hand.records] == [b"a", b"b"]
+    assert table.positions == [0, 0]
+    table.hand.at = 2
+    with pytest.raises(InvalidRequest):
+        table.hand.load_ready(0.0)
+    assert table.positions == [1, 1]
+
+
+def test_large_batches_are_not_all_decoded_at_once():
+    table = Table()
+    for offset in range(3):
+        table.deal(0, offset, [bytes(READY_BYTES)])
+    table.hand.load_ready(0.0)
+    assert table.fetcher.buffer
