@@ -94,6 +94,12 @@ async def test_without_credit_nothing_comes_but_the_answer_to_a_ping(
         assert values_of(only.batches) == [b"a"]
 
 
+async def test_a_pong_reports_the_limit_of_credit(raw: RawClient) -> None:
+    async with fetching(raw) as stream:
+        await stream.write(fetch_pb2.FetchRequest(ping=1))
+        assert (await stream.read()).credit_bytes_max == 16 << 20
+
+
 async def test_a_reader_that_stops_reading_costs_its_credit_and_one_batch_at_most(
     raw: RawClient, new_topic: NewTopic
 ) -> None:

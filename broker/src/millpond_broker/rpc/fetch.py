@@ -92,7 +92,7 @@ def _responses(session: FetchSession) -> Messages:
         if any(map(_is_large, taken.fetched)):
             message = _encode_parts(taken)
         else:
-            message = _encode(taken.fetched, taken.pong)
+            message = _encode(*taken)
         # Without the two `del`, a stalled stream would keep its batches twice, and an idle one its last.
         del taken
         yield message
@@ -103,9 +103,15 @@ def _is_large(fetched: Fetched) -> bool:
     return len(fetched.batches) >= LARGE_BYTES or fetched.in_file is not None
 
 
-def _encode(fetched: Iterable[Fetched], pong: int = 0) -> bytes:
-    encoded = [_encode_fetched(response, response.batches) for response in fetched]
-    return fetch_pb2.FetchResponse(fetched=encoded, pong=pong).SerializeToString()
+def _encode(fetched: Iterable[Fetched], pong: int = 0, credit_bytes_max: int = 0) -> bytes:
+    response = fetch_pb2.FetchResponse()
+    if pong:
+        response.pong = pong
+        response.credit_bytes_max = credit_bytes_max
+    add = response.fetched.add
+    for each in fetched:
+        _fill(add(), each).batches = each.batches
+    return response.SerializeToString()
 
 
 def _encode_parts(message: FetchMessage) -> list[Part]:
@@ -114,13 +120,13 @@ def _encode_parts(message: FetchMessage) -> list[Part]:
     """
     parts: list[Part] = []
     if message.pong:
-        parts.append(_encode((), message.pong))
+        parts.append(_encode((), message.pong, message.credit_bytes_max))
     for is_large, group in groupby(message.fetched, _is_large):
         if not is_large:
             parts.append(_encode(group))
             continue
         for fetched in group:
-            other_fields = _encode_fetched(fetched, b"").SerializeToString()
+            other_fields = _fill(fetch_pb2.Fetched(), fetched).SerializeToString()
             parts.append(before_bytes(_FETCHED, other_fields, _BATCHES, fetched.size_bytes))
             if fetched.in_file is None:
                 parts.append(fetched.batches)
@@ -129,18 +135,22 @@ def _encode_parts(message: FetchMessage) -> list[Part]:
     return parts
 
 
-def _encode_fetched(fetched: Fetched, batches: bytes) -> fetch_pb2.Fetched:
-    bounds = fetched.bounds
-    return fetch_pb2.Fetched(
-        handle=fetched.handle,
-        batches=batches,
-        high_watermark=0 if bounds is None else bounds.high_watermark,
-        log_start=0 if bounds is None else bounds.log_start,
-        error=None if fetched.error is None else error_detail(fetched.error),
-        diverged_at=fetched.diverged_at,
-        compacted_to=fetched.compacted_to or None,
-        hidden_offsets=fetched.hidden_offsets or None,
-        ends=None if fetched.ends is None else fetch_pb2.PartitionEnds(**fetched.ends._asdict()),
-        aborted=fetched.aborted or None,
-        leader_epoch=fetched.leader_epoch,
-    )
+def _fill(message: fetch_pb2.Fetched, fetched: Fetched) -> fetch_pb2.Fetched:
+    """Set all fields but the batches. Most are rare, and protobuf takes time even for an argument of None."""
+    message.handle = fetched.handle
+    if fetched.bounds is not None:
+        message.high_watermark = fetched.bounds.high_watermark
+        message.log_start = fetched.bounds.log_start
+    if fetched.error is not None:
+        message.error.CopyFrom(error_detail(fetched.error))
+        message.hidden_offsets = fetched.hidden_offsets
+    if fetched.diverged_at is not None:
+        message.diverged_at = fetched.diverged_at
+    if fetched.compacted_to:
+        message.compacted_to = fetched.compacted_to
+    if fetched.ends is not None:
+        message.ends.last_stable_offset, message.ends.high_watermark = fetched.ends
+        message.aborted.extend(fetched.aborted)
+    if fetched.leader_epoch is not None:
+        message.leader_epoch = fetched.leader_epoch
+    return message

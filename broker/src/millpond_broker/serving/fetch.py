@@ -99,6 +99,8 @@ class FetchMessage(NamedTuple):
 
     fetched: list[Fetched]
     pong: int = 0
+    credit_bytes_max: int = 0
+    """With a pong: the limit of credit, so that the consumer need not grant more after each small batch."""
 
 
 NOTHING: Final = FetchMessage([])
@@ -348,7 +350,7 @@ class FetchSession:
             return NOTHING
         pong = self._pong
         self._pong = 0
-        return FetchMessage(fetched, pong)
+        return FetchMessage(fetched, pong, self._limits.credit_bytes_max if pong else 0)
 
     def _count_memory(self) -> None:
         """Tell `FetchMemory` how much this stream holds."""

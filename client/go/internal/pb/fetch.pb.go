@@ -217,11 +217,14 @@ func (x *FetchStart) GetBeforeLogStart() bool {
 }
 
 type FetchResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Fetched       []*Fetched             `protobuf:"bytes,1,rep,name=fetched,proto3" json:"fetched,omitempty"`
-	Pong          uint64                 `protobuf:"varint,2,opt,name=pong,proto3" json:"pong,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Fetched []*Fetched             `protobuf:"bytes,1,rep,name=fetched,proto3" json:"fetched,omitempty"`
+	Pong    uint64                 `protobuf:"varint,2,opt,name=pong,proto3" json:"pong,omitempty"`
+	// Sent with `pong`: the broker ignores unused credit above this limit, so grant more before this many bytes
+	// have arrived. If 0, assume 1,000.
+	CreditBytesMax uint64 `protobuf:"varint,3,opt,name=credit_bytes_max,json=creditBytesMax,proto3" json:"credit_bytes_max,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *FetchResponse) Reset() {
@@ -264,6 +267,13 @@ func (x *FetchResponse) GetFetched() []*Fetched {
 func (x *FetchResponse) GetPong() uint64 {
 	if x != nil {
 		return x.Pong
+	}
+	return 0
+}
+
+func (x *FetchResponse) GetCreditBytesMax() uint64 {
+	if x != nil {
+		return x.CreditBytesMax
 	}
 	return 0
 }
@@ -482,10 +492,11 @@ const file_millpond_v1_fetch_proto_rawDesc = "" +
 	"\x10before_log_start\x18\t \x01(\bR\x0ebeforeLogStartB\x0f\n" +
 	"\r_leader_epochB\n" +
 	"\n" +
-	"\b_follows\"S\n" +
+	"\b_follows\"}\n" +
 	"\rFetchResponse\x12.\n" +
 	"\afetched\x18\x01 \x03(\v2\x14.millpond.v1.FetchedR\afetched\x12\x12\n" +
-	"\x04pong\x18\x02 \x01(\x04R\x04pong\"\xb2\x03\n" +
+	"\x04pong\x18\x02 \x01(\x04R\x04pong\x12(\n" +
+	"\x10credit_bytes_max\x18\x03 \x01(\x04R\x0ecreditBytesMax\"\xb2\x03\n" +
 	"\aFetched\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\rR\x06handle\x12\x18\n" +
 	"\abatches\x18\x02 \x01(\fR\abatches\x12%\n" +

@@ -42,12 +42,14 @@ class FetchStart(_message.Message):
     def __init__(self, handle: _Optional[int] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., uncommitted: bool = ..., follows: _Optional[int] = ..., as_stored: bool = ..., before_log_start: bool = ...) -> None: ...
 
 class FetchResponse(_message.Message):
-    __slots__ = ("fetched", "pong")
+    __slots__ = ("fetched", "pong", "credit_bytes_max")
     FETCHED_FIELD_NUMBER: _ClassVar[int]
     PONG_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     fetched: _containers.RepeatedCompositeFieldContainer[Fetched]
     pong: int
-    def __init__(self, fetched: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., pong: _Optional[int] = ...) -> None: ...
+    credit_bytes_max: int
+    def __init__(self, fetched: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., pong: _Optional[int] = ..., credit_bytes_max: _Optional[int] = ...) -> None: ...
 
 class Fetched(_message.Message):
     __slots__ = ("handle", "batches", "high_watermark", "log_start", "error", "diverged_at", "compacted_to", "hidden_offsets", "ends", "aborted", "leader_epoch")

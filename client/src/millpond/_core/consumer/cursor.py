@@ -196,6 +196,8 @@ class FetcherSession:
     """The handles of subscriptions to stop with the next request."""
     granted_bytes: int = 0
     """All credit granted so far. A broker sends only as many bytes as it has credit for (rule 38)."""
+    credit_bytes_max: int = 0
+    """The broker ignores unused credit above this limit. 0 until the broker has reported it."""
     received_bytes: int = 0
     buffered_bytes: int = 0
     """The received bytes that are still in the buffer."""

@@ -72,6 +72,8 @@ GRANT_BYTES_MIN: Final = 1000
 """The smallest grant to a stream that still has credit for a whole batch. A reader that keeps up would
 otherwise answer each small batch with a message. No broker has a lower limit of credit than this.
 """
+GRANTS_PER_LIMIT: Final = 64
+"""If a broker has reported its limit of credit, the smallest grant is that limit divided by this number."""
 
 
 class Fetcher:
@@ -372,7 +374,8 @@ class Fetcher:
         share = min(self._buffer_bytes // self._brokers, STREAM_CREDIT_BYTES_MAX) or 1
         outstanding = session.outstanding_bytes
         is_supplied = outstanding >= BATCH_BYTES_MAX_DEFAULT
-        if is_supplied and share - outstanding < GRANT_BYTES_MIN:
+        grant_bytes_min = max(GRANT_BYTES_MIN, session.credit_bytes_max // GRANTS_PER_LIMIT)
+        if is_supplied and share - outstanding < grant_bytes_min:
             return 0
         promised = sum(max(0, other.outstanding_bytes) for other in self.sessions.values())
         room = self._buffer_bytes - self.buffer.bytes - promised
@@ -385,7 +388,7 @@ class Fetcher:
         is_little = credit < (share + 1) // 2
         if credit <= 0 or (is_little and session.buffered_bytes):
             return 0
-        if is_supplied and credit < GRANT_BYTES_MIN:
+        if is_supplied and credit < grant_bytes_min:
             return 0
         # After a batch that was larger than the credit, also cover that excess.
         return credit - min(0, outstanding)
@@ -484,9 +487,11 @@ class Fetcher:
             except CorruptBatch as error:
                 self._on_corrupt_batch(cursor, error, now)
                 return
-            at += len(batch.data)
             header = batch.header
-            if header.next_offset <= cursor.fetch_offset:
+            size_bytes = len(batch.data)
+            next_offset = header.next_offset
+            at += size_bytes
+            if next_offset <= cursor.fetch_offset:
                 continue
             if not self._check_for_gap(cursor, header, part.log_start):
                 return
@@ -506,8 +511,8 @@ class Fetcher:
                 header.base_offset in aborted,
             )
             self.buffer.push(fetched)
-            session.buffered_bytes += len(batch.data)
-            cursor.fetch_offset = header.next_offset
+            session.buffered_bytes += size_bytes
+            cursor.fetch_offset = next_offset
             cursor.fetched_epoch = fetched.leader_epoch
             cursor.floating = False
             cursor.corrupt = 0

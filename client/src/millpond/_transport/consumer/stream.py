@@ -173,6 +173,8 @@ class FetchStreams:
             return await pump.result()
 
     def _receive(self, session: FetcherSession, response: fetch_pb2.FetchResponse) -> None:
+        if response.pong:
+            session.credit_bytes_max = response.credit_bytes_max
         parts = [
             FetchedPart(
                 part.handle,

@@ -261,6 +261,22 @@ def test_a_reader_that_keeps_up_does_not_answer_each_small_batch() -> None:
     assert asks < 50
 
 
+@pytest.mark.parametrize(("credit_max", "asks_max"), [(1000, 200), (200_000, 70), (16 << 20, 1)])
+def test_grants_are_as_rare_as_the_reported_limit_allows(credit_max: int, asks_max: int) -> None:
+    made, log = fetcher(buffer_bytes=32 << 20), Log()
+    session, leader = opened(made), Leader({0: log}, credit_max)
+    session.credit_bytes_max = credit_max
+    asks = 0
+    for _ in range(200):
+        log.append(b"x" * 1000)
+        if (ask := made.take_request(session, 0.0)) is not None:
+            asks += 1
+            leader.take(ask)
+        made.received(session, leader.respond(), 0.0)
+        assert made.pop(0.0) is not None
+    assert asks <= asks_max
+
+
 @pytest.mark.parametrize("credit_max", [1, 150, 1000, 9000])
 def test_a_leader_that_forgets_credit_beyond_its_limit_is_read_to_the_end(credit_max: int) -> None:
     made, log = fetcher(buffer_bytes=10_000), Log()
