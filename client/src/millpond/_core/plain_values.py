@@ -14,7 +14,6 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, date, datetime
 from typing import Any, Final
-from uuid import UUID
 
 _NEVER: Final = "False"
 _SCALARS: Final = {
@@ -23,7 +22,7 @@ _SCALARS: Final = {
     "str": "type(x) is str",
     "int": "type(x) is int and x.bit_length() < 64",  # parsers limit the number of digits
     "float": "type(x) is float and x - x == 0.0",  # false for NaN and infinity
-    "uuid": "type(x) is UUID",
+    "uuid": "type(x).__name__ == 'UUID' and type(x).__module__ == 'uuid'",
     "date": "type(x) is date",
     "datetime": "type(x) is datetime and x.tzinfo in (None, UTC)",
 }
@@ -69,7 +68,7 @@ class PlainTests:
 
     def __init__(self, schema_of: Callable[[type], Any]) -> None:
         self._schema_of = schema_of
-        self._globals: dict[str, Any] = {"UTC": UTC, "UUID": UUID, "date": date, "datetime": datetime}
+        self._globals: dict[str, Any] = {"UTC": UTC, "date": date, "datetime": datetime}
         self._definitions: dict[str, Any] = {}
         self._conditions: dict[object, str] = {}
         """The condition of each class or definition. It is `_NEVER` while it is being built, so a recursive

@@ -1,4 +1,4 @@
-"""A reader over a fetcher of two partitions."""
+"""A reader over a fetcher of two partitions, and a group member's share of them."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from millpond._core.consumer.fetch_buffer import FetchedDivergence, FetchedGap
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.record_batch import Reading
+from millpond._core.consumer.share import InHand, Share
 from millpond.wire.record import TopicPartition
 from tests.support.fakes.leader import TOPIC_ID, cluster, placed
 
@@ -44,3 +45,43 @@ class Table:
     @property
     def positions(self) -> list[int]:
         return [self.hand.position(cursor) for cursor in self.cursors]
+
+
+class Consumer:
+    """A share of partitions 0 and 1, and what it commits and releases."""
+
+    group = "g"
+
+    def __init__(self, reading=Reading()):  # noqa: B008 - immutable
+        self.table = Table(reading)
+        self.committed = {}
+        self.released = []
+        self.interruptions = 0
+        self.share = Share(self, self.table.fetcher, self.table.hand, self._interrupt)
+        for partition, cursor in enumerate(self.table.cursors):
+            self.share.begin((TOPIC_ID, partition), cursor)
+
+    def _interrupt(self):
+        self.interruptions += 1
+
+    def commit(self, offsets, _told, *, may_wait):
+        self.committed |= {partition: position.next_offset for (_, partition), position in offsets.items()}
+
+    def release(self, partitions):
+        self.released += [partition for _, partition in partitions]
+
+    def take(self):
+        """As a program does that iterates."""
+        self.share.asked()
+        value = self.table.take_record()
+        self.share.touch()
+        self.share.handed_out(InHand.RECORD)
+        return value
+
+    def commits(self):
+        self.share.commit_finished(lambda _: None, may_wait=True)
+        return self.committed
+
+    def revoke(self, partition):
+        self.share.revoke([(TOPIC_ID, partition)])
+        return [number for _, number in self.share.free]

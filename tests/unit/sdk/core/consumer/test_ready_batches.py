@@ -11,8 +11,7 @@ from millpond._core.consumer.record_batch import Reading
 from millpond._core.consumer.share import InHand
 from millpond.wire.errors import DeserializationError, InvalidRequest
 from tests.support.fakes.leader import TOPIC_ID
-from tests.unit.sdk.core.consumer.reading import Table
-from tests.unit.sdk.core.consumer.test_share import Consumer
+from tests.unit.sdk.core.consumer.reading import Consumer, Table
 
 
 class Program(Consumer):

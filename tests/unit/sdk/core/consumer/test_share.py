@@ -3,51 +3,11 @@
 from __future__ import annotations
 
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.consumer.share import InHand, Share
+from millpond._core.consumer.share import InHand
 from millpond._core.serdes import decode_with
 from millpond.wire.errors import DeserializationError
 from tests.support.fakes.leader import TOPIC_ID
-from tests.unit.sdk.core.consumer.reading import Table
-
-
-class Consumer:
-    """A share of partitions 0 and 1, and what it commits and releases."""
-
-    group = "g"
-
-    def __init__(self, reading=Reading()):  # noqa: B008 - immutable
-        self.table = Table(reading)
-        self.committed = {}
-        self.released = []
-        self.interruptions = 0
-        self.share = Share(self, self.table.fetcher, self.table.hand, self._interrupt)
-        for partition, cursor in enumerate(self.table.cursors):
-            self.share.begin((TOPIC_ID, partition), cursor)
-
-    def _interrupt(self):
-        self.interruptions += 1
-
-    def commit(self, offsets, _told, *, may_wait):
-        self.committed |= {partition: position.next_offset for (_, partition), position in offsets.items()}
-
-    def release(self, partitions):
-        self.released += [partition for _, partition in partitions]
-
-    def take(self):
-        """As a program does that iterates."""
-        self.share.asked()
-        value = self.table.take_record()
-        self.share.touch()
-        self.share.handed_out(InHand.RECORD)
-        return value
-
-    def commits(self):
-        self.share.commit_finished(lambda _: None, may_wait=True)
-        return self.committed
-
-    def revoke(self, partition):
-        self.share.revoke([(TOPIC_ID, partition)])
-        return [number for _, number in self.share.free]
+from tests.unit.sdk.core.consumer.reading import Consumer
 
 
 def test_a_record_is_finished_when_the_next_is_asked_for():
