@@ -7,7 +7,8 @@ import errno
 
 import pytest
 
-from millpond_broker.replication import stored_indexes
+from millpond import Write
+from millpond_broker.replication import cleaner, stored_indexes
 from millpond_broker.storage.key_index_file import FILE_NAME
 from tests.sim.cluster.script import play, replica, state_of, within
 from tests.sim.disk import SimFiles
@@ -67,6 +68,26 @@ def test_the_files_are_made_anew_after_compaction_and_go_with_the_index():
         await within(30, lambda: file_count(world) == 3)
         await client.admin.alter_topic("t", config={"key_index": "false"})
         await within(30, lambda: file_count(world) == 0)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("first_bytes", "is_bulk"), [(1, True), (2000, False)])
+def test_writes_defer_the_files_only_while_they_are_about_to_double_the_log(
+    first_bytes, is_bulk, monkeypatch
+):
+    monkeypatch.setattr(stored_indexes, "POLL_SECONDS", 1.0)
+    monkeypatch.setattr(cleaner, "POLL_SECONDS", 3600.0)
+
+    async def scenario(world, client):
+        await client.admin.create_topic("t", partitions=1, config=CONFIG)
+        table = client.table("t", lazy=True)
+        await table.set_many(Write(key, bytes(first_bytes)) for key in KEYS)
+        for _ in range(20):
+            await table.set(b"busy", bytes(5000))
+            await asyncio.sleep(0.25)
+        assert file_count(world) == (0 if is_bulk else 3)
+        await within(3, lambda: file_count(world) == 3)
 
     play(scenario)
 

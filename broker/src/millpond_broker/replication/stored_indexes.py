@@ -3,6 +3,9 @@
 Leaders and followers do the same: read the file, apply the batches after it, and write it again. The index
 that a leader serves from is never stored. It changes all the time, and has times that are not from the log.
 
+So every replica pays for each record that it indexes here, and pays again after a compaction. Bulk writes
+lead to one compaction after another, and are therefore indexed only when they slow down.
+
 `keys.service` runs the task, and asks for the index of a new leader.
 """
 
@@ -39,6 +42,11 @@ TAIL_OFFSETS_MIN: Final = 4096
 """A smaller log, or fewer records after the stored index, are read in about a tenth of a second."""
 KEYS_PER_TAIL_OFFSET: Final = 16
 """A large index waits for a longer tail: at most so many keys are written again for each new record."""
+BULK_SECONDS: Final = 120.0
+BULK_BYTES_PER_SECOND_MIN: Final = 8 << 10
+"""Writes are *bulk writes* if they exceed this rate, and would double the log within BULK_SECONDS. So the
+whole log, which a new leader may have to read, is at most what is written in that time.
+"""
 
 
 class _Known(NamedTuple):
@@ -47,6 +55,14 @@ class _Known(NamedTuple):
     shape: object
     due_end: int
     """The log end at which a new file is worth writing."""
+    size_bytes: int
+    seen_at: float
+    """The log's size in the previous round, and the event loop's time then."""
+
+    def has_bulk_writes(self, size_bytes: int, now: float) -> bool:
+        """Whether the log has grown to this size by bulk writes."""
+        bytes_per_second_min = max(BULK_BYTES_PER_SECOND_MIN, size_bytes / BULK_SECONDS)
+        return size_bytes - self.size_bytes > bytes_per_second_min * (now - self.seen_at)
 
 
 class StoredIndexes:
@@ -98,22 +114,24 @@ class StoredIndexes:
                         self._report_problem(partition, log)
 
     async def _look_after(self, partition: Partition, log: Log) -> None:
-        """Check the file of a log that has changed its shape, or else write a new one if that is due. So no
-        work is spent on a log that is compacted all the time.
-        """
+        """Check the file of a log that has changed its shape, or else write a new one if that is due."""
         _check_in_service(partition, log)
         shape = _shape_of(partition, log)
         known = self._known.get(partition)
+        size_bytes, now = log.size_bytes, asyncio.get_running_loop().time()
         if known is None or known.shape != shape:
             index = await self.load(partition)
             if index is None and await self._disk.run(partial(self._files.exists, log.directory / FILE_NAME)):
                 await self._write(partition, log, None)
-            self._known[partition] = _Known(shape, _due_end(index or KeyIndex(log.log_start)))
-        elif is_worth_storing(partition) and log.log_end >= known.due_end:
+            due_end = _due_end(index or KeyIndex(log.log_start))
+        else:
+            due_end = known.due_end
+            is_due = is_worth_storing(partition) and log.log_end >= due_end
             # With an open transaction, the index would depend on a marker after its end.
             can_store = not log.producers.transactions.open and not self._is_space_short()
-            if can_store:
-                self._known[partition] = _Known(shape, await self._renew(partition, log, log.log_end))
+            if is_due and can_store and not known.has_bulk_writes(size_bytes, now):
+                due_end = await self._renew(partition, log, log.log_end)
+        self._known[partition] = _Known(shape, due_end, size_bytes, now)
 
     async def _renew(self, partition: Partition, log: Log, end: int) -> int:
         """Store the index up to `end`, unless the log changes below it. Return the next `due_end`."""
@@ -126,8 +144,7 @@ class StoredIndexes:
         index.step_records = STEP_RECORDS
         is_cached = partial(partition.preloader.is_cached, wake=_ask_after_pause)
         while index.end < end or index.is_busy:
-            await asyncio.sleep(STEP_SECONDS)  # also on an idle broker, since a step may wait for the disk
-            await self._pace.rest(STEP_SECONDS)
+            await self._pause()
             _check_in_service(partition, log)
             if log.generation != generation or log.compacted.settled_below > end:
                 return end
@@ -138,6 +155,13 @@ class StoredIndexes:
         if not index.has_locks and await _fits(partition, log, stored):
             await self._write(partition, log, stored)
         return _due_end(index)
+
+    async def _pause(self) -> None:
+        """Wait between two steps: even on an idle broker, since a step may wait for the disk."""
+        await asyncio.sleep(STEP_SECONDS)
+        # Without writes, `rest` would only spin the event loop, which adds half to the cost of a step.
+        if self._pace.reserve(STEP_SECONDS):
+            await self._pace.rest(0.0)
 
     async def _write(self, partition: Partition, log: Log, stored: StoredIndex | None) -> None:
         """Write the file among the log's own writes, which end before the log is closed or deleted."""
