@@ -43,6 +43,10 @@ type Producer struct {
 	failed        int    // records of Enqueue
 	reported      int    // how many of them a Flush has told of
 	firstError    *Error // of the latest ones that were not yet reported
+
+	flushedUpTo uint64        // backpressure does not hold back records up to this number
+	heldFor     time.Duration // until backpressure releases a batch; 0 if it holds none
+	holdTimer   *time.Timer
 }
 
 // target is what one view says about writing to a topic. Looking that up would cost more than copying a
@@ -417,6 +421,8 @@ func (p *Producer) anyPartition(v *view, out *outTopic) *outPartition {
 func (p *Producer) Flush(ctx context.Context) error {
 	p.mu.Lock()
 	reported := p.reported
+	p.flushedUpTo = p.records
+	p.wake.raise()
 	var waiting []*outBatch
 	for partition := range p.busy {
 		waiting = append(waiting, partition.batches...)

@@ -76,11 +76,14 @@ type produceLink struct {
 	request *pb.ProduceRequest
 	size    int
 
+	backpressure backpressure
+
 	waitsSince  time.Time // for the connection, or for the next answer
 	hasAnswered bool
 }
 
 func (p *Producer) step(v *view, now time.Time) time.Duration {
+	p.heldFor = 0
 	for partition := range p.busy {
 		p.expire(partition, v, now)
 		if partition.inFlight == 0 {
@@ -95,7 +98,7 @@ func (p *Producer) step(v *view, now time.Time) time.Duration {
 			partition.failures = 0
 			delete(p.busy, partition)
 		} else if !partition.isDraining && !partition.hasGap && !now.Before(partition.retryAt) {
-			p.transmit(partition, v)
+			p.transmit(partition, v, now)
 		}
 	}
 	for _, l := range p.links {
@@ -105,6 +108,12 @@ func (p *Producer) step(v *view, now time.Time) time.Duration {
 		} else {
 			l.expectAnswers(now)
 		}
+	}
+	if p.heldFor > 0 {
+		if p.holdTimer == nil {
+			p.holdTimer = time.AfterFunc(p.heldFor, p.wake.raise)
+		}
+		p.holdTimer.Reset(p.heldFor)
 	}
 	p.judgeBrokers(v, now)
 	p.divert(v, now)
@@ -153,7 +162,7 @@ func (p *Producer) closeGap(partition *outPartition) {
 	partition.sequence, partition.isKnown, partition.hasGap = 0, false, false
 }
 
-func (p *Producer) transmit(partition *outPartition, v *view) {
+func (p *Producer) transmit(partition *outPartition, v *view, now time.Time) {
 	leader := v.leader(partition.id)
 	if leader == 0 {
 		partition.lastError = errNoLeader
@@ -174,6 +183,9 @@ func (p *Producer) transmit(partition *outPartition, v *view) {
 			if partition.inFlight > 0 && (isGrowing || !partition.isKnown) {
 				return
 			}
+			if isGrowing && p.isHeld(b, l, now) {
+				return
+			}
 			partition.number(b, p.compression)
 			p.attempts++
 			b.link, b.attempt, l.sent[p.attempts] = l, p.attempts, b
@@ -185,11 +197,26 @@ func (p *Producer) transmit(partition *outPartition, v *view) {
 				Batch:     b.data,
 				Follows:   follows,
 			})
+			if len(l.request.Batches) == 1 {
+				l.backpressure.pending = append(l.backpressure.pending, pendingRequest{b.attempt, p.records, now})
+			}
 		} else if b.link != l {
 			return
 		}
 		follows = proto.Int32(b.sequence)
 	}
+}
+
+// isHeld reports whether an open batch waits for the broker to catch up, and notes when to look again.
+func (p *Producer) isHeld(b *outBatch, l *produceLink, now time.Time) bool {
+	after, left := l.backpressure.holds(now)
+	if b.firstRecord <= max(after, p.flushedUpTo) {
+		return false
+	}
+	if p.heldFor == 0 || left < p.heldFor {
+		p.heldFor = left
+	}
+	return true
 }
 
 func (p *Producer) newBatch(partition *outPartition, deadline time.Time) *outBatch {
@@ -256,6 +283,7 @@ func (p *Producer) linkTo(v *view, broker uint32) *produceLink {
 		l.hasAnswered = true
 		for _, result := range response.Results {
 			if b := l.sent[result.Id]; b != nil {
+				l.backpressure.responded(result.Id, l.waitsSince, result.Error == nil)
 				p.answered(b, result)
 			}
 		}
@@ -298,6 +326,9 @@ func (p *Producer) linkEnded(l *produceLink, err *Error) {
 func (b *outBatch) detach(unknown bool) {
 	if b.link != nil {
 		delete(b.link.sent, b.attempt)
+		if len(b.link.sent) == 0 {
+			b.link.backpressure.pending = nil
+		}
 		b.partition.inFlight--
 		b.link, b.unknown = nil, b.unknown || unknown
 	}

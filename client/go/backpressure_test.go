@@ -1,0 +1,33 @@
+package millpond
+
+import (
+	"testing"
+	"time"
+)
+
+func TestOnlyABrokerThatIsBehindHoldsBatchesBack(t *testing.T) {
+	const ms = time.Millisecond
+	for name, c := range map[string]struct {
+		fastest, usual, elapsed time.Duration
+		response                uint64
+		isHeld                  bool
+	}{
+		"overloaded":                       {ms, 50 * ms, 40 * ms, 0, true},
+		"slow network":                     {50 * ms, 50 * ms, 40 * ms, 0, false},
+		"no response in time":              {ms, time.Second, 250 * ms, 0, false},
+		"only a stalled partition":         {ms, ms, 10 * ms, 0, false},
+		"another partition has a response": {ms, 50 * ms, 40 * ms, 101, false},
+		"an earlier request has one":       {ms, 50 * ms, 40 * ms, 99, true},
+	} {
+		b, now := backpressure{}, time.Now()
+		for attempt, took := uint64(1), c.fastest; attempt < 20; attempt, took = attempt+1, c.usual {
+			b.pending = append(b.pending, pendingRequest{attempt, 0, now})
+			b.responded(attempt, now.Add(took), true)
+		}
+		b.pending = append(b.pending, pendingRequest{100, 7, now})
+		b.responded(c.response, now.Add(c.elapsed), true)
+		if after, _ := b.holds(now.Add(c.elapsed)); (after == 7) != c.isHeld {
+			t.Errorf("%s: batches wait after record %d", name, after)
+		}
+	}
+}
