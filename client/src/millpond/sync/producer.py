@@ -380,7 +380,7 @@ class BoundTopic(Generic[K, V]):
         if self._thread.forked:  # in a forked child, the lock may never be released
             self._thread.check()
         inner = self._inner
-        delivery = _BlankDelivery()
+        delivery: Delivery = _BlankDelivery()
         delivery._shared = self._shared  # noqa: SLF001 - made in this module
         with self._lock:
             try:
@@ -443,7 +443,7 @@ class BoundTopic(Generic[K, V]):
         """Add a record to the buffer. If there is no room, wait for it behind the earlier waiters."""
         inner = self._inner
         value, key, headers, timestamp = record
-        delivery = _BlankDelivery()
+        delivery: Delivery = _BlankDelivery()
         delivery._shared = self._shared  # noqa: SLF001 - made in this module
         # The `try` is outside of the `with`: after an interrupt at the end of an `except`, Python 3.12 would
         # not release the lock.

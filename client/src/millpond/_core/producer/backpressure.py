@@ -49,8 +49,9 @@ class Backpressure:
         """
         self._fastest_s = math.inf
         self._typical_s = 0.0
-        self._is_behind = False
-        self._holds_after: float = math.inf
+        self.is_behind = False
+        """Whether the broker is behind. No batch above `holds_after` is then exempt from waiting."""
+        self.holds_after: float = math.inf
         """Batches with a higher number wait."""
         self.holds_until = math.inf
         """When the oldest waiting batches are released if no response arrives."""
@@ -73,7 +74,7 @@ class Backpressure:
 
     def update(self, now: float, *, is_idle: bool) -> None:
         """Work out which batches wait now. `is_idle`: the session expects no response."""
-        self._holds_after = math.inf
+        self.holds_after = math.inf
         if is_idle:
             self._pending.clear()
         if not self._pending:
@@ -81,19 +82,19 @@ class Backpressure:
         _, _, oldest_at = self._pending[0]
         latency_s = max(self._typical_s, now - oldest_at)
         is_untimed = self._fastest_s == math.inf
-        self._is_behind = is_untimed or latency_s > BEHIND_FACTOR * self._fastest_s + BEHIND_SECONDS
-        hold_s = self._hold_s() if self._is_behind else OVERLAP_SECONDS
+        self.is_behind = is_untimed or latency_s > BEHIND_FACTOR * self._fastest_s + BEHIND_SECONDS
+        hold_s = self._hold_s() if self.is_behind else OVERLAP_SECONDS
         for _, newest_batch, sent_at in self._pending:
             if now < sent_at + hold_s:
-                self._holds_after = newest_batch
+                self.holds_after = newest_batch
                 self.holds_until = sent_at + hold_s
                 return
 
     def holds(self, batch: PendingBatch) -> bool:
         """Whether an open batch waits, as of the last `update`."""
-        if batch.number <= self._holds_after:
+        if batch.number <= self.holds_after:
             return False
-        if self._is_behind:
+        if self.is_behind:
             return True
         if self._fastest_s >= FAR_SECONDS and not batch.queue.in_flight:
             return len(self._pending) >= FAR_REQUESTS

@@ -307,12 +307,13 @@ class PendingBatch:
         headers = fields[2::RECORD_FIELDS]
         times = fields[3::RECORD_FIELDS]
         count = len(times)
-        return Columns(
+        columns = (
             fields[::RECORD_FIELDS],
             None if keys[0] is None and keys.count(None) == count else keys,
             None if headers == [NO_HEADERS] * count else headers,  # stops at the first difference
             times[0] if times[0] == times[-1] and times.count(times[0]) == count else times,
         )
+        return tuple.__new__(Columns, columns)  # saves a call
 
     def timestamps(self) -> Sequence[int]:
         """The timestamps of all records. Only after encoding."""

@@ -115,6 +115,8 @@ class SenderSession:
         self.outstanding: dict[int, PendingBatch] = {}
         """Unanswered attempts by id."""
         self.backpressure = Backpressure()
+        self.held_after: float = math.inf
+        """Open batches with a higher number are known to wait until a response arrives or `wake_at`."""
         self.heard_at = 0.0
         """The time of the last answer, or of the first unanswered attempt if that is later."""
         self.wake_at = math.inf
@@ -401,6 +403,18 @@ class Sender:
 
     # --- sending ----------------------------------------------------------------------------------------
 
+    def sessions_with_new_batches(self) -> set[SenderSession]:
+        """Return the sessions that may have something to `take` after new records or a flush."""
+        sessions = set()
+        for queue in self.accumulator.active:
+            if queue.broker is None or (session := self.peers[queue.broker].session) is None:
+                continue
+            number = None if queue.open is None else queue.open.number
+            may_close = number is not None and (number <= session.held_after or number <= self.flush_up_to)
+            if may_close or queue.ready:
+                sessions.add(session)
+        return sessions
+
     def take(self, session: SenderSession, now: float) -> list[Attempt]:
         """Return the attempts for the next message of a session, taken from the broker's queues in turn.
 
@@ -408,7 +422,7 @@ class Sender:
         """
         self.accumulator.cool()
         peer = self.peers[session.broker]
-        session.wake_at = math.inf
+        session.wake_at = session.held_after = math.inf
         attempts: list[Attempt] = []
         session.backpressure.update(now, is_idle=not session.outstanding)
         size = 0
@@ -424,6 +438,8 @@ class Sender:
                 size += len(attempt.data)
                 served = True
                 is_full = size >= MESSAGE_BYTES or len(attempts) >= MESSAGE_BATCHES_MAX
+                if queue.open is None and not queue.ready and batch is queue.in_flight[-1]:
+                    break
             if served and len(peer.queues) > 1:
                 peer.put_last(queue)
             if is_full:
@@ -477,6 +493,8 @@ class Sender:
             due_at = batch.created_at + linger
         elif session.backpressure.holds(batch):
             due_at = session.backpressure.holds_until
+            if session.backpressure.is_behind:
+                session.held_after = session.backpressure.holds_after
         else:
             return True
         if now >= due_at:
@@ -547,6 +565,7 @@ class Sender:
     def answered(self, session: SenderSession, answers: Iterable[Answer], now: float) -> None:
         """Handle the answers that a session received. Answers to forgotten attempts are ignored."""
         session.heard_at = now
+        session.held_after = math.inf
         peer = self.peers.get(session.broker)
         for attempt, base_offset, error in answers:
             batch = session.outstanding.pop(attempt, None)
@@ -606,7 +625,7 @@ class Sender:
 
     def _retire_if_idle(self, queue: PartitionQueue) -> bool:
         """Deactivate an idle queue. Returns True if the queue was removed, as an idle KeyedQueue is."""
-        if not queue.idle or queue.open is not None:
+        if queue.open is not None or not queue.idle:
             return False
         self.accumulator.active.pop(queue, None)
         if not isinstance(queue, KeyedQueue):

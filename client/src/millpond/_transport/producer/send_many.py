@@ -309,7 +309,8 @@ class SendMany:
         try:
             async with asyncio.timeout_at(None if deadline is None else deadline.at):
                 for chunk in self._chunks:
-                    await settled(chunk.batch)
+                    if not chunk.batch.settled:
+                        await settled(chunk.batch)
         except TimeoutError:
             pass  # the caller's time is up: records without a result yet get an unknown outcome below
         except BaseException:  # cancelled: the next flush reports failures

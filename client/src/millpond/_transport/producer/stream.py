@@ -153,8 +153,10 @@ class ProduceStreams:
                 self._sender.fail(self._defect)
                 return
             unplaced = self._sender.place_new(self._connection.view)
+            due = self._sender.sessions_with_new_batches()
         for stream in self._streams.values():
-            stream.writer.flush()
+            if stream.session in due:
+                stream.writer.flush()
         if unplaced or self._wake_at > self._now() + self._check_seconds:
             self._wake.set()
 
