@@ -328,7 +328,8 @@ func (a announcing) Done() <-chan struct{} {
 
 func TestEachFlushThatWaitsForAFailedRecordReportsIt(t *testing.T) {
 	s := newScene(t, Topic{Partitions: 1})
-	s.python("client.admin.alter_queue(topic, topic, depth=1)")
+	s.python("client.admin.alter_queue(topic, topic, depth=1)",
+		"client.admin.purge(topic, topic)") // the depth holds once the leader has loaded the queue
 	s.send("fills the queue")
 	s.ok(errOf(s.producer.Enqueue(s.ctx, s.record("waits"))))
 	waiting, results := make(chan bool, 2), make(chan error, 2)
