@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import Attributes
-from millpond.wire.record import NO_HEADERS, Headers
+from millpond.wire.record import Headers, split_headers
 
 _U32: Final = "I"
 _I64: Final = "q"
@@ -440,21 +440,18 @@ class _Reader:
         return [index for index, bit in enumerate(reversed(f"{bits:b}")) if bit == "1"]
 
     def blobs(self, lengths: array[int]) -> list[bytes]:
-        return list(map(self.section(lengths).read, lengths))
+        start = self._at
+        end = self._at = start + sum(lengths)
+        if end > self._size:
+            raise CorruptBatch(reason=f"blobs of {end - start} bytes, {self._size - start} are left")
+        if len(lengths) == 1:
+            return [self._body[start:end]]
+        return list(map(stream_at(self._body, start).read, lengths))
 
     def packed(self, lengths: array[int], nulls: Sequence[int]) -> Blobs:
         if any(map(lengths.__getitem__, nulls)):
             raise CorruptBatch(reason="a null key or value with bytes")
         return Blobs(lengths, nulls, self._take(sum(lengths)))
-
-    def section(self, lengths: array[int]) -> BytesIO:
-        """Skip blobs of these lengths, and return a stream that stands at the first."""
-        size = sum(lengths)
-        left = self._size - self._at
-        if size > left:
-            raise CorruptBatch(reason=f"blobs of {size} bytes, {left} are left")
-        self._at += size
-        return stream_at(self._body, self._at - size)
 
     def finish(self) -> None:
         if self._at != self._size:
@@ -479,11 +476,7 @@ def _with_nulls(items: list[bytes], nulls: Sequence[int], what: str) -> list[byt
 
 def _build_headers(counts: array[int], names: list[bytes], contents: list[bytes]) -> list[Headers]:
     try:
-        pairs = list(zip([name.decode() for name in names], contents, strict=True))
+        pairs = tuple(zip(map(bytes.decode, names), contents, strict=True))
     except UnicodeDecodeError:
         raise CorruptBatch(reason="a header name that is not UTF-8") from None
-    ends = accumulate(counts)
-    return [
-        Headers.from_items(tuple(pairs[end - count : end])) if count else NO_HEADERS
-        for count, end in zip(counts, ends, strict=True)
-    ]
+    return split_headers(pairs, counts)

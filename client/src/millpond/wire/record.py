@@ -90,6 +90,20 @@ class Headers(Mapping[str, bytes]):
 NO_HEADERS: Final = Headers()
 
 
+def split_headers(pairs: tuple[tuple[str, bytes], ...], counts: Iterable[int]) -> list[Headers]:
+    """Divide decoded pairs among records that have `counts` of them each."""
+    column = []
+    start = 0
+    for count in counts:
+        headers = NO_HEADERS
+        if count:
+            headers = object.__new__(Headers)
+            headers._items = pairs[start : start + count]
+            start += count
+        column.append(headers)
+    return column
+
+
 class _Steering(bytes):
     """The value of a `millpond-` header, such as an expiry, which applies only to the message that it came
     with.
@@ -143,7 +157,7 @@ def mark_consumed(headers: Headers) -> Headers:
     """Mark the headers of a consumed record, so that a record which copies them gets no expiry or reply
     address.
     """
-    items = headers.multi_items()
+    items = headers._items  # noqa: SLF001 - saves a call per record
     for name, _ in items:
         if name in _NOT_PASSED_ON:
             return _Consumed.from_items(items)

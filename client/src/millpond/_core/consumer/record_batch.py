@@ -258,7 +258,7 @@ def open_batch(
     batch = _trim_to_read_range(item, decoded)
     if not batch.offsets:
         return []
-    return deserialize_batch(batch, reading)
+    return deserialize_batch(batch, reading) if has_decoders else [batch]
 
 
 def decode_own_batch(
@@ -306,7 +306,7 @@ def _marked(headers: Sequence[Headers] | None) -> list[Headers] | None:
 def _is_read_whole(item: FetchedBatch) -> bool:
     """Whether neither the position nor the end of reading lies inside the batch."""
     header = item.batch.header
-    return item.start <= header.base_offset and item.next_offset == header.next_offset
+    return item.start <= header.base_offset and (item.stop is None or item.stop >= header.next_offset)
 
 
 def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatch[Any, Any]:
