@@ -184,7 +184,7 @@ client.admin.brokers()""",
 client = millpond.sync.connect()
 producer = client.producer()
 producer.send(topic, b"v")
-next(client.consumer(topic, value_deserializer=lambda value: producer.send(topic, value)))""",
+client.consumer(topic, value_deserializer=lambda value: producer.send(topic, value)).poll(timeout=None)""",
     ),
     "gevent without its threads": (
         "patch both",
