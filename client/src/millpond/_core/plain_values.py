@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, date, datetime
+from keyword import iskeyword
 from typing import Any, Final
 
 _NEVER: Final = "False"
@@ -170,7 +171,7 @@ class PlainTests:
             return _NEVER
         if not all(_is_plain_attribute(kind, field.name) for field in fields):
             return _NEVER
-        parts = {f"getattr(value, {field.name!r})": self.of_msgspec(field.type) for field in fields}
+        parts = {f"value.{field.name}": self.of_msgspec(field.type) for field in fields}
         return self._instance(kind, parts)
 
     def _instance(self, kind: type, parts: Mapping[str, str]) -> str:
@@ -188,7 +189,7 @@ class PlainTests:
     def _define(self, parameter: str, lines: list[str]) -> str:
         name = self._name(None)
         source = "\n    ".join((f"def {name}({parameter}):", *lines))
-        exec(source, self._globals)  # noqa: S102 - a type contributes only quoted field names and numbers
+        exec(source, self._globals)  # noqa: S102 - a type contributes only numbers, and quoted or checked names
         return name
 
     def _name(self, constant: object) -> str:
@@ -232,7 +233,8 @@ def _is_plain_model(schema: Any) -> bool:
 
 
 def _is_plain_attribute(kind: type, name: str) -> bool:
-    """Whether a field is public, and setting it runs no user code."""
+    """Whether a field has a public identifier, and setting it runs no user code."""
     member = inspect.getattr_static(kind, name, None)
     has_setter = inspect.isdatadescriptor(member) and not inspect.ismemberdescriptor(member)
-    return not (has_setter or name.startswith("_"))
+    is_identifier = name.isascii() and name.isidentifier() and not iskeyword(name)
+    return is_identifier and not (has_setter or name.startswith("_"))
