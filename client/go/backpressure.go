@@ -1,7 +1,6 @@
 package millpond
 
 import (
-	"math"
 	"time"
 )
 
@@ -9,22 +8,30 @@ const (
 	holdFactor   = 4 // typical response times for which a request holds batches back
 	holdMin      = 10 * time.Millisecond
 	holdMax      = 250 * time.Millisecond
-	behindMargin = 3 * time.Millisecond
+	behindMargin = 4 * time.Millisecond
 )
 
 // backpressure makes open batches wait for the response to earlier requests while a broker is behind, so
-// that it gets fewer and larger batches. A broker is behind if its responses take much longer than its
+// that it gets fewer and larger batches. A broker is behind if its responses take longer than its
 // fastest one; a slow disk or network alone holds nothing back. A request is pending only until the first
 // response to it or to a later request, so a stalled partition does not hold back the others.
 type backpressure struct {
 	pending          []pendingRequest // oldest first; bounded by the batches in flight
+	gate             pendingRequest   // the one that open batches wait for; they then leave together
 	fastest, typical time.Duration
 }
 
 type pendingRequest struct {
 	firstAttempt uint64
-	newestRecord uint64 // of the producer, when the request was sent
 	sentAt       time.Time
+}
+
+// sent records a request. It becomes the gate unless the previous gate still holds.
+func (b *backpressure) sent(request pendingRequest) {
+	if b.holdsFor(request.sentAt) == 0 {
+		b.gate = request
+	}
+	b.pending = append(b.pending, request)
 }
 
 // responded records a response. Rejections are not timed, because they do not wait for replication.
@@ -44,18 +51,15 @@ func (b *backpressure) responded(attempt uint64, now time.Time, isAcknowledged b
 	b.typical += (min(took, 2*b.holdTime()) - b.typical) / 4
 }
 
-// holds returns the record number after which open batches wait, and for how long at most.
-func (b *backpressure) holds(now time.Time) (after uint64, left time.Duration) {
+// holdsFor returns how much longer open batches wait at most. Those of the gate's own step do not wait.
+func (b *backpressure) holdsFor(now time.Time) time.Duration {
 	isBehind := len(b.pending) > 0 &&
-		max(b.typical, now.Sub(b.pending[0].sentAt)) > b.fastest*3/2+behindMargin
-	if isBehind {
-		for _, request := range b.pending {
-			if left := b.holdTime() - now.Sub(request.sentAt); left > 0 {
-				return request.newestRecord, left
-			}
-		}
+		max(b.typical, now.Sub(b.pending[0].sentAt)) > b.fastest*9/8+behindMargin
+	left := b.holdTime() - now.Sub(b.gate.sentAt)
+	if isBehind && b.gate.firstAttempt >= b.pending[0].firstAttempt && left > 0 && now.After(b.gate.sentAt) {
+		return left
 	}
-	return math.MaxUint64, 0
+	return 0
 }
 
 func (b *backpressure) holdTime() time.Duration {

@@ -13,6 +13,7 @@ func TestOnlyABrokerThatIsBehindHoldsBatchesBack(t *testing.T) {
 		isHeld                  bool
 	}{
 		"overloaded":                       {ms, 50 * ms, 40 * ms, 0, true},
+		"in the same step":                 {ms, 50 * ms, 0, 0, false},
 		"slow network":                     {50 * ms, 50 * ms, 40 * ms, 0, false},
 		"no response in time":              {ms, time.Second, 250 * ms, 0, false},
 		"only a stalled partition":         {ms, ms, 10 * ms, 0, false},
@@ -21,13 +22,13 @@ func TestOnlyABrokerThatIsBehindHoldsBatchesBack(t *testing.T) {
 	} {
 		b, now := backpressure{}, time.Now()
 		for attempt, took := uint64(1), c.fastest; attempt < 20; attempt, took = attempt+1, c.usual {
-			b.pending = append(b.pending, pendingRequest{attempt, 0, now})
+			b.sent(pendingRequest{attempt, now})
 			b.responded(attempt, now.Add(took), true)
 		}
-		b.pending = append(b.pending, pendingRequest{100, 7, now})
+		b.sent(pendingRequest{100, now})
 		b.responded(c.response, now.Add(c.elapsed), true)
-		if after, _ := b.holds(now.Add(c.elapsed)); (after == 7) != c.isHeld {
-			t.Errorf("%s: batches wait after record %d", name, after)
+		if left := b.holdsFor(now.Add(c.elapsed)); (left > 0) != c.isHeld {
+			t.Errorf("%s: batches wait for %v", name, left)
 		}
 	}
 }

@@ -198,7 +198,7 @@ func (p *Producer) transmit(partition *outPartition, v *view, now time.Time) {
 				Follows:   follows,
 			})
 			if len(l.request.Batches) == 1 {
-				l.backpressure.pending = append(l.backpressure.pending, pendingRequest{b.attempt, p.records, now})
+				l.backpressure.sent(pendingRequest{b.attempt, now})
 			}
 		} else if b.link != l {
 			return
@@ -209,8 +209,8 @@ func (p *Producer) transmit(partition *outPartition, v *view, now time.Time) {
 
 // isHeld reports whether an open batch waits for the broker to catch up, and notes when to look again.
 func (p *Producer) isHeld(b *outBatch, l *produceLink, now time.Time) bool {
-	after, left := l.backpressure.holds(now)
-	if b.firstRecord <= max(after, p.flushedUpTo) {
+	left := l.backpressure.holdsFor(now)
+	if left == 0 || b.firstRecord <= p.flushedUpTo {
 		return false
 	}
 	if p.heldFor == 0 || left < p.heldFor {

@@ -1,13 +1,15 @@
 """Decides how long a batch that is not full waits for more records, unless the program has set `linger`.
 
-A batch waits for the requests that were pending when it was created. An idle producer therefore sends
-immediately, and a broker that falls behind gets fewer and larger batches. Three rules limit the wait:
+Batches wait while one request, the *gate*, is pending. They then leave together, and their request is the
+next gate. An idle producer therefore sends immediately, and a broker that falls behind gets fewer and larger
+batches. Three rules limit the wait:
 
 - A request is pending only until the broker responds to any batch of it, or of a later request. A stalled
   partition therefore does not hold back the others.
 - While responses are about as fast as they have ever been, their latency comes from a disk or the network,
   and waiting would not reduce it. Requests then overlap.
-- A request holds batches back for at most a few typical response times.
+- The gate holds for at most a few typical response times. After that, a batch waits only for its own
+  partition, so that a broker that pauses does not find a backlog of tiny batches.
 
 `sender` keeps one `Backpressure` per session. Times are seconds of its clock.
 """
@@ -21,14 +23,21 @@ from typing import Final
 from millpond._core.producer.batch import PendingBatch
 
 OVERLAP_SECONDS: Final = 0.005
-"""How long a request holds batches back while the broker keeps up."""
+OVERLAP_SHARE: Final = 1 / 6
+"""While the broker keeps up, the gate holds for OVERLAP_SECONDS, or this share of the fastest response time
+if that is longer. More frequent requests would use up a partition's batches in flight early in a round trip.
+"""
 HOLD_FACTOR: Final = 4
-"""How many typical response times a request holds batches back while the broker is behind."""
+"""How many typical response times the gate holds while the broker is behind."""
 HOLD_SECONDS_MIN: Final = 0.01
 HOLD_SECONDS_MAX: Final = 0.25
-BEHIND_FACTOR: Final = 1.5
-BEHIND_SECONDS: Final = 0.003
-"""A broker is behind if responses take longer than BEHIND_FACTOR times the fastest one, plus this."""
+PARTITION_SECONDS_MAX: Final = 1.0
+"""How long a batch waits for the previous batch of its partition while the broker is behind."""
+BEHIND_FACTOR: Final = 1.125
+BEHIND_SECONDS: Final = 0.004
+"""A broker is behind if responses take longer than BEHIND_FACTOR times the fastest one, plus this. The
+factor is small, because even the fastest response may have waited for a busy broker.
+"""
 SMOOTHING: Final = 0.25
 """The weight of the latest response time in the typical one."""
 SMALL_BYTES: Final = 16 << 10
@@ -43,29 +52,32 @@ class Backpressure:
     """The pending requests and the response times of one session."""
 
     def __init__(self) -> None:
-        self._pending: deque[tuple[int, int, float]] = deque()
-        """For each request, oldest first: the id of its first attempt, the number of the producer's newest
-        batch at that time, and the time. Bounded by the batches in flight.
-        """
+        self._pending: deque[tuple[int, float]] = deque()
+        """The first attempt's id and the time of each request, oldest first. Bounded by batches in flight."""
+        self._gate = 0, 0.0
+        """The gate's entry in `_pending`."""
         self._fastest_s = math.inf
         self._typical_s = 0.0
         self.is_behind = False
         """Whether the broker is behind. No batch above `holds_after` is then exempt from waiting."""
         self.holds_after: float = math.inf
-        """Batches with a higher number wait."""
-        self.holds_until = math.inf
-        """When the oldest waiting batches are released if no response arrives."""
+        """Batches with a higher number wait for the gate. Infinite if there is no gate."""
+        self._holds_until = math.inf
+        """When the gate stops holding if no response arrives."""
 
-    def sent(self, first_attempt: int, newest_batch: int, now: float) -> None:
-        """Record a request."""
-        self._pending.append((first_attempt, newest_batch, now))
+    def sent(self, first_attempt: int, exempt_up_to: int, now: float) -> None:
+        """Record a request, after `update`. Batches up to the number `exempt_up_to` do not wait for it."""
+        self._pending.append((first_attempt, now))
+        if self.holds_after == math.inf:
+            self._gate = first_attempt, now
+            self.holds_after = exempt_up_to
 
     def responded(self, attempt: int, now: float, *, is_acknowledged: bool) -> None:
         """Record a response. Rejections are not timed, because they do not wait for replication."""
         pending = self._pending
         sent_at = None
         while pending and pending[0][0] <= attempt:
-            _, _, sent_at = pending.popleft()
+            _, sent_at = pending.popleft()
         if sent_at is not None and is_acknowledged:
             took_s = now - sent_at
             self._fastest_s = min(self._fastest_s, took_s)
@@ -74,24 +86,31 @@ class Backpressure:
 
     def update(self, now: float, *, is_idle: bool) -> None:
         """Work out which batches wait now. `is_idle`: the session expects no response."""
-        self.holds_after = math.inf
         if is_idle:
             self._pending.clear()
         if not self._pending:
+            self.holds_after = math.inf
+            self.is_behind = False
             return
-        _, _, oldest_at = self._pending[0]
+        oldest_attempt, oldest_at = self._pending[0]
         latency_s = max(self._typical_s, now - oldest_at)
         is_untimed = self._fastest_s == math.inf
         self.is_behind = is_untimed or latency_s > BEHIND_FACTOR * self._fastest_s + BEHIND_SECONDS
-        hold_s = self._hold_s() if self.is_behind else OVERLAP_SECONDS
-        for _, newest_batch, sent_at in self._pending:
-            if now < sent_at + hold_s:
-                self.holds_after = newest_batch
-                self.holds_until = sent_at + hold_s
-                return
+        hold_s = self._hold_s() if self.is_behind else max(OVERLAP_SECONDS, OVERLAP_SHARE * self._fastest_s)
+        gate_attempt, gate_at = self._gate
+        self._holds_until = gate_at + hold_s
+        if gate_attempt < oldest_attempt or now >= self._holds_until:
+            self.holds_after = math.inf
 
-    def holds(self, batch: PendingBatch) -> bool:
-        """Whether an open batch waits, as of the last `update`."""
+    def due_at(self, batch: PendingBatch) -> float:
+        """When to send or reconsider an open batch if no response arrives, as of the last `update`."""
+        if self._gate_holds(batch):
+            return self._holds_until
+        if self.is_behind and batch.queue.in_flight:
+            return batch.created_at + PARTITION_SECONDS_MAX
+        return -math.inf
+
+    def _gate_holds(self, batch: PendingBatch) -> bool:
         if batch.number <= self.holds_after:
             return False
         if self.is_behind:

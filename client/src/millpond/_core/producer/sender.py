@@ -426,8 +426,9 @@ class Sender:
         attempts: list[Attempt] = []
         session.backpressure.update(now, is_idle=not session.outstanding)
         size = 0
+        is_full = False
         for queue in peer.in_turn(self.accumulator.active):
-            served = is_full = False
+            served = False
             while not is_full and (batch := self._next_batch_to_send(queue, session, now)) is not None:
                 if (attempt := self._start_attempt(queue, batch)) is None:
                     continue
@@ -445,7 +446,8 @@ class Sender:
             if is_full:
                 break
         if attempts:
-            session.backpressure.sent(attempts[0].id, self.accumulator.last_number, now)
+            # Batches that did not fit into this message follow without waiting for it.
+            session.backpressure.sent(attempts[0].id, self.accumulator.last_number if is_full else 0, now)
         # Only a stream that has its connection asks for messages, so the wait for a connection is over.
         if peer.connect_by < math.inf:
             peer.connect_by = math.inf
@@ -491,12 +493,11 @@ class Sender:
         linger = self.options.linger
         if linger is not None:
             due_at = batch.created_at + linger
-        elif session.backpressure.holds(batch):
-            due_at = session.backpressure.holds_until
-            if session.backpressure.is_behind:
-                session.held_after = session.backpressure.holds_after
         else:
-            return True
+            backpressure = session.backpressure
+            due_at = backpressure.due_at(batch)
+            if backpressure.is_behind and batch.number > backpressure.holds_after:
+                session.held_after = backpressure.holds_after
         if now >= due_at:
             return True
         session.wake_at = min(session.wake_at, due_at)

@@ -72,6 +72,42 @@ def test_waiting_batches_leave_together_if_no_response_arrives():
     assert records(request) == {2: 1, 4: 1}
 
 
+def test_overlapping_requests_merge_while_the_broker_is_behind():
+    link = Link(*OVERLOADED)
+    first = link.send(0)
+    assert not link.send(2)
+    assert link.send(*[0] * 60)
+    assert not link.send(4)
+    link.respond(first)
+    assert records(link.send()).keys() == {2, 4}
+
+
+def test_a_broker_that_pauses_gets_one_batch_per_partition_and_second():
+    link = Link(*FAST)
+    link.send(0, 2)
+    for _ in range(20):
+        assert not link.send(0, 2, after_s=0.02)
+    assert records(link.send(4)) == {4: 1}
+    assert records(link.send(after_s=0.7)) == {0: 20, 2: 20}
+
+
+def test_a_late_response_for_one_partition_causes_no_request_of_its_own():
+    link = Link(*OVERLOADED)
+    first = link.send(0)
+    second = link.send(0, 2, after_s=0.3)
+    assert records(second) == {2: 1}
+    link.respond(first)
+    assert not link.send(2)
+    link.respond(second)
+    assert records(link.send()) == {0: 1, 2: 1}
+
+
+def test_batches_that_did_not_fit_into_a_request_follow_immediately(monkeypatch):
+    link = Link(*OVERLOADED)
+    monkeypatch.setattr("millpond._core.producer.sender.MESSAGE_BATCHES_MAX", 2)
+    assert [len(link.send(0, 2, 4)), len(link.send())] == [2, 1]
+
+
 def test_full_batches_neither_wait_nor_starve_a_quiet_partition():
     link = Link(*OVERLOADED)
     first = link.send(0)
