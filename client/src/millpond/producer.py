@@ -373,7 +373,8 @@ class Producer(Delivering, HasPart[ProducerPart], Generic[K, V]):
             except NoRoomError as full:
                 record = full.record
             else:
-                if pipeline.now() >= pipeline.yield_at:
+                now = pipeline.now  # CPython optimizes this, but not the call of an attribute
+                if now() >= pipeline.yield_at:
                     await asyncio.sleep(0)
                 return delivery
             return await bound._add_with_room(record, partition, pipeline.deadline(timeout))  # noqa: SLF001 - as above

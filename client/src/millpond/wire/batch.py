@@ -128,9 +128,10 @@ def encode_batch(
     else:
         assert len(timestamps) == count, "there is one timestamp for each value"
         base = timestamps[0]
-        latest = max(timestamps)
-        earliest = min(timestamps)
-        deltas = None if latest == base == earliest else [timestamp - base for timestamp in timestamps]
+        distinct = set(timestamps)  # usually a few
+        latest = max(distinct)
+        earliest = min(distinct)
+        deltas = None if latest == earliest else [timestamp - base for timestamp in timestamps]
     if earliest < -TIMESTAMP_MAX_MS or latest > TIMESTAMP_MAX_MS:
         wrong = earliest if earliest < -TIMESTAMP_MAX_MS else latest
         raise InvalidRecord(reason=f"timestamp {wrong} ms is out of range for a record")
