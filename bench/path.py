@@ -19,7 +19,7 @@ from millpond.v1 import produce_pb2
 from millpond.wire.batch import decode_batch, encode_batch, parse_batch
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.replication.messages import Acknowledgement, Push
-from millpond_broker.peers.replication_messages import Acknowledged, Pushed
+from millpond_broker.peers.replication_messages import Acknowledgements, Pushes
 from millpond_broker.rpc.peers.replication_codec import decode, encode
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.group_commit import GroupCommit
@@ -72,15 +72,15 @@ class Replicas:
             "leader: read for a push",
             lambda: self.leader.read_framed(appended.base_offset, 1 << 20, self.leader.log_end),
         )
-        push = Pushed(TOPIC_ID, 0, Push(0, 1, appended.base_offset, appended.base_offset, 0), framed.data)
+        push = Pushes([(TOPIC_ID, 0, Push(0, 1, appended.base_offset, appended.base_offset, 0), framed.data)])
         head, body = self.step("leader: push to bytes", lambda: encode(push))
         pushed = self.step("follower: bytes to push", lambda: decode(head, body))
-        batches = self.step("follower: frames and checksums", lambda: parse_push(pushed.data))
+        batches = self.step("follower: frames and checksums", lambda: parse_push(pushed.rows[0][-1]))
         self.step("follower: append", lambda: self.follower.append_replica(batches))
         self.step("leader: sync", lambda: self.sync(self.leader))
         self.step("follower: sync", lambda: self.sync(self.follower))
         end = self.follower.log_end
-        said = Acknowledged(TOPIC_ID, 0, Acknowledgement(0, 1, end, end))
+        said = Acknowledgements([(TOPIC_ID, 0, Acknowledgement(0, 1, end, end))])
         self.step("acknowledgement there and back", lambda: decode(*encode(said)))
         result = produce_pb2.ProduceResponse(
             results=[produce_pb2.ProduceResult(id=1, base_offset=appended.base_offset)]

@@ -375,18 +375,18 @@ class World:
         broker = self._some(lambda broker: broker.leader is not None)
         if broker is not None and broker.leader is not None:
             if self.random.random() < 0.5:
-                broker.leader.owe(broker.leader.high_watermark)
+                broker.leader.followers.owe(broker.leader.high_watermark)
             for follower_id in self.brokers:
                 if self.random.random() < 0.5 and (stream := self._stream(broker, follower_id)):
                     self._push(broker, follower_id, stream)
 
     def _push(self, broker: Broker, follower_id: int, stream: Stream) -> None:
         assert broker.leader is not None, "only a leader pushes"
-        due = broker.leader.due(follower_id)
+        due = broker.leader.followers.due(follower_id)
         if isinstance(due, Push):
             batches = broker.disk.read(due.from_offset, self.random.randint(1, 3))
             next_offset = batches[-1].next_offset if batches else due.from_offset
-            broker.leader.pushed(follower_id, due, next_offset)
+            broker.leader.followers.pushed(follower_id, due, next_offset)
             stream.down.append((due, batches))
         elif due is not None:
             stream.down.append(due)

@@ -176,7 +176,7 @@ MUTANTS = [
         stories.test_messages_of_other_sessions_are_ignored,
     ),
     Mutant(Follower, "begin", cut_by_high_watermark, Plan()),
-    Mutant(InSync, "has_enough", property(high_watermark_moves_below_min_insync), Plan()),  # type: ignore[arg-type]  # replaces one
+    Mutant(InSync, "has_enough", property(high_watermark_moves_below_min_insync, lambda *_: None), Plan()),
     Mutant(Followers, "position_reported", one_that_diverges_is_counted, Plan()),
     Mutant(Followers, "position_reported", divergence_is_not_looked_for, Plan()),
     Mutant(Leader, "_review_isr_candidate", whoever_has_a_session_may_join, Plan()),

@@ -1,6 +1,9 @@
-"""Batches of many streams that reach a broker in one turn of its loop share a write."""
+"""Batches of many streams that reach a broker in one turn of its loop share a write. Those of many partitions
+share their replication messages and their sync.
+"""
 
 import asyncio
+from collections import Counter
 from contextlib import AsyncExitStack
 from random import Random
 
@@ -9,8 +12,11 @@ import pytest
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import CorruptBatch, OutOfOrderSequence, QueueFull
 from millpond_broker.core.replication.leader import Acks
+from millpond_broker.peers import replication_messages
+from millpond_broker.peers.port import Purpose
 from millpond_broker.serving.produce import Batch
 from millpond_broker.storage.log import Log
+from tests.sim.cluster.peers import through_codecs
 from tests.sim.cluster.script import play, values_of, within
 
 STREAMS = 20
@@ -24,7 +30,7 @@ async def one_turn(world, batches):
         async with AsyncExitStack() as stack:
             sessions = [await stack.enter_async_context(host.broker.produce_stream()) for _ in range(STREAMS)]
             for number, (stream, data) in enumerate(batches):
-                sessions[stream].offer(Batch(number, world.image.topic_ids["t"], 0, data), Acks.ALL)
+                sessions[stream].offer([Batch(number, world.image.topic_ids["t"], 0, data)], Acks.ALL)
             while len(results) < len(batches):
                 await asyncio.sleep(0.01)
                 results.update((each.id, each) for session in sessions for each in session.take())
@@ -100,3 +106,32 @@ def test_a_turn_does_not_exceed_the_depth_of_a_queue():
         assert [type(each.error) for each in results] == [type(None)] * 5 + [QueueFull] * (STREAMS - 5)
 
     play(story, brokers=1, voters=1)
+
+
+@pytest.mark.parametrize(
+    ("rows_level", "expected"),
+    [(24, {"Pushes": 6, "Acknowledgements": 6}), (1000, {"Pushed": 60, "Acknowledged": 60})],
+    ids=["rows", "below the feature level"],
+)
+def test_the_partitions_of_a_request_share_their_replication_messages(monkeypatch, rows_level, expected):
+    sent = Counter()
+    monkeypatch.setattr(replication_messages, "ROWS_LEVEL", rows_level)
+
+    def count(purpose, message):
+        if purpose == Purpose.REPLICATION.value:
+            sent[type(message).__name__] += 1
+        return through_codecs(purpose, message)
+
+    async def story(world, client):
+        world.network.passed = count
+        await client.admin.create_topic("t", partitions=30)
+        async with client.producer(linger=1) as producer:
+            for _ in range(2):  # the first round connects
+                await asyncio.sleep(10)
+                sent.clear()
+                for partition in range(30):
+                    await producer.enqueue("t", b"value", partition=partition)
+                await producer.flush()
+        assert sent == expected
+
+    play(story, brokers=3, voters=3)

@@ -606,6 +606,7 @@ class Broker:
 
         session = ProduceSession(partitions, self._backlog, self._clock, self.metrics, check_room)
         session.has_depth = self.queues().backlogs.has_depth
+        session.has_space = self._reserve.has_room
         self.metrics.produce_streams += 1
         self._streams[session] = None
         try:

@@ -146,7 +146,7 @@ _STATX_INODE: Final = 0x100
 _AT_CURRENT_DIRECTORY: Final = -100
 
 
-def device_and_inode(path: Path) -> tuple[int, int]:
+def device_and_inode(path: bytes) -> tuple[int, int]:
     """Return the device and the inode of a path. Raises OSError.
 
     This uses statx(2), which can ask for the inode without the file's times. Once those times were read,
@@ -154,10 +154,10 @@ def device_and_inode(path: Path) -> tuple[int, int]:
     inode for that.
     """
     answer = _STATX_ANSWER()
-    if _statx is not None and not _statx(_AT_CURRENT_DIRECTORY, bytes(path), 0, _STATX_INODE, answer):
+    if _statx is not None and not _statx(_AT_CURRENT_DIRECTORY, path, 0, _STATX_INODE, answer):
         inode, major, minor = _STATX.unpack(answer)
         return os.makedev(major, minor), inode
-    found = path.stat()  # without statx, or to raise the error with which statx has failed
+    found = os.stat(path)  # noqa: PTH116 - a Path takes no bytes; this also raises the error of statx
     return found.st_dev, found.st_ino
 
 

@@ -259,7 +259,7 @@ MUTANTS: Final = (
         "the high watermark moves below the minimum ISR",
         in_sync.InSync,
         "has_enough",
-        property(lambda _self: True),
+        property(lambda _self: True, lambda *_: None),
         ("isr-reaches-hw", "leader-completeness", "maximal-isr"),
         found_by=3,
         also=_IGNORES_THE_ELR,

@@ -124,7 +124,7 @@ async def _produce(broker: Broker, end: End, answered: Answered) -> None:
                 assert isinstance(message, Batches), "nothing else is sent"
                 for batch in message.batches:
                     offered[batch.id] = ((batch.topic_id, batch.partition), message.acks)
-                    session.offer(batch, message.acks)
+                session.offer(message.batches, message.acks)
                 await session.room()
 
     async def give() -> None:

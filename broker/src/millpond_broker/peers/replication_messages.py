@@ -2,14 +2,17 @@
 broker.
 
 The follower opens the stream, identifies itself, and then reports the position of each of its replicas that
-follow this leader. The bytes of batches are passed on from the leader's disk to the follower's without being
-copied into messages. `replication/follower_stream.py` and `replication/leader_stream.py` are the two ends.
+follow this leader. Pushes, acknowledgements and credits travel as the rows of one message for many
+partitions. `replication/follower_stream.py` and `replication/leader_stream.py` are the two ends.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any, ClassVar, NamedTuple
 
+from millpond_broker.core.metadata.commands import ROWS_LEVEL
 from millpond_broker.core.replication.messages import Acknowledgement, Answer, PositionReport, Push
 
 
@@ -34,8 +37,7 @@ class PositionReported:
     report: PositionReport
 
 
-@dataclass(slots=True)  # not frozen: each send makes four of these, and a frozen one takes five times as long
-class Acknowledged:
+class Acknowledged(NamedTuple):
     """A follower's acknowledgement of how far it has replicated one partition."""
 
     topic_id: bytes
@@ -43,8 +45,7 @@ class Acknowledged:
     acknowledgement: Acknowledgement
 
 
-@dataclass(frozen=True, slots=True)
-class CreditReturned:
+class CreditReturned(NamedTuple):
     """Returns credit for received bytes of a partition (rule 38)."""
 
     topic_id: bytes
@@ -61,8 +62,7 @@ class Answered:
     answer: Answer
 
 
-@dataclass(slots=True)  # not frozen: each send makes four of these, and a frozen one takes five times as long
-class Pushed:
+class Pushed(NamedTuple):
     """More of the leader's log. `data` has whole batches in order as they are stored, each with the leader's
     frame; it is empty if only offsets are sent.
     """
@@ -73,5 +73,40 @@ class Pushed:
     data: bytes
 
 
-FromFollower = Hello | PositionReported | Acknowledged | CreditReturned
-FromLeader = Answered | Pushed
+@dataclass(slots=True)
+class Pushes:
+    """The pushes of many partitions. Each row has the fields of `Pushed`."""
+
+    rows: list[tuple[bytes, int, Push, bytes]]
+    single: ClassVar = Pushed
+
+
+@dataclass(slots=True)
+class Acknowledgements:
+    """The acknowledgements of many partitions. Each row has the fields of `Acknowledged`."""
+
+    rows: list[tuple[bytes, int, Acknowledgement]]
+    single: ClassVar = Acknowledged
+
+
+@dataclass(slots=True)
+class Credits:
+    """The returned credit of many partitions. Each row has the fields of `CreditReturned`."""
+
+    rows: list[tuple[bytes, int, int]]
+    single: ClassVar = CreditReturned
+
+
+FromFollower = Hello | PositionReported | Acknowledgements | Acknowledged | Credits | CreditReturned
+FromLeader = Answered | Pushes | Pushed
+
+
+def send_rows(
+    send: Callable[[Any], None], message: Pushes | Acknowledgements | Credits, feature_level: int
+) -> None:
+    """Send the message, or one message for each of its rows while older brokers may be in the cluster."""
+    if feature_level >= ROWS_LEVEL:
+        send(message)
+    else:
+        for row in message.rows:
+            send(message.single._make(row))

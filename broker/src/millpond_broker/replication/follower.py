@@ -16,7 +16,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed, StorageFull, UnsupportedFormat
 from millpond.wire.record import TopicPartition
@@ -24,13 +24,10 @@ from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.replication.follower import Follower, FollowerEffects, FollowerFault, FollowerState
 from millpond_broker.core.replication.messages import Acknowledgement, Answer, PositionReport, Push, Serving
 from millpond_broker.observe.logs import event
-from millpond_broker.peers.replication_messages import Acknowledged, PositionReported
 from millpond_broker.replication.deletion_guard import DeletionGuard
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push
 
-FromLeader = TypeVar("FromLeader", Serving, Push)
-ToLeader = TypeVar("ToLeader", PositionReport, Acknowledgement)
 _log: Final = logging.getLogger(__name__)
 
 POSITION_BACKOFF: Final = Backoff.doubling(0.02, 0.5)
@@ -55,6 +52,16 @@ class FollowingReplica(Protocol):
 
     def wake_watchers(self) -> None:
         """Wake the consumers that wait to read from this replica."""
+
+
+class LeaderLink(Protocol):
+    """The open stream to the leader. Messages arrive in the order of these calls."""
+
+    def report(self, key: tuple[bytes, int], report: PositionReport) -> None:
+        """Send a partition's position report."""
+
+    def acknowledge(self, key: tuple[bytes, int], acknowledgement: Acknowledgement) -> None:
+        """Send a partition's acknowledgement."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -98,8 +105,8 @@ class Following:
         self._is_push_waiting = False
         # Whether the leader was told a log start that is behind, because the true one was not durable.
         self._owes_log_start = False
-        # Sends a message to the leader; None while there is no stream.
-        self._send: Callable[[Any], None] | None = None
+        # None while there is no stream.
+        self._link: LeaderLink | None = None
         # The timer that reports the position again, and the number of reports since a push was last taken.
         self._retry_timer: asyncio.TimerHandle | None = None
         self._retries = 0
@@ -143,19 +150,19 @@ class Following:
     def end(self) -> None:
         """Stop following. Nothing happens afterwards."""
         self._cancel_retry()
-        self._send = None
+        self._link = None
         self._callbacks.on_end()
 
     # --- the stream -----------------------------------------------------------------------------------
 
-    def connected(self, send: Callable[[Any], None]) -> None:
+    def connected(self, link: LeaderLink) -> None:
         """Begin to follow on a stream to the leader that was just opened."""
-        self._send = send
+        self._link = link
         self._send_position()
 
     def disconnected(self) -> None:
         """Handle the end of the stream to the leader."""
-        self._send = None
+        self._link = None
         self._apply_effects(self._machine.interrupted())
         self._partition.wake_watchers()  # wakes readers, whom this replica no longer serves
 
@@ -165,7 +172,7 @@ class Following:
         if log is None:
             return  # the log is being truncated, so the session is over
         if isinstance(answer, Serving):
-            answer = self._limit_deletion(answer, log)
+            answer = replace(answer, log_start=self._limit_deletion(answer.log_start, log))
         effects = self._machine.answered(answer, log.epochs)
         if self.state is FollowerState.FOLLOWING:
             self.known_in_epoch = self.leader_epoch
@@ -182,7 +189,7 @@ class Following:
         if log is None:
             return True  # the log is being truncated, so the session is over
         if push.log_start > log.log_start:
-            push = self._limit_deletion(push, log)
+            push = push._replace(log_start=self._limit_deletion(push.log_start, log))
         if not data:
             self._retries = 0
             self._apply_effects(self._machine.pushed(push, None))
@@ -205,7 +212,8 @@ class Following:
         if log.last_epoch is None or push.cleaned_to < log.copied_cleaned_to:
             log.copied_cleaned_to = push.cleaned_to
         try:
-            log.adopt_settled(push.settled_below)
+            if push.settled_below:
+                log.adopt_settled(push.settled_below)
             if push.compacted_to:
                 log.adopt_compacted(push.compacted_to)
             elif push.compacted_to is None and log.options.compaction is not None:
@@ -228,25 +236,22 @@ class Following:
         self._apply_effects(self._machine.appended(log.position()))
         return True
 
-    def _limit_deletion(self, message: FromLeader, log: Log) -> FromLeader:
-        """Return the leader's message, with a lower log start if the local clock says that the records have
-        not expired (rule 45).
+    def _limit_deletion(self, log_start: int, log: Log) -> int:
+        """Return the leader's log start, or a lower one if the local clock says that the records have not
+        expired (rule 45).
         """
-        if not log.log_start < message.log_start <= log.log_end:
-            return message
+        if not log.log_start < log_start <= log.log_end:
+            return log_start
         partition = self._partition
-        start = partition.deletion_guard.log_start_to_follow(
-            partition.name, log, message.log_start, self._ask_for_log_start
+        return partition.deletion_guard.log_start_to_follow(
+            partition.name, log, log_start, self._ask_for_log_start
         )
-        if start == message.log_start:
-            return message
-        return replace(message, log_start=start)
 
     def _ask_for_log_start(self) -> None:
         """Report the position again, now that the deletion guard can decide. The answer repeats the leader's
         log start, for which an idle partition gets no further push.
         """
-        if self._send is not None and self.state is FollowerState.FOLLOWING:
+        if self._link is not None and self.state is FollowerState.FOLLOWING:
             self._interrupt_and_retry()
 
     # --- the log and the metadata ---------------------------------------------------------------------
@@ -303,7 +308,7 @@ class Following:
     def saw(self, partition_epoch: int, floor: int, *, is_member: bool) -> None:
         """Pass on newer metadata of the same leader epoch, as `Follower.saw`."""
         effects = self._machine.saw(partition_epoch, floor, is_member=is_member)
-        if effects.report is not None and self._send is None:
+        if effects.report is not None and self._link is None:
             self._machine.interrupted()  # the report is sent once there is a stream
         else:
             self._apply_effects(effects)
@@ -330,7 +335,7 @@ class Following:
         self._cancel_retry()
         log = self._partition.log
         is_log_ready = log is not None and log.failure is None
-        if self._send is None or not is_log_ready:
+        if self._link is None or not is_log_ready:
             return
         self._apply_effects(self._machine.begin())
         if self._is_withdrawn:  # tell a new leader, which would otherwise wait for this replica
@@ -382,21 +387,24 @@ class Following:
             self._handle_fault(effects.fault)
 
     def _send_to_leader(self, effects: FollowerEffects) -> None:
-        send = self._send
-        if send is None:
+        link = self._link
+        if link is None:
             return
-        topic_id, number = self._partition.key
         if effects.report is not None:
-            report = self._completed(effects.report)
-            send(PositionReported(topic_id, number, self._with_stored_start(report)))
-        if effects.acknowledge is not None:
-            send(Acknowledged(topic_id, number, self._with_stored_start(effects.acknowledge)))
+            link.report(self._partition.key, self._completed(effects.report))
+        acknowledgement = effects.acknowledge
+        if acknowledgement is not None:
+            log_start = acknowledgement.log_start
+            if log_start and (stored := self._stored_start(log_start)) < log_start:
+                acknowledgement = acknowledgement._replace(log_start=stored)
+            link.acknowledge(self._partition.key, acknowledgement)
 
     def _completed(self, report: PositionReport) -> PositionReport:
         """Add to a position report what the machine does not know of the log and the disk."""
         log = self._partition.log
         cleaned_to = 0 if log is None else log.copied_cleaned_to
-        report = replace(report, write_error=self._write_error, cleaned_to=cleaned_to)
+        log_start = self._stored_start(report.log_start)
+        report = replace(report, write_error=self._write_error, cleaned_to=cleaned_to, log_start=log_start)
         if log is None or not log.producers.lacks_any_below:
             return report
         return replace(
@@ -405,19 +413,17 @@ class Following:
             lacks_producers=log.producers.lacks_below > 0,
         )
 
-    def _with_stored_start(self, message: ToLeader) -> ToLeader:
-        """Return the message with a log start that no crash can undo (rule 7). If that is behind the true
-        one, `written` reports the true one once it is stored.
+    def _stored_start(self, log_start: int) -> int:
+        """Return the part of this log start that no crash can undo (rule 7). If that is less, `written`
+        reports the rest once it is stored.
         """
-        if not message.log_start:
-            return message
         log = self._partition.log
-        if log is None or message.log_start <= log.stored_start:
-            return message
+        if log is None or log_start <= log.stored_start:
+            return log_start
         if not self._owes_log_start:
             self._owes_log_start = True
             self._callbacks.request_writes()
-        return replace(message, log_start=log.stored_start)
+        return log.stored_start
 
     def _handle_fault(self, fault: FollowerFault) -> None:
         self._log_failure("follower_stopped", fault.value)

@@ -1,7 +1,8 @@
 """The streams on which this broker follows: one to each leader broker, reopened whenever it breaks.
 
 All partitions that follow the same broker share its stream. Each message is passed to the `Following` of its
-partition. Credit is returned for every push, whether it was appended or dropped (rule 38).
+partition. Credit is returned for every push, whether it was appended or dropped (rule 38). The
+acknowledgements of one turn of the event loop share a message.
 
 `roles` puts partitions on the streams, and `replica_manager` runs them. `leader_stream` is the other end.
 """
@@ -10,13 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import count
 from typing import Final
 
 from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.metadata.replicas import running
+from millpond_broker.core.replication.messages import Acknowledgement, PositionReport, Push
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import (
     PeerStream,
@@ -27,12 +29,14 @@ from millpond_broker.peers.port import (
     deliver,
 )
 from millpond_broker.peers.replication_messages import (
+    Acknowledgements,
     Answered,
-    CreditReturned,
-    FromFollower,
+    Credits,
     Hello,
     PositionReported,
     Pushed,
+    Pushes,
+    send_rows,
 )
 from millpond_broker.replication.follower import Following
 from millpond_broker.replication.metadata_view import MetadataView
@@ -53,15 +57,9 @@ loop hangs is fenced.
 """
 FORMER_LEADER_BACKOFF: Final = Backoff.fixed(1.0)
 """The pause between attempts that only find out whether a former leader can be reached again."""
-CREDIT_BYTES_MAX: Final = 256 << 10
-"""The received bytes after which credit is returned: a small part of a partition's share of the window."""
-CREDIT_BYTES_MIN: Final = 16 << 10
-"""From this many received bytes on, credit is returned together with an acknowledgement. Less is not worth a
-message, which costs as much as the acknowledgement.
-"""
-CREDIT_SECONDS_MAX: Final = 0.5
-"""The time after which credit of at least CREDIT_BYTES_MIN is returned without an acknowledgement. Less
-credit waits for more, since the leader does not miss it.
+CREDIT_BYTES: Final = 256 << 10
+"""The received bytes after which credit is returned. It is a small part of a partition's share of the window,
+so the leader never waits for less.
 """
 
 
@@ -85,7 +83,9 @@ class StreamToLeader:
         # Bytes that were received on this stream and not yet returned as credit.
         self._credit_due: dict[Key, int] = {}
         self._credit_due_bytes = 0
-        self._credit_timer: asyncio.TimerHandle | None = None
+        # The acknowledgements of this turn of the event loop. If there are any, their sending is scheduled.
+        self._acknowledgements: list[tuple[bytes, int, Acknowledgement]] = []
+        self._call_soon = asyncio.get_running_loop().call_soon
         # Set when a partition is added while there is no stream, which ends a pause between attempts.
         self._retry_now = asyncio.Event()
         # Whether any message has come on this stream.
@@ -120,7 +120,7 @@ class StreamToLeader:
         """Add a partition, or replace its previous `Following`."""
         self._followings[key] = following
         if self._stream is not None:
-            following.connected(self._send)
+            following.connected(self)
         else:
             self._retry_now.set()
 
@@ -132,18 +132,22 @@ class StreamToLeader:
 
     def push_again(self, key: Key) -> None:
         """Offer a partition the pushes that it has not taken."""
-        for message in self._waiting_pushes.pop(key, ()):
-            self._push(key, message)
+        self._take_pushes(self._waiting_pushes.pop(key, ()))
 
-    def _push(self, key: Key, message: Pushed) -> None:
-        following = self._followings.get(key)
-        must_wait = key in self._waiting_pushes  # it must not overtake an earlier push
-        if not must_wait and following is not None:
-            must_wait = not following.pushed(message.push, message.data)
-        if must_wait:
-            self._waiting_pushes.setdefault(key, []).append(message)
-        elif message.data:
-            self._count_received(key, len(message.data))
+    def _take_pushes(self, rows: Iterable[tuple[bytes, int, Push, bytes]]) -> None:
+        for topic_id, number, push, data in rows:
+            key = (topic_id, number)
+            following = self._followings.get(key)
+            must_wait = key in self._waiting_pushes  # it must not overtake an earlier push
+            if not must_wait and following is not None:
+                must_wait = not following.pushed(push, data)
+            if must_wait:
+                self._waiting_pushes.setdefault(key, []).append(Pushed(topic_id, number, push, data))
+            elif data:
+                self._credit_due[key] = self._credit_due.get(key, 0) + len(data)
+                self._credit_due_bytes += len(data)
+        if self._credit_due_bytes >= CREDIT_BYTES:
+            self._return_credit()
 
     async def run(self) -> None:
         """Keep a stream to the leader open until cancelled."""
@@ -190,7 +194,7 @@ class StreamToLeader:
             stream.send(Hello(me.broker_id, me.broker_epoch, next(self._stream_numbers)))
             self._stream = stream
             for following in list(self._followings.values()):
-                following.connected(self._send)
+                following.connected(self)
             await deliver(stream, self._dispatch_messages)
         except StreamClosed as closed:
             event(_log, logging.INFO, "leader_lost", leader=self.leader, error=str(closed))
@@ -199,6 +203,7 @@ class StreamToLeader:
         finally:
             self._stream = None
             self._waiting_pushes.clear()
+            self._acknowledgements = []
             self._reset_credit()
             stream.close()
             for following in list(self._followings.values()):
@@ -210,50 +215,51 @@ class StreamToLeader:
         self._reported_at = None
         for message in messages:
             match message:
+                case Pushes():
+                    self._take_pushes(message.rows)
                 case Pushed():
-                    self._push((message.topic_id, message.partition), message)
+                    self._take_pushes((message,))
                 case Answered(topic_id, number, answer):
                     if (following := self._followings.get((topic_id, number))) is not None:
                         following.answered(answer)
                 case _:
                     raise AssertionError("the codec accepts no other messages from a leader")
 
-    # --- credit (rule 38) -----------------------------------------------------------------------------
+    # --- sending --------------------------------------------------------------------------------------
 
-    def _count_received(self, key: Key, size_bytes: int) -> None:
-        self._credit_due[key] = self._credit_due.get(key, 0) + size_bytes
-        self._credit_due_bytes += size_bytes
-        if self._credit_due_bytes >= CREDIT_BYTES_MAX:
-            self._return_credit()
-        elif self._credit_timer is None and self._credit_due_bytes >= CREDIT_BYTES_MIN:
-            self._credit_timer = asyncio.get_running_loop().call_later(
-                CREDIT_SECONDS_MAX, self._return_credit
-            )
-
-    def _send(self, message: FromFollower) -> None:
-        """Send a message of a partition, together with the credit that is due."""
+    def report(self, key: Key, report: PositionReport) -> None:
+        """See `LeaderLink`."""
         if self._stream is not None:
-            self._stream.send(message)
-            if message.__class__ is PositionReported and self._reported_at is None:
+            self._send_acknowledgements()
+            self._stream.send(PositionReported(*key, report))
+            if self._reported_at is None:
                 self._reported_at = self._now()
-            if self._credit_due_bytes >= CREDIT_BYTES_MIN:
-                self._return_credit()
+
+    def acknowledge(self, key: Key, acknowledgement: Acknowledgement) -> None:
+        """See `LeaderLink`."""
+        if not self._acknowledgements:
+            self._call_soon(self._send_acknowledgements)
+        topic_id, number = key
+        self._acknowledgements.append((topic_id, number, acknowledgement))
+
+    def _send_acknowledgements(self) -> None:
+        rows, self._acknowledgements = self._acknowledgements, []
+        if rows and self._stream is not None:
+            try:
+                send_rows(self._stream.send, Acknowledgements(rows), self._view.image.feature_level)
+            except Exception:  # re-raised; the position reports on a new stream replace these rows
+                self._stream.close()
+                raise
 
     def _return_credit(self) -> None:
-        credit_due = self._reset_credit()
+        rows = [(*key, size_bytes) for key, size_bytes in self._credit_due.items()]
+        self._reset_credit()
         if self._stream is not None:
-            for key, size_bytes in credit_due.items():
-                self._stream.send(CreditReturned(*key, size_bytes))
+            send_rows(self._stream.send, Credits(rows), self._view.image.feature_level)
 
-    def _reset_credit(self) -> dict[Key, int]:
-        """Return the credit that is due, and reset it."""
-        if self._credit_timer is not None:
-            self._credit_timer.cancel()
-            self._credit_timer = None
-        credit_due = self._credit_due
+    def _reset_credit(self) -> None:
         self._credit_due = {}
         self._credit_due_bytes = 0
-        return credit_due
 
 
 class StreamsToLeaders:

@@ -49,7 +49,7 @@ OWN_ROUNDS_MAX: Final = 16
 SYNC_THREADS: Final = OWN_ROUNDS_MAX + 4
 """The four further threads are for the shared round, the journal's round, writing the journal back, and
 saving its ends."""
-JOURNAL_LOGS_MIN: Final = 8
+JOURNAL_LOGS_MIN: Final = 3
 """Fewer logs are not worth a round of the journal, which writes their bytes twice."""
 JOURNAL_LOGS_MAX: Final = 1024
 """The most logs in one round of the journal."""
@@ -156,7 +156,8 @@ class Syncer:
             self._syncing[partition] = True
         elif partition not in self._for_journal:
             self._due[partition] = None
-            self._begin_soon()
+            if not self._is_beginning:
+                self._begin_soon()
 
     def _begin_soon(self) -> None:
         """Begin rounds when the caller has returned to the event loop, so that the batches of one message
@@ -225,7 +226,7 @@ class Syncer:
         try:
             free_threads = OWN_ROUNDS_MAX - self._rounds["own"]
             is_journal_in_use = self._for_journal or self._rounds["journal"]
-            if len(self._due) > free_threads or is_journal_in_use:
+            if len(self._due) >= JOURNAL_LOGS_MIN or is_journal_in_use:
                 self._offer_to_journal()
             due = self._due
             is_quick = self._was_quick and not self._began  # and no round is running

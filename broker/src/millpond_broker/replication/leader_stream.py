@@ -4,6 +4,7 @@
 - Partitions say for which followers they have data. They then take turns within the stream's credit (rule
   38), and those whose follower is not in sync also wait for a throttle.
 - Answers, and pushes without batches, cost no credit and never wait for data.
+- The small pushes of one turn of the event loop share a message.
 
 `follower_stream` is the other end.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import MillpondError
@@ -21,18 +22,29 @@ from millpond_broker.core.backoff import Backoff
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.replication.flow_control import Credit
 from millpond_broker.core.replication.isr import Member
-from millpond_broker.core.replication.messages import OutOfRange, Serving, UnknownLeaderEpoch
+from millpond_broker.core.replication.leader import NO_EFFECTS
+from millpond_broker.core.replication.messages import (
+    Acknowledgement,
+    OutOfRange,
+    Push,
+    Serving,
+    UnknownLeaderEpoch,
+)
 from millpond_broker.core.replication.throttle import Throttle
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import PeerStream, StreamClosed, deliver
 from millpond_broker.peers.replication_messages import (
     Acknowledged,
+    Acknowledgements,
     Answered,
     CreditReturned,
+    Credits,
     Hello,
     PositionReported,
-    Pushed,
+    Pushes,
+    send_rows,
 )
+from millpond_broker.replication.metadata_view import MetadataView
 from millpond_broker.replication.partition import Key, Partition
 from millpond_broker.system import Clock
 
@@ -51,10 +63,12 @@ URGENT_DEBT_SECONDS: Final = 1.0
 """A partition that refuses writes is copied without a throttle, but its bytes are charged to the throttle of
 the other copies. That stops at a wait of this long, so they resume soon after it, however large it was.
 """
-TURN_BYTES: Final = 64 << 10
+TURN_BYTES: Final = 256 << 10
 """After this many bytes have been pushed, the stream yields to other tasks."""
-PUSH_COST_BYTES: Final = TURN_BYTES // 50
+PUSH_COST_BYTES: Final = TURN_BYTES // 128
 """What each push adds to the bytes of a turn, so that many small ones end it too."""
+OWN_MESSAGE_BYTES: Final = 64 << 10
+"""A push of this size gets a message of its own, so that its batches are not copied."""
 
 PUSH_BACKOFF: Final = Backoff.fixed(0.2)
 """The pause before a push is repeated whose data could not be read."""
@@ -128,8 +142,15 @@ class StreamToFollower:
         hello: Hello,
         find: Callable[[Key], Partition | None],
         throttle: CatchUpThrottle,
+        *,
+        view: MetadataView,
+        clock: Clock,
     ) -> None:
         self.hello: Final = hello
+        self._view = view
+        self._clock = clock
+        # The pushes of the running `_push_all` that were not sent yet.
+        self._rows: list[tuple[bytes, int, Push, bytes]] = []
         self._throttle = throttle
         self._member = Member(hello.broker_id, hello.broker_epoch)
         self._stream = stream
@@ -158,7 +179,8 @@ class StreamToFollower:
         """Note that the partition has something to send to this follower."""
         if partition.key in self._sessions:
             self._due[partition.key] = partition
-            self._push_soon()
+            if self._pushing is None:
+                self._push_soon()
 
     async def run(self, messages: list[object]) -> None:
         """Serve the stream until it is closed. `messages` were received together with the first one."""
@@ -184,20 +206,37 @@ class StreamToFollower:
     def _handle_messages(self, messages: list[object]) -> None:
         for message in messages:
             match message:
+                case Acknowledgements():
+                    self._take_acknowledgements(message.rows)
                 case Acknowledged():
-                    if (partition := self._find((message.topic_id, message.partition))) is not None:
-                        partition.acknowledged(self._member, message.acknowledgement)
+                    self._take_acknowledgements((message,))
+                case Credits():
+                    self._take_credits(message.rows)
+                case CreditReturned():
+                    self._take_credits((message,))
                 case PositionReported():
                     self._answer_report(message)
-                case CreditReturned(topic_id, number, size_bytes):
-                    if not self._credit.returned((topic_id, number), size_bytes):
-                        event(_log, logging.WARNING, "credit_refused", follower=self._member.broker_id)
-                        self._stream.close()
-                    if self._credit.turns:
-                        self._push_soon()
                 case _:
                     event(_log, logging.WARNING, "follower_message_refused", message=type(message).__name__)
                     self._stream.close()
+
+    def _take_acknowledgements(self, rows: Iterable[tuple[bytes, int, Acknowledgement]]) -> None:
+        now_ms = int(self._clock.monotonic() * 1000)
+        for topic_id, number, acknowledgement in rows:
+            partition = self._find((topic_id, number))
+            if partition is not None and partition.leader is not None:
+                effects = partition.leader.acknowledged(self._member, acknowledgement, now_ms)
+                if effects is not NO_EFFECTS:
+                    partition.apply_effects(effects)
+
+    def _take_credits(self, rows: Iterable[tuple[bytes, int, int]]) -> None:
+        for topic_id, number, size_bytes in rows:
+            if not self._credit.returned((topic_id, number), size_bytes):
+                event(_log, logging.WARNING, "credit_refused", follower=self._member.broker_id)
+                self._stream.close()
+                return
+        if self._credit.turns:
+            self._push_soon()
 
     def _answer_report(self, message: PositionReported) -> None:
         key = (message.topic_id, message.partition)
@@ -235,11 +274,13 @@ class StreamToFollower:
         self._pushing = None
         credit = self._credit
         left_bytes = TURN_BYTES
+        follower = self._member.broker_id
         try:
             # A follower that is in sync gets its batches at once, unless other partitions wait for a turn.
             for key, partition in due.items():
                 bytes_max = 0
-                if left_bytes > 0 and partition.is_in_sync(self._member.broker_id):
+                leader = partition.leader
+                if left_bytes > 0 and leader is not None and follower in leader.in_sync.committed.isr:
                     bytes_max = credit.unclaimed(key)
                 size_bytes = self._push(key, bytes_max)
                 if size_bytes is None:
@@ -250,18 +291,24 @@ class StreamToFollower:
             while credit.turns:
                 if left_bytes <= 0:
                     self._push_soon()
-                    return
+                    break
                 turn = credit.take()
                 if turn is None:
-                    return  # the pushes go on when credit is returned
+                    break  # the pushes go on when credit is returned
                 if self._defer_if_throttled(turn.key):
                     continue
                 size_bytes = self._push(turn.key, min(turn.bytes_max, self._turn_bytes(turn.key)))
                 if size_bytes is not None:
                     left_bytes -= size_bytes + PUSH_COST_BYTES
+            self._send_pushes()
         except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
             self._failure = error
             self._stream.close()
+
+    def _send_pushes(self) -> None:
+        rows, self._rows = self._rows, []
+        if rows:
+            send_rows(self._stream.send, Pushes(rows), self._view.image.feature_level)
 
     def _turn_bytes(self, key: Key) -> int:
         """Return how much a partition may push in one turn."""
@@ -339,17 +386,17 @@ class StreamToFollower:
         partition = self._find(key)
         if partition is None or key not in self._sessions:
             return None
-        own = self._throttles.get(key)
-        if own is not None and own.left_bytes > 0:
+        if bytes_max > PUSH_BYTES_MAX:
+            bytes_max = PUSH_BYTES_MAX
+        if self._throttles and (own := self._throttles.get(key)) and own.left_bytes > 0:
             bytes_max = min(bytes_max, own.bytes_per_second)  # or a small partition would pass in one push
         log = partition.log
         leader = partition.leader
         if log is None or leader is None:
             return None
+        follower = self._member.broker_id
         try:
-            due = partition.pushes.next_push(
-                log, leader, self._member.broker_id, min(bytes_max, PUSH_BYTES_MAX)
-            )
+            due = partition.pushes.next_push(log, leader.followers, follower, bytes_max)
         except MillpondError as error:
             event(_log, logging.ERROR, "not_pushed", log=str(partition.name), error=str(error))
             self._throttle_for(key, PUSH_BACKOFF.fixed_s)
@@ -358,13 +405,19 @@ class StreamToFollower:
             return None
         if isinstance(due, OutOfRange):
             del self._sessions[key]
+            self._send_pushes()
             self._stream.send(Answered(*key, due))
             return None
         push, data, has_more = due
         size_bytes = len(data)
-        self._stream.send(Pushed(*key, push, data))
+        is_large = size_bytes >= OWN_MESSAGE_BYTES
+        if is_large:
+            self._send_pushes()
+        self._rows.append((key[0], key[1], push, data))
+        if is_large:
+            self._send_pushes()
         self._credit.pushed(key, size_bytes)
-        if data and not partition.is_in_sync(self._member.broker_id):
+        if data and follower not in leader.in_sync.committed.isr:
             for throttle in self._throttles_of(partition):
                 throttle.took(size_bytes)
         if has_more:
@@ -379,14 +432,17 @@ class StreamsToFollowers:
         self,
         find: Callable[[Key], Partition | None],
         throttle: CatchUpThrottle,
-        has_racks: Callable[[], bool],
+        view: MetadataView,
+        clock: Clock,
     ) -> None:
+        self._view = view
+        self._clock = clock
         self._find = find
         self._throttle = throttle
         # One stream for each other broker.
         self._current: dict[int, StreamToFollower] = {}
         self._notifier = _HighWatermarkNotifier(
-            lambda: ANNOUNCE_RACKS_SECONDS if has_racks() else ANNOUNCE_SECONDS
+            lambda: ANNOUNCE_RACKS_SECONDS if view.has_racks() else ANNOUNCE_SECONDS
         )
         self._internal_notifier = _HighWatermarkNotifier(lambda: ANNOUNCE_INTERNAL_SECONDS)
 
@@ -404,7 +460,10 @@ class StreamsToFollowers:
             if _stream_order(current.hello) >= _stream_order(first):
                 return  # a newer stream has overtaken this one (rule 37)
             current.close()
-        served = self._current[first.broker_id] = StreamToFollower(stream, first, self._find, self._throttle)
+        served = StreamToFollower(
+            stream, first, self._find, self._throttle, view=self._view, clock=self._clock
+        )
+        self._current[first.broker_id] = served
         event(_log, logging.INFO, "follower_came", follower=first.broker_id, number=first.number)
         try:
             await served.run(later_messages)
@@ -412,7 +471,7 @@ class StreamsToFollowers:
             if self._current.get(first.broker_id) is served:
                 del self._current[first.broker_id]
 
-    def push(self, partition: Partition, followers: list[int]) -> None:
+    def push(self, partition: Partition, followers: Iterable[int]) -> None:
         """Note that the partition has something to send to these followers."""
         for follower in followers:
             if (stream := self._current.get(follower)) is not None:
@@ -420,7 +479,7 @@ class StreamsToFollowers:
 
     def announce_high_watermark(self, partition: Partition) -> None:
         """Send a new high watermark soon, unless batches carry it before."""
-        if not self._current:
+        if not self._current or partition in self._notifier.unannounced:
             return
         if is_internal(partition.topic_id):
             self._internal_notifier.add(partition)
@@ -439,20 +498,20 @@ class _HighWatermarkNotifier:
     def __init__(self, seconds: Callable[[], float]) -> None:
         self._seconds = seconds
         # For each partition, the first new high watermark since the timer last fired.
-        self._unannounced: dict[Partition, int] = {}
+        self.unannounced: dict[Partition, int] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, partition: Partition) -> None:
         """Note that the high watermark of this partition has moved."""
-        if partition not in self._unannounced:
-            self._unannounced[partition] = partition.high_watermark
+        if partition not in self.unannounced:
+            self.unannounced[partition] = partition.high_watermark
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(self._seconds(), self._notify_followers)
 
     def _notify_followers(self) -> None:
         self._timer = None
-        unannounced = self._unannounced
-        self._unannounced = {}
+        unannounced = self.unannounced
+        self.unannounced = {}
         for partition, high_watermark in unannounced.items():
             partition.owe(high_watermark)
             if partition.leader is not None and partition.high_watermark > high_watermark:

@@ -45,16 +45,15 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.core.keys.admission import BATCH_RECORDS_MAX
 from millpond_broker.core.keys.index import STEP_RECORDS, Changes, KeyIndex
 from millpond_broker.core.replication.isr import AlterOutcome, Committed, Member, WantedIsr
-from millpond_broker.core.replication.leader import Acks, Leader, LeaderEffects, LeaderTerm
+from millpond_broker.core.replication.leader import NO_EFFECTS, Acks, Leader, LeaderEffects, LeaderTerm
 from millpond_broker.core.replication.messages import (
-    Acknowledgement,
+    Answer as Answered,
+)
+from millpond_broker.core.replication.messages import (
     FencedLeaderEpoch,
     PositionReport,
     Serving,
     UnknownLeaderEpoch,
-)
-from millpond_broker.core.replication.messages import (
-    Answer as Answered,
 )
 from millpond_broker.core.storage.batch_changes import AS_SENT, changed
 from millpond_broker.core.storage.batch_checks import admit, check_record_size
@@ -116,8 +115,6 @@ class Appended:
     """The log had the batch already, from an earlier attempt of its producer (rule 17)."""
     settled: bool
     """The batch waits for nothing more, so its `AckReceiver` is not called."""
-    at_ms: int
-    """The cluster's time when the batch was admitted."""
     log_start: int
     append_time: int | None = None
     """The timestamp (ms) that the broker has given the records, if the topic stamps them at the append."""
@@ -159,7 +156,7 @@ class PartitionHost(Protocol):
     def check_space(self, partition: Partition, size_bytes: int, need: Need) -> None:
         """Raise StorageFull if the disk has no room for such a write (rule 73)."""
 
-    def push(self, partition: Partition, followers: list[int]) -> None:
+    def push(self, partition: Partition, followers: Sequence[int]) -> None:
         """Schedule a push of the partition to these followers."""
 
     def announce_high_watermark(self, partition: Partition) -> None:
@@ -413,17 +410,25 @@ class Partition:
     # --- writing --------------------------------------------------------------------------------------
 
     def produce(
-        self, data: bytes, acks: Acks, answer: AckReceiver | None, first_epoch: int | None = None
+        self,
+        data: bytes,
+        acks: Acks,
+        answer: AckReceiver | None,
+        first_epoch: int | None = None,
+        now_ms: int | None = None,
     ) -> Appended:
         """Append a batch, or recognize a duplicate. Unless the result is settled, `answer` is called later.
 
-        `answer` is None if nobody waits for the batch. `first_epoch` is as in `Producers.check`.
+        `answer` is None if nobody waits for the batch. `first_epoch` is as in `Producers.check`. `now_ms` is
+        the cluster's time, if the caller has just read it.
+
         Raises the errors of `admit`, `Producers.check`, `Log.append` and `leading`, NotEnoughReplicas, and
         ClusterReadOnly. After an error, the batch is not in the log unless its outcome says otherwise.
         """
         log, leader = self.leading()
-        self.check_restored()
-        now_ms = self._clock.now_ms()
+        if self.options.is_restoring:
+            self.check_restored()
+        now_ms = now_ms or self._clock.now_ms()
         batch = admit(data, self.options.limits, now_ms)
         header = batch.header
         try:
@@ -449,7 +454,7 @@ class Partition:
                     append_time = batch.header.base_timestamp
             if self.keys is not None and self.options.keys is not None:
                 self.options.keys.check(batch, self.keys, self.name)
-            base_offset = self._append(log, leader, batch)
+            base_offset = self._append(log, leader, (batch,))
         else:
             base_offset = original.base_offset
             self._metrics.duplicates += 1
@@ -461,9 +466,7 @@ class Partition:
             if lease_error is not None:
                 raise lease_error
         is_duplicate = original is not None
-        return Appended(
-            base_offset, header.record_count, is_duplicate, settled, now_ms, log.log_start, append_time
-        )
+        return Appended(base_offset, header.record_count, is_duplicate, settled, log.log_start, append_time)
 
     def produce_together(self, sent: Sequence[tuple[bytes, AckReceiver]]) -> list[Appended] | None:
         """Do what `produce` does with acks=all, for several batches in one write.
@@ -481,14 +484,12 @@ class Partition:
                 return None
         except MillpondError:  # `produce` finds out which batch is at fault
             return None
-        offset = self._append(log, leader, *batches)
+        offset = self._append(log, leader, batches)
         results = []
         for batch, (_, answer) in zip(batches, sent, strict=True):
             end = offset + batch.header.last_offset_delta + 1
             settled = leader.wait(end, Acks.ALL, answer)
-            results.append(
-                Appended(offset, batch.header.record_count, False, settled, now_ms, log.log_start, None)
-            )
+            results.append(Appended(offset, batch.header.record_count, False, settled, log.log_start, None))
             offset = end
         return results
 
@@ -532,7 +533,7 @@ class Partition:
         leader.check_in_sync(has_lease=self._host.has_lease())
         if batch.header.record_count:
             batch = self._apply_batch_settings(batch)
-        return self._append(log, leader, batch, changes=changes)
+        return self._append(log, leader, (batch,), changes)
 
     def _apply_batch_settings(self, batch: Batch) -> Batch:
         return changed(
@@ -552,7 +553,7 @@ class Partition:
         # In a standby's log, the marker of a transaction without records would take an offset of the source.
         is_unwanted = self.options.is_mirrored and transaction not in log.producers.transactions.open
         if log.producers.needs_marker(transaction) and not is_unwanted:
-            self._append(log, leader, marker(transaction, is_committed=is_committed))
+            self._append(log, leader, [marker(transaction, is_committed=is_committed)])
         return leader.wait(log.log_end, Acks.ALL, answer)
 
     def handle_write_error(self, log: Log, error: StorageFull | StorageFailed) -> MillpondError:
@@ -565,7 +566,7 @@ class Partition:
         return self._with_broker_id(error)
 
     def _append(
-        self, log: Log, leader: Leader[AckReceiver], *batches: Batch, changes: Changes | None = None
+        self, log: Log, leader: Leader[AckReceiver], batches: Sequence[Batch], changes: Changes | None = None
     ) -> int:
         """Write the batches to the log, update the key index, and start their replication and their sync.
         Return the offset of the first. With a key index, there is only one batch.
@@ -575,29 +576,28 @@ class Partition:
         if index is not None and not is_current(index, log):
             index = None  # it has not reached the log end, and will read this batch from the log
         try:
-            appended = log.append(batches, leader.term.leader_epoch)
+            base_offset, next_offset = log.append(batches, leader.term.leader_epoch)
         except (StorageFull, StorageFailed) as error:
             raise self.handle_write_error(log, error) from None
         except CorruptBatch as error:
             raise self._handle_read_error(error) from None
-        self._latest.add(*appended, log.last_append)
-        self.preloader.note_append(appended.base_offset, began)
+        self._latest.add(base_offset, next_offset, log.last_append)
+        self.preloader.note_append(base_offset, began)
         if index is not None:
             (batch,) = batches
             if changes is not None:
-                index.apply_known(changes, appended.base_offset, batch.header.max_timestamp)
+                index.apply_known(changes, base_offset, batch.header.max_timestamp)
             else:
-                placed = Batch(batch.header._replace(base_offset=appended.base_offset), batch.data)
+                placed = Batch(batch.header._replace(base_offset=base_offset), batch.data)
                 index.feed([placed], log.producers.transactions)
                 index.work(BATCH_RECORDS_MAX // STEP_RECORDS + 2)  # only a large commit leaves work for later
         metrics = self._metrics
         metrics.append_seconds.observe(self._clock.monotonic() - began)
-        for header, _ in batches:
-            metrics.appended(self.name.topic, header.record_count, header.size_bytes)
+        for header, data in batches:
+            metrics.appended(self.name.topic, header.record_count, len(data))
         self.advance()  # first, so that the followers get the batch before the event loop waits for the sync
-        if log.is_dirty:
-            self._host.request_sync(self)
-        return appended.base_offset
+        self._host.request_sync(self)
+        return base_offset
 
     def advance(self) -> None:
         """Send acknowledgements and pushes, and wake readers, after the log was appended to, synced or
@@ -608,13 +608,14 @@ class Partition:
         if self.following is not None:
             self.following.advance()
         elif leader is not None and log is not None:
-            now_ms = self._monotonic_ms()
+            now_ms = int(self._clock.monotonic() * 1000)
             effects = leader.advance(
                 log.log_start, log.log_end, log.durable_end, now_ms, first_offset=log.first_offset
             )
-            self._apply_effects(effects)
+            if effects is not NO_EFFECTS:
+                self.apply_effects(effects)
 
-    def _apply_effects(self, effects: LeaderEffects[AckReceiver]) -> None:
+    def apply_effects(self, effects: LeaderEffects[AckReceiver]) -> None:
         """Carry out the effects that the `Leader` machine asks for."""
         leader = self.leader
         assert leader is not None, "only a leader has effects"
@@ -644,19 +645,19 @@ class Partition:
     def committed(self, committed: Committed) -> None:
         """Apply the partition's metadata within the same leadership."""
         _, leader = self.leading()
-        self._apply_effects(leader.commit(committed, self._monotonic_ms()))
+        self.apply_effects(leader.commit(committed, self._monotonic_ms()))
 
     def altered(self, wanted: WantedIsr, outcome: AlterOutcome) -> None:
         """Handle the controller's answer to a request to change the ISR."""
         if self.leader is not None and self.leader.term.leader_epoch == wanted.leader_epoch:
-            self._apply_effects(self.leader.altered(wanted, outcome, self._monotonic_ms()))
+            self.apply_effects(self.leader.altered(wanted, outcome, self._monotonic_ms()))
 
     def tick(self) -> None:
         """Let the `Leader` machine check its time-outs. Costs next to nothing while all replicas are in
         sync.
         """
         if self.leader is not None and not self.leader.is_quiet:
-            self._apply_effects(self.leader.tick(self._monotonic_ms()))
+            self.apply_effects(self.leader.tick(self._monotonic_ms()))
 
     def position_reported(self, report: PositionReport) -> Answered:
         """Handle a follower's position report. The answer must be sent before any push."""
@@ -683,20 +684,15 @@ class Partition:
                 report = replace(report, lacks_keys_below=0, lacks_producers=False)
 
         answer, effects = self.leader.position_reported(report, self.log.epochs, self._monotonic_ms())
-        self._apply_effects(effects)
+        self.apply_effects(effects)
         if isinstance(answer, Serving) and has_producer_state:
             return replace(answer, has_keys=has_keys, has_producers=has_producers)
         return answer
 
-    def acknowledged(self, sender: Member, acknowledgement: Acknowledgement) -> None:
-        """Handle an acknowledgement of a follower."""
-        if self.leader is not None:
-            self._apply_effects(self.leader.acknowledged(sender, acknowledgement, self._monotonic_ms()))
-
     def lost(self, sender: Member, leader_epoch: int, session: int) -> None:
         """End a follower's session because its stream was closed."""
         if self.leader is not None and self.leader.term.leader_epoch == leader_epoch:
-            self._apply_effects(self.leader.lost(sender, session, self._monotonic_ms()))
+            self.apply_effects(self.leader.lost(sender, session, self._monotonic_ms()))
 
     def is_in_sync(self, follower: int) -> bool:
         """Whether the follower is in the ISR of this leadership."""
@@ -706,7 +702,7 @@ class Partition:
         """Push this high watermark to the followers that have not received it yet."""
         if self.leader is None:
             return
-        if followers := self.leader.owe(high_watermark):
+        if followers := self.leader.followers.owe(high_watermark):
             self._host.push(self, followers)
 
     def _handle_read_error(self, error: StorageFailed | CorruptBatch) -> MillpondError:
@@ -891,7 +887,7 @@ class Partition:
         """
         _, leader = self.leading()
         leader.check_in_sync(has_lease=self._host.has_lease())
-        self._apply_effects(leader.call_roll(answer, self._monotonic_ms()))
+        self.apply_effects(leader.call_roll(answer, self._monotonic_ms()))
 
     async def confirm_leadership(self) -> None:
         """Wait for what `confirm` waits for, and raise its errors. The caller sets the time-out."""

@@ -9,12 +9,11 @@ Each `Partition` has one reader, as its `pushes`. It runs whenever a follower ha
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed
-from millpond_broker.core.replication.leader import Leader
+from millpond_broker.core.replication.follower_progress import Followers
 from millpond_broker.core.replication.messages import OutOfRange, Push
 from millpond_broker.replication.latest_batches import LatestBatches
 from millpond_broker.replication.preloader import Preloader
@@ -46,7 +45,7 @@ class PushReader:
         self._cold_followers: dict[int, None] = {}
 
     def next_push(
-        self, log: Log, leader: Leader[Any], follower: int, bytes_max: int
+        self, log: Log, followers: Followers, follower: int, bytes_max: int
     ) -> tuple[Push, bytes, bool] | OutOfRange | None:
         """Return the next push for a follower, its batches, and whether more is due. The push then counts as
         sent. Return None if nothing can be sent yet. With `bytes_max` 0, only a push without batches is
@@ -54,7 +53,7 @@ class PushReader:
 
         Raises StorageFailed and CorruptBatch, after the damage to the log has been handled.
         """
-        push = leader.due(follower)
+        push = followers.due(follower)
         if not isinstance(push, Push):
             return push
         data = b""
@@ -62,24 +61,22 @@ class PushReader:
         if from_offset < log.log_end:
             if not bytes_max:
                 return None
-            is_cached = self._latest.reaches(from_offset) or self._preloader.is_cached(
-                from_offset, bytes_max, self._on_preloaded
-            )
-            if not is_cached:
+            if latest := self._latest.read(log, from_offset, bytes_max, log.log_end):
+                data = b"".join(map(_FRAMED, latest))
+                next_offset = latest[-1].batch.header.next_offset
+            elif self._preloader.is_cached(from_offset, bytes_max, self._on_preloaded):
+                data, next_offset = self._read_framed(log, from_offset, bytes_max)
+                if from_offset < log.compacted_to:
+                    push = push._replace(compacted_to=log.compacted_to)
+            else:
                 self._cold_followers[follower] = None
                 return None
-            data, next_offset = self._read_framed(log, from_offset, bytes_max)
             if data and from_offset < push.settled_below:
                 # The follower copies the log, and may have begun under another leader. Its end may then lie
                 # inside a batch that compaction has joined here (rule 43).
                 data = beginning_at(data, from_offset)
-                push = replace(push, cleaned_to=log.compacted.cleaned_to)
-            compacted_to = log.compacted_to
-            if from_offset < compacted_to:
-                push = replace(push, compacted_to=compacted_to)
-        leader.pushed(follower, push, next_offset)
-        has_more = leader.due(follower) is not None
-        return push, data, has_more
+                push = push._replace(cleaned_to=log.compacted.cleaned_to)
+        return push, data, followers.pushed(follower, push, next_offset)
 
     def _on_preloaded(self) -> None:
         followers = self._cold_followers
@@ -88,8 +85,6 @@ class PushReader:
 
     def _read_framed(self, log: Log, offset: int, bytes_max: int) -> tuple[bytes, int]:
         """Return the batches from this offset on, with their frames, and the offset after them."""
-        if latest := self._latest.read(log, offset, bytes_max, log.log_end):
-            return b"".join(map(_FRAMED, latest)), latest[-1].batch.header.next_offset
         try:
             return log.read_framed(offset, bytes_max, log.log_end)
         except (StorageFailed, CorruptBatch) as error:

@@ -154,7 +154,7 @@ class ReplicaManager:
         # The parts that talk to other brokers.
         others = OtherBrokers(streams, view.peer_address)
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock, view.rate_of_move)
-        self._followers = StreamsToFollowers(self._held.get, throttle, view.has_racks)
+        self._followers = StreamsToFollowers(self._held.get, throttle, view, clock)
         self._leaders = StreamsToLeaders(streams, view)
         self._requests = Requests(metadata, view)
         self.producer_state_fetcher = ProducerStateFetcher(

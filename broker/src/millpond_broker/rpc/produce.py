@@ -75,13 +75,13 @@ class ProduceService:
                         return None
                     meter.take(WRITE_RATE, sum(len(item.batch) for item in request.batches))
                 need = need_of(request.need)
-                for position, item in enumerate(request.batches):
+                batches = []
+                for item in request.batches:
                     first_epoch = item.first_epoch if item.HasField("first_epoch") else None
                     follows = item.follows if item.HasField("follows") else None
-                    batch = Batch(
-                        item.id, item.topic_id, item.partition, item.batch, first_epoch, follows, need
-                    )
-                    session.offer(batch, acks, position)
+                    fields = (item.id, item.topic_id, item.partition, item.batch, first_epoch, follows, need)
+                    batches.append(tuple.__new__(Batch, fields))
+                session.offer(batches, acks)
                 if is_answered or meter is None:
                     return None
                 # Without answers to delay, a caller is slowed down by not reading from it.
@@ -111,11 +111,7 @@ def _responses(session: ProduceSession, call_gate: Gate | None) -> Messages:
         meter = None if call_gate is None else call_gate.caller.meter
         if meter is not None and any(result.error is None for result in results):
             throttled_ms = yield from _throttle_response(meter)
-        response = produce_pb2.ProduceResponse()
-        response.throttled_ms = throttled_ms
-        for result in results:
-            _encode_result(result, response.results.add())
-        yield response.SerializeToString()
+        yield _encode_response(results, throttled_ms)
 
 
 def _throttle_response(meter: Meter) -> Generator[bytes | float, None, int]:
@@ -134,17 +130,23 @@ def _throttle_response(meter: Meter) -> Generator[bytes | float, None, int]:
     return round(1000 * seconds)
 
 
-def _encode_result(result: Result, into: produce_pb2.ProduceResult) -> None:
-    into.id = result.id
-    into.base_offset = result.base_offset
-    if result.error is not None:
-        into.error.CopyFrom(error_detail(result.error))
-    if result.append_time is not None:
-        into.append_time = result.append_time
-    if result.log_start is not None:
-        into.log_start = result.log_start
-    if result.leader_epoch:
-        into.leader_epoch = result.leader_epoch
+def _encode_response(results: list[Result], throttled_ms: int) -> bytes:
+    response = produce_pb2.ProduceResponse()
+    response.throttled_ms = throttled_ms
+    add = response.results.add
+    for batch_id, base_offset, error, append_time, log_start, leader_epoch in results:
+        into = add()
+        into.id = batch_id
+        into.base_offset = base_offset
+        if error is not None:
+            into.error.CopyFrom(error_detail(error))
+        if append_time is not None:
+            into.append_time = append_time
+        if log_start is not None:
+            into.log_start = log_start
+        if leader_epoch:
+            into.leader_epoch = leader_epoch
+    return response.SerializeToString()
 
 
 class ProducerService:

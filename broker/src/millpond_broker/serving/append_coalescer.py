@@ -65,7 +65,8 @@ class AppendCoalescer:
         by_partition = self._gathered
         self._gathered = {}
         for partition, gathered in by_partition.items():
-            _append(partition, gathered)
+            if gathered:
+                _append(partition, gathered)
 
 
 def _append(partition: Partition, gathered: list[tuple[bytes, Sender]]) -> None:

@@ -14,8 +14,11 @@ and `rpc/streams.py` paces the reading with `has_room` and `room`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import islice
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import parse_batch
@@ -25,7 +28,7 @@ from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.observe.recent_batches import WrittenBatch
-from millpond_broker.replication.partition import Appended, Key, Partition
+from millpond_broker.replication.partition import Appended, Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.serving.append_coalescer import BATCH_BYTES_MAX, AppendCoalescer
@@ -33,9 +36,11 @@ from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000
 """The number of unsent results at which the broker stops reading from a stream whose client does not read."""
-TURN_BATCHES: Final = 20
+TURN_BATCHES: Final = 64
 """How many batches of one message are appended in one turn of the event loop, before other tasks may run.
 Each batch costs a write, and then as much again in pushes and acknowledgements."""
+
+_DATA: Final = attrgetter("data")
 
 
 class Batch(NamedTuple):
@@ -124,6 +129,9 @@ class Backlog:
                 self._waiting.discard(waiter)
 
 
+_NOT_APPENDED: Final = Appended(0, 0, is_duplicate=False, settled=False, log_start=0)
+
+
 class _PendingBatch:
     """A batch whose client waits for its result.
 
@@ -132,39 +140,35 @@ class _PendingBatch:
     """
 
     __slots__ = (
-        "append_time",
+        "append",
         "appended_at",
-        "base_offset",
         "batch_id",
         "leader_epoch",
-        "log_start",
-        "next_offset",
         "partition",
         "received_at",
         "received_ms",
         "session",
         "size_bytes",
-        "topic",
     )
 
-    def __init__(self, session: ProduceSession, batch_id: int, size_bytes: int, received_at: float) -> None:
+    def __init__(
+        self,
+        session: ProduceSession,
+        partition: Partition,
+        batch_id: int,
+        size_bytes: int,
+        arrival: tuple[float, int],
+    ) -> None:
+        """`arrival` has the monotonic time and the cluster's time (ms) at which the batch was received."""
         self.session = session
+        self.partition = partition
         self.batch_id = batch_id
         self.size_bytes = size_bytes
-        self.received_at = received_at
-        # Set right after the append, before the result can be known.
-        self.base_offset = self.next_offset = self.received_ms = self.log_start = self.leader_epoch = 0
-        self.append_time: int | None = None
-        self.appended_at = received_at
-        self.partition: Key = (b"", 0)
-        self.topic = ""
-
-    def result(self, error: MillpondError | None) -> Result:
-        if error is not None:
-            return Result(self.batch_id, self.base_offset, error, self.append_time)
-        return Result(
-            self.batch_id, self.base_offset, None, self.append_time, self.log_start, self.leader_epoch
-        )
+        self.received_at, self.received_ms = arrival
+        # Set right after the append, before the batch can be acknowledged.
+        self.append = _NOT_APPENDED
+        self.appended_at = 0.0
+        self.leader_epoch = 0
 
     def appended(self, partition: Partition, outcome: Appended | MillpondError) -> None:
         self.session.coalesced_was_appended(self, partition, outcome)
@@ -198,14 +202,21 @@ class ProduceSession:
         """Whether a queue of the topic limits its backlog. `check_room` then counts the topic's messages, so
         all earlier batches must be in the log, and none may wait in the `AppendCoalescer`.
         """
+        self.has_space: Callable[[int], bool] = lambda _size_bytes: False
+        """Whether the disk has room for this many bytes, whatever they are. If so, `check_room` is only
+        called for topics with a depth.
+        """
         self._coalesced = 0
         """How many batches of this stream wait in the `AppendCoalescer`: 0 or 1."""
         self.checks: RecordChecks | None = None
         """Checks values against schemas, for topics that require it."""
-        self._unappended: list[tuple[Batch, Acks, float]] = []
-        """The batches of the last message that `room` has yet to append, each with its acks and its time of
-        arrival. They need a schema check, or came after the first TURN_BATCHES of their message.
+        self._unappended: deque[Batch] = deque()
+        """The batches of the last message that `room` has yet to append. They need a schema check, or came
+        after the first TURN_BATCHES of their message.
         """
+        # The acks of the last message, and its time of arrival.
+        self._acks = Acks.ALL
+        self._received_at = 0.0
         # Results that were not sent yet. Bounded by RESULTS_UNREAD_MAX, plus the results of one message and
         # of the batches that were in progress when the limit was reached.
         self._results: list[Result] = []
@@ -245,96 +256,124 @@ class ProduceSession:
             await self._has_room.wait()
         await self._backlog.room()
 
-    def offer(self, batch: Batch, acks: Acks, position: int = 0) -> None:
-        """Append a batch to its partition, at once or in the next call of `room`.
-
-        `position` is the batch's index in its message. `take` returns the result, unless `acks` is NONE.
+    def offer(self, batches: Sequence[Batch], acks: Acks) -> None:
+        """Append the batches of one message to their partitions, immediately or in the next call of `room`.
+        `take` returns the results, unless `acks` is NONE.
         """
-        received_at = self._clock.monotonic()
-        # The rest of a long message waits for a later turn, except with acks=none: a broker that stops drops
-        # the waiting batches, and only a client that expects answers would send them again.
-        is_late = position >= TURN_BATCHES and acks is not Acks.NONE
-        if is_late or (self.checks is not None and self.checks.are_needed(batch.topic_id)):
-            self._unappended.append((batch, acks, received_at))
-            self._backlog.add(len(batch.data))
-        else:
-            self._append(batch, acks, received_at)
+        assert not self._unappended, "the next message is read after `room`"
+        self._acks = acks
+        self._received_at = self._clock.monotonic()
+        count = self._count_appendable(batches)
+        if count < len(batches):
+            if (checks := self.checks) is not None:  # no batch waits for the schema check of another topic
+                batches = sorted(batches, key=lambda batch: checks.are_needed(batch.topic_id))
+                count = self._count_appendable(batches)
+            self._unappended.extend(batches[count:])
+            self._backlog.add(sum(len(batch.data) for batch in self._unappended))
+        self._append(batches[:count])
+
+    def _count_appendable(self, batches: Iterable[Batch]) -> int:
+        """Return how many of these batches can be appended in this turn, and without a schema check."""
+        # With acks=none, a long message is not divided: a broker that stops drops the waiting batches, and
+        # only a client that expects responses would send them again.
+        count = 0
+        topic_id = None
+        for batch in islice(batches, None if self._acks is Acks.NONE else TURN_BATCHES):
+            if batch.topic_id != topic_id:
+                topic_id = batch.topic_id
+                if self.checks is not None and self.checks.are_needed(topic_id):
+                    break
+            count += 1
+        return count
 
     async def _append_rest_of_message(self) -> None:
         """Append the batches that `offer` has left, after their schema checks. They stay in order, because
         the next message is read only afterwards (rule C2).
         """
-        appended_count = 0
+        in_this_turn = 0
         while self._unappended:
-            batch, acks, received_at = self._unappended[0]
-            refusal: MillpondError | None = None
-            try:
-                if self.checks is not None and self.checks.are_needed(batch.topic_id):
-                    log, _ = self._partition_of(batch).leading()
-                    # A duplicate was checked when it was first written, perhaps against another schema.
-                    duplicate_of = log.producers.check(parse_batch(batch.data).header, batch.first_epoch)
-                    if duplicate_of is None:
-                        await self.checks.check(batch.topic_id, batch.data)
-            except MillpondError as error:
-                refusal = error
-            del self._unappended[0]
-            self._backlog.remove(len(batch.data))
-            self._append(batch, acks, received_at, refusal)
-            appended_count += 1
-            if appended_count % TURN_BATCHES == 0:
+            count = self._count_appendable(self._unappended)
+            error = None if count else await self._check_schema(self._unappended[0])
+            batches = [self._unappended.popleft() for _ in range(count or 1)]
+            self._backlog.remove(sum(len(batch.data) for batch in batches))
+            if error is None:
+                self._append(batches)
+            elif self._error is None:
+                self._reject(batches[0], error)
+            in_this_turn += len(batches)
+            if in_this_turn >= TURN_BATCHES:
+                in_this_turn = 0
                 await asyncio.sleep(0)  # let other tasks run
 
-    def _append(
-        self, batch: Batch, acks: Acks, received_at: float, refusal: MillpondError | None = None
-    ) -> None:
-        """Append a batch, hand it to the coalescer, or refuse it. `refusal` is the error of its schema check,
-        which is counted and answered like any other.
+    async def _check_schema(self, batch: Batch) -> MillpondError | None:
+        """Check a batch's values against its topic's schema, and return the reason to reject it."""
+        assert self.checks is not None, "only then does a batch need a check"
+        try:
+            self._check_may_write(batch.topic_id)
+            log, _ = self._partitions.find(batch.topic_id, batch.partition).leading()
+            # A duplicate was checked when it was first written, perhaps against another schema.
+            if log.producers.check(parse_batch(batch.data).header, batch.first_epoch) is None:
+                await self.checks.check(batch.topic_id, batch.data)
+        except MillpondError as error:
+            return error
+        return None
+
+    def _append(self, batches: Sequence[Batch]) -> None:
+        """Append each batch, hand it to the coalescer, or reject it. The clock, the disk space and the
+        permissions for a topic are checked once for all.
         """
         if self._error is not None:
-            return  # the end of the stream tells the client that the outcome of this batch is unknown
-        pending: _PendingBatch | None = None
-        size_bytes = len(batch.data)
-        if acks is not Acks.NONE:
-            pending = _PendingBatch(self, batch.id, size_bytes, received_at)
-        try:
-            if refusal is not None:
-                raise refusal
-            partition = self._partition_of(batch)
-            coalescer = self._backlog.coalescer
-            if coalescer.has_begun(partition):
-                if acks is Acks.ALL and self._may_coalesce(batch):
-                    assert pending is not None, "a batch with acks=all has a receiver"
+            return  # the end of the stream tells the client that the outcome of these batches is unknown
+        acks = self._acks
+        is_answered = acks is not Acks.NONE
+        coalescer = self._backlog.coalescer
+        now_ms = self._clock.now_ms()
+        arrival = (self._received_at, now_ms - int(1000 * (self._clock.monotonic() - self._received_at)))
+        has_space = self.has_space(sum(map(len, map(_DATA, batches))))
+        allowed_topic_id = None
+        has_depth = False
+        for batch in batches:
+            batch_id, topic_id, number, data, first_epoch, follows, _ = batch
+            try:
+                if topic_id != allowed_topic_id:
+                    self._check_may_write(topic_id)
+                    allowed_topic_id = topic_id
+                    has_depth = self.has_depth(topic_id)
+                partition = self._partitions.find(topic_id, number)
+                pending = _PendingBatch(self, partition, batch_id, len(data), arrival)
+                is_coalesced = False
+                if coalescer.has_begun(partition):
+                    is_coalesced = acks is Acks.ALL and not has_depth and self._may_coalesce(batch)
+                    if not is_coalesced:
+                        coalescer.append_now(partition)  # this batch must not overtake those that wait there
+                if follows is not None:
+                    _check_producer_is_known(partition, batch, follows)
+                if has_depth or not has_space:
                     self._check_room(partition, batch)
-                    self._count_unanswered(size_bytes)
+                if is_coalesced:
+                    self._count_unanswered(pending.size_bytes)
                     self._coalesced += 1
-                    coalescer.add(partition, batch.data, pending)
-                    return
-                coalescer.append_now(partition)  # this batch must not overtake those that wait there
-            if batch.follows is not None:
-                _check_producer_is_known(partition, batch, batch.follows)
-            self._check_room(partition, batch)
-            appended = partition.produce(batch.data, acks, pending, batch.first_epoch)
-        except MillpondError as error:
-            self._count_refusal(batch.topic_id, error.code, error.code)
-            if acks is not Acks.NONE:
-                self._add_result(Result(batch.id, 0, error))
-            return
-        if pending is None:
-            return
-        self._note_append(pending, partition, appended)
-        if appended.settled:
-            self._add_result(pending.result(None))
-            self._record_latency(pending, None)
-        else:
-            self._count_unanswered(size_bytes)
+                    coalescer.add(partition, data, pending)
+                    continue
+                receiver = pending if is_answered else None
+                appended = partition.produce(data, acks, receiver, first_epoch, now_ms)
+            except MillpondError as error:
+                self._reject(batch, error)
+                continue
+            if is_answered:
+                self._count_unanswered(pending.size_bytes)
+                self._note_append(pending, appended)
+
+    def _reject(self, batch: Batch, error: MillpondError) -> None:
+        self._count_refusal(batch.topic_id, error.code, error.code)
+        if self._acks is not Acks.NONE:
+            self._add_result(Result(batch.id, 0, error))
 
     def _may_coalesce(self, batch: Batch) -> bool:
         """Whether a batch may wait in the coalescer, to share a write with batches of other streams."""
         if batch.follows is not None or batch.first_epoch is not None:
             return False  # `Partition.produce_together` has no checks for these
-        if len(batch.data) > BATCH_BYTES_MAX:
-            return False
-        return not self._coalesced and not self.has_depth(batch.topic_id)
+        return len(batch.data) <= BATCH_BYTES_MAX and not self._coalesced
 
     def coalesced_was_appended(
         self, pending: _PendingBatch, partition: Partition, outcome: Appended | MillpondError
@@ -344,30 +383,20 @@ class ProduceSession:
         if isinstance(outcome, MillpondError):
             self._count_refusal(partition.topic_id, outcome.code, outcome.code)
             self.settled(pending, outcome)
-            return
-        self._note_append(pending, partition, outcome)
-        if outcome.settled:
-            self.settled(pending, None)
-
-    def _note_append(self, pending: _PendingBatch, partition: Partition, appended: Appended) -> None:
-        """Copy into `pending` what its result and its metrics need."""
-        pending.partition = partition.key
-        pending.appended_at = self._clock.monotonic()
-        pending.base_offset = appended.base_offset
-        pending.append_time = appended.append_time
-        pending.log_start = appended.log_start
-        pending.topic = partition.name.topic
-        pending.leader_epoch = partition.last_epoch
-        pending.received_ms = appended.at_ms - int(1000 * (pending.appended_at - pending.received_at))
-        if appended.is_duplicate:
-            pending.next_offset = appended.base_offset  # an empty range, by which `_record_latency` knows it
         else:
-            pending.next_offset = appended.base_offset + appended.records
+            self._note_append(pending, outcome)
+
+    def _note_append(self, pending: _PendingBatch, appended: Appended) -> None:
+        pending.append = appended
+        pending.appended_at = self._clock.monotonic()
+        pending.leader_epoch = pending.partition.last_epoch
+        if appended.settled:
+            self.settled(pending, None, may_flush=False)  # the rest of its message may share the response
 
     def _count_unanswered(self, size_bytes: int) -> None:
         self._unanswered += 1
         self._unanswered_bytes += size_bytes
-        self._backlog.add(size_bytes)
+        self._backlog.unanswered_bytes += size_bytes
 
     def hold_back(self, batch_id: int, topic_id: bytes, reason: str) -> None:
         """Refuse a batch that exceeds its sender's quota. The error is retriable, so the client sends the
@@ -384,47 +413,39 @@ class ProduceSession:
         self._metrics.refused[code] = self._metrics.refused.get(code, 0) + 1
         self._metrics.refusals.add(topic_id, cause, self._clock.monotonic())
 
-    def _partition_of(self, batch: Batch) -> Partition:
-        """Return a batch's partition. Raises if it is not on this broker, or the caller may not write to
-        it.
-        """
+    def _check_may_write(self, topic_id: bytes) -> None:
+        """Raise Forbidden or InvalidRequest unless the caller may write to the topic."""
         if self.admit is not None:
-            self.admit(batch.topic_id)
-        check_not_internal(batch.topic_id)
-        return self._partitions.find(batch.topic_id, batch.partition)
+            self.admit(topic_id)
+        check_not_internal(topic_id)
 
-    def settled(self, pending: _PendingBatch, error: MillpondError | None) -> None:
+    def settled(self, pending: _PendingBatch, error: MillpondError | None, *, may_flush: bool = True) -> None:
         """Record the result of a batch that was counted as unanswered, and release its bytes."""
         self._unanswered -= 1
         self._unanswered_bytes -= pending.size_bytes
         self._backlog.remove(pending.size_bytes)
         if self._has_room is not None:
             self._has_room.set()
-        if not self._closed:
-            self._results.append(pending.result(error))
-            if self._unanswered or error is not None:
-                self.wake()
-            else:
+        append = pending.append
+        if self._closed:
+            pass
+        elif error is not None:
+            self._add_result(Result(pending.batch_id, append.base_offset, error, append.append_time))
+        else:
+            position = (pending.batch_id, append.base_offset)
+            details = (None, append.append_time, append.log_start, pending.leader_epoch)
+            self._results.append(tuple.__new__(Result, position + details))
+            if may_flush and not self._unanswered:
                 self.flush()
-        self._record_latency(pending, error)
-
-    def _record_latency(self, pending: _PendingBatch, error: MillpondError | None) -> None:
-        """Record the latency of a batch that was answered."""
+            elif len(self._results) == 1:
+                self.wake()
         seconds = self._clock.monotonic() - pending.received_at
         self._metrics.produce_seconds.observe(seconds)
-        if error is not None or pending.next_offset == pending.base_offset:
-            return  # nothing was written: the batch has failed, or is a duplicate
-        self._metrics.acknowledged(pending.topic, seconds)
-        self._metrics.recent.add(
-            WrittenBatch(
-                pending.partition,
-                pending.base_offset,
-                pending.next_offset,
-                pending.received_ms,
-                pending.appended_at - pending.received_at,
-                seconds,
-            )
-        )
+        if error is None and not append.is_duplicate:
+            self._metrics.acknowledged(pending.partition.name.topic, seconds)
+            offsets = (pending.partition.key, append.base_offset, append.base_offset + append.records)
+            times = (pending.received_ms, pending.appended_at - pending.received_at, seconds)
+            self._metrics.recent.add(tuple.__new__(WrittenBatch, offsets + times))
 
     def _add_result(self, result: Result) -> None:
         self._results.append(result)
@@ -465,7 +486,7 @@ class ProduceSession:
         """Discard the results after the stream has ended. Appended batches stay appended."""
         self._closed = True
         self._results.clear()
-        for batch, _, _ in self._unappended:
+        for batch in self._unappended:
             self._backlog.remove(len(batch.data))
         self._unappended.clear()
 

@@ -185,6 +185,8 @@ class OsFile:
         self._descriptor = descriptor
         self._identity: tuple[int, int] | None = None
         """The device and the inode of the file, once they were needed."""
+        self._checked_path: tuple[Path | None, bytes] = (None, b"")
+        """The latest argument of `is_at`, and its encoding. Every sync checks the same path."""
 
     def _identify(self) -> tuple[int, int]:
         status = os.fstat(self._descriptor)
@@ -225,8 +227,12 @@ class OsFile:
         return device
 
     def is_at(self, path: Path) -> bool:
+        checked, encoded = self._checked_path
+        if path is not checked:
+            encoded = bytes(path)
+            self._checked_path = (path, encoded)
         try:
-            return device_and_inode(path) == (self._identity or self._identify())
+            return device_and_inode(encoded) == (self._identity or self._identify())
         except (FileNotFoundError, NotADirectoryError):
             return False
 

@@ -174,7 +174,7 @@ def sync_result(part: PendingSync, error: OSError | None, *, is_alone: bool) -> 
             is_gone = not part.file.is_at(part.path)
         except OSError as failed:
             error = failed
-    return Synced(part, error, is_gone, is_alone)
+    return tuple.__new__(Synced, (part, error, is_gone, is_alone))
 
 
 def _sync_one(part: PendingSync) -> OSError | None:

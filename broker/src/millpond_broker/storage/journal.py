@@ -94,6 +94,9 @@ class Journal:
         self._writing = threading.Lock()
         """Guards the open file, and the attributes from here to `_failed`."""
         self._file: File | None = None
+        self._file_path = directory.path
+        self._in_file: set[str] = set()
+        """The segments of which the open file has copies."""
         self._size_bytes = 0
         self._synced_bytes: dict[int, int] = {}
         """By number, the files that must exist, with the size that a sync has confirmed."""
@@ -194,15 +197,19 @@ class Journal:
         """Make logs durable as `GroupCommit.sync` does, by one record with their `unsynced` bytes. Any error
         of the journal is a NotJournaled.
         """
-        pieces = [
-            Piece(str(part.path)[self._prefix_length :], *part.unsynced) for part in pending if part.unsynced
-        ]
-        assert len(pieces) == len(pending), "others sync their own files"
+        segments = []
+        pieces = []
+        for part in pending:
+            assert part.unsynced, "others sync their own files"
+            position, data = part.unsynced
+            segment = str(part.path)[self._prefix_length :]
+            segments.append(segment)
+            pieces.append((segment, position, data))
         record = pack(pieces, self._directory.directory_id)
         error = None
         with self._writing:
             try:
-                self._write(record, [piece.segment for piece in pieces])
+                self._write(record, segments)
             except OSError as failed:  # a failed sync is never repeated on the same file (rule 40)
                 error = NotJournaled(failed.errno, str(failed))
                 self._is_paused = True
@@ -222,17 +229,20 @@ class Journal:
                 raise OSError(errno.ENOSPC, "little space is left")
             self._directory.note_journal(self._files, is_used=True)
             self._latest += 1
-            self._file = self._files.open(self._path(self._latest), create=True)
+            self._file_path = self._path(self._latest)
+            self._file = self._files.open(self._file_path, create=True)
         assert self._file is not None, "it was opened"
         # The logs are held before the write, since even a write that fails may be found in the file later.
-        self._segments.update(segments)
-        self._held.update(dict.fromkeys(map(_log_of, segments), self._latest))
+        if not self._in_file.issuperset(segments):
+            self._in_file.update(segments)
+            self._segments.update(segments)
+            self._held.update(dict.fromkeys(map(_log_of, segments), self._latest))
         if self._file.write_at(self._size_bytes, (record,)) < len(record):
             raise OSError(errno.ENOSPC, "short write")
         self._file.sync()
         if is_new:
             self._files.sync_directory(self._directory.path)
-        elif not self._file.is_at(self._path(self._latest)):
+        elif not self._file.is_at(self._file_path):
             raise OSError(errno.ENOENT, "the file was removed")
         self._size_bytes += len(record)
         self._synced_bytes[self._latest] = self._size_bytes
@@ -240,6 +250,7 @@ class Journal:
     def _close_file(self) -> None:
         file = self._file
         self._file = None
+        self._in_file = set()
         self._size_bytes = 0
         if file is not None:
             file.close()

@@ -28,8 +28,8 @@ class Piece(NamedTuple):
     data: bytes | memoryview
 
 
-def pack(pieces: Iterable[Piece], directory_id: str) -> bytes:
-    """Return one record."""
+def pack(pieces: Iterable[tuple[str, int, bytes | memoryview]], directory_id: str) -> bytes:
+    """Return one record. Each piece has the fields of `Piece`."""
     parts: list[bytes | memoryview] = []
     for segment, position, data in pieces:
         name = segment.encode()

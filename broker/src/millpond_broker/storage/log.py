@@ -35,11 +35,11 @@ from millpond.wire.errors import (
     UnsupportedFormat,
 )
 from millpond.wire.frame import FRAME_BYTES, pack_frame
-from millpond.wire.header import CRC_START, BatchHeader
+from millpond.wire.header import CRC_START, LAYOUT, BatchHeader
 from millpond.wire.ranges import OffsetSet
 from millpond.wire.record import TopicPartition
 from millpond.wire.uptime import Uptime
-from millpond_broker.core.replication.messages import Position
+from millpond_broker.core.replication.messages import Position, new_position
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.storage.retention import IsNeeded, is_far_ahead, nothing_needed
@@ -221,7 +221,7 @@ class Log:
         start = self.log_start
         if self.durable_end < start:
             return Position(start, max(start, self.log_end), start, self.last_epoch)
-        return Position(start, self.log_end, self.durable_end, self.last_epoch)
+        return new_position((start, self.log_end, self.durable_end, self.last_epoch))
 
     @property
     def high_watermark(self) -> int:
@@ -528,29 +528,29 @@ class Log:
             self.check_writable()
         # The offsets of records that were lost at the end of the log are not assigned again.
         base_offset = self._checkpoint.current.next_offset_min
-        if base_offset < self.log_end:  # noqa: PLR1730 - `max` takes longer
+        if base_offset < self.log_end:
             base_offset = self.log_end
         offset = base_offset
         headers: list[BatchHeader] = []
         added_bytes = 0
         for given, _ in batches:
             # The log sets the base offset and the leader epoch. The fields after them are the producer's.
-            headers.append(BatchHeader(offset, given.batch_length, leader_epoch, *given[3:]))
+            headers.append(tuple.__new__(BatchHeader, (offset, given.batch_length, leader_epoch, *given[3:])))
             offset += given.last_offset_delta + 1
             added_bytes += UNCOUNTED_BYTES + given.batch_length
         self._before_append(headers, offset, added_bytes, has_gaps=base_offset > self.log_end)
         buffers: list[Buffer] = []
-        for header, (_, data) in zip(headers, batches, strict=True):
+        for index, header in enumerate(headers):
             # Only the front of the header has changed. The bytes that the checksum covers are not copied.
-            front = header.pack()[:CRC_START]
+            front = LAYOUT.pack(*header)[:CRC_START]
             frame = pack_frame(front, self.durable_end, header.base_offset)
-            buffers += (frame + front, memoryview(data)[CRC_START:])
+            buffers += (frame + front, memoryview(batches[index].data)[CRC_START:])
         last_append = None
         is_single_batch = headers[0] is headers[-1]
         if is_single_batch and added_bytes <= LAST_APPEND_BYTES_MAX:
             framed = memoryview(b"".join(buffers))
-            batch = Batch(headers[0], framed[FRAME_BYTES:])
-            last_append = StoredBatch(self._segments.last.size_bytes, batch, framed)
+            batch = tuple.__new__(Batch, (headers[0], framed[FRAME_BYTES:]))
+            last_append = tuple.__new__(StoredBatch, (self._segments.last.size_bytes, batch, framed))
             buffers = [framed]
         self._write_batches(headers, buffers, added_bytes)
         self.last_append = last_append
@@ -558,7 +558,7 @@ class Log:
             # This replica leads although it has not copied all that an earlier leader had compacted. Its own
             # records are not compacted.
             self._checkpoint.assume_compacted_to(base_offset)
-        return Appended(base_offset, offset)
+        return tuple.__new__(Appended, (base_offset, offset))
 
     def prepare_replica(self, pushed: PushedBatches) -> bool:
         """Begin the postponed writes that must be durable before these batches are. Return whether all such
@@ -588,10 +588,11 @@ class Log:
         if next_offset - self.log_end > RELATIVE_OFFSET_MAX:
             raise UnsupportedFormat(what=f"offsets from {self.log_end} to {next_offset} in one segment")
         has_gaps = pushed.has_gaps or base_offset > self.log_end
-        self._append_after = max(self._append_after, self._copy_after)
+        if self._append_after < self._copy_after:
+            self._append_after = self._copy_after
         self._before_append(pushed.headers, next_offset, pushed.size_bytes, has_gaps=has_gaps)
         self._write_batches(pushed.headers, pushed.framed(self.durable_end), pushed.size_bytes)
-        return Appended(base_offset, next_offset)
+        return tuple.__new__(Appended, (base_offset, next_offset))
 
     def _before_append(
         self, headers: Sequence[BatchHeader], next_offset: int, added_bytes: int, *, has_gaps: bool
@@ -625,7 +626,9 @@ class Log:
                     self.postponed.catch_up()
                 self._demand.appended_bytes += added_bytes
                 last = self._segments.last  # a new one, if the log has rolled
-                if last.size_bytes + added_bytes > last.prepared_to:
+                syncs_min = self.options.prepare_after_syncs
+                wants_space = syncs_min is not None and self._demand.syncs >= syncs_min
+                if wants_space and last.size_bytes + added_bytes > last.prepared_to:
                     self._prepare_space(last.size_bytes + added_bytes)
             except (LogDamaged, OSError) as error:
                 self.raise_translated(error)
@@ -634,9 +637,6 @@ class Log:
 
     def _prepare_space(self, needed_to: int) -> None:
         """Prepare space beyond position `needed_to` of the last segment, if the recent syncs call for it."""
-        syncs_min = self.options.prepare_after_syncs
-        if syncs_min is None or self._demand.syncs < syncs_min:
-            return
         if size_bytes := self._demand.take_bytes():
             end = needed_to + size_bytes
             end += -end % PAGE_BYTES  # up to a whole page
@@ -694,7 +694,8 @@ class Log:
                 last.note(header)
                 self.producers.observe(header)
             self._unsaved_batches += len(headers)
-            self.producers.keys.keep_latest(self.options.idempotency_keys_max)
+            if self.producers.keys.count:
+                self.producers.keys.keep_latest(self.options.idempotency_keys_max)
             self.last_epoch = headers[-1].leader_epoch
             if self.last_epoch != self._epochs.current.latest:
                 self._epochs.begin(self.log_end, headers, is_optional=True)
@@ -795,7 +796,9 @@ class Log:
         self._unsynced_generation = self.generation
         self._unsynced_offset = self.log_end
         file = self._segments.check_out_last()
-        return PendingSync(self, file, last.path, self.generation, self.log_end, seal, unsynced)
+        return tuple.__new__(
+            PendingSync, (self, file, last.path, self.generation, self.log_end, seal, unsynced)
+        )
 
     def confirm(self, pending: PendingSync, *, is_gone: bool = False, is_alone: bool = True) -> None:
         """Advance the durable end after a successful sync, unless the log was truncated since the sync began.
@@ -1209,7 +1212,8 @@ class Log:
         """The offset below which compaction may have removed records in favour of later ones, here or in a
         log that this one has copied (rule 24).
         """
-        return min(self._checkpoint.current.compacted_to or 0, self.log_end)
+        compacted_to = self._checkpoint.current.compacted_to or 0
+        return compacted_to if compacted_to < self.log_end else self.log_end
 
     def plan_cleaning(
         self,

@@ -16,7 +16,7 @@ from millpond.wire.batch import Batch
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
 from millpond.wire.header import CRC_START, HEADER_BYTES, LENGTH_END, BatchHeader, check_header, parse_header
-from millpond_broker.core.replication.messages import Batches
+from millpond_broker.core.replication.messages import Batches, new_batches
 from millpond_broker.core.storage.compaction import part_of
 from millpond_broker.storage.files import Buffer
 from millpond_broker.storage.scan import UNCOUNTED_BYTES
@@ -39,8 +39,8 @@ class PushedBatches(NamedTuple):
     def framed(self, durable_end: int) -> list[Buffer]:
         """Return the bytes to write: each batch with a frame that records this replica's durable end."""
         buffers: list[Buffer] = []
-        for header, view in zip(self.headers, self.views, strict=True):
-            buffers += (pack_frame(bytes(view[:CRC_START]), durable_end, header.base_offset), view)
+        for index, view in enumerate(self.views):
+            buffers += (pack_frame(view, durable_end, self.headers[index].base_offset), view)
         return buffers
 
 
@@ -75,8 +75,8 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
         size_bytes += stored_bytes
     if not headers:
         raise CorruptBatch(reason="a push without a batch")
-    bounds = Batches(headers[0].base_offset, next_offset, headers[0].leader_epoch, epoch)
-    return PushedBatches(bounds, tuple(headers), tuple(views), size_bytes, has_gaps)
+    bounds = new_batches((headers[0].base_offset, next_offset, headers[0].leader_epoch, epoch))
+    return tuple.__new__(PushedBatches, (bounds, tuple(headers), tuple(views), size_bytes, has_gaps))
 
 
 def beginning_at(framed: bytes, offset: int) -> bytes:

@@ -174,7 +174,7 @@ def parse_batch(data: bytes | memoryview) -> Batch:
     check_header(header)
     if crc32c(memoryview(data)[CRC_START:]) != header.crc:
         raise CorruptBatch(reason="checksum")
-    return Batch(header, data)
+    return tuple.__new__(Batch, (header, data))
 
 
 def declared_body_bytes(batch: Batch) -> int:

@@ -21,6 +21,7 @@ from millpond.wire.errors import CorruptBatch
 from millpond.wire.header import CRC_START
 
 _LAYOUT: Final = struct.Struct(">II")
+_FIELD: Final = struct.Struct(">I")
 FRAME_BYTES: Final = _LAYOUT.size
 PREFIX_BYTES: Final = FRAME_BYTES + CRC_START
 """The frame and the header bytes that its checksum covers, which include the batch's offset and length."""
@@ -39,18 +40,19 @@ class Frame(NamedTuple):
         return 0 if self.behind == SATURATED else max(0, base_offset - self.behind)
 
 
-def pack_frame(header_bytes: bytes, durable_end: int, base_offset: int) -> bytes:
+def pack_frame(header_bytes: bytes | memoryview, durable_end: int, base_offset: int) -> bytes:
     """Encode the frame of a batch. `header_bytes` begins with the batch's first 21 bytes, as stored."""
     assert durable_end <= base_offset, "a batch is appended at or after the durable end"
-    behind = struct.pack(">I", min(base_offset - durable_end, SATURATED))
-    return struct.pack(">I", crc32c(header_bytes[:CRC_START], crc32c(behind))) + behind
+    distance = base_offset - durable_end
+    behind = _FIELD.pack(distance if distance < SATURATED else SATURATED)
+    return _FIELD.pack(crc32c(behind + header_bytes[:CRC_START])) + behind
 
 
 def check_frame(data: bytes | memoryview, at: int) -> Frame:
     """Parse the frame at `at`. Raises CorruptBatch if its checksum does not match the 25 bytes after it."""
     if len(data) - at < PREFIX_BYTES:
         raise CorruptBatch(reason=f"{len(data) - at} bytes are too few for a frame and its header")
-    frame = Frame._make(_LAYOUT.unpack_from(data, at))
+    frame = tuple.__new__(Frame, _LAYOUT.unpack_from(data, at))
     if crc32c(data[at + 4 : at + PREFIX_BYTES]) != frame.crc:
         raise CorruptBatch(reason="frame checksum")
     return frame

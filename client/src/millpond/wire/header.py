@@ -113,11 +113,9 @@ def check_header(header: BatchHeader) -> None:
     Raises UnsupportedFormat for an unknown magic, attribute or codec, which a later version may have written,
     and CorruptBatch for lengths and counts that contradict each other.
     """
-    if header.magic != MAGIC_COLUMNS:
-        raise UnsupportedFormat(
-            what=f"record batch of magic {header.magic}; this version reads {MAGIC_COLUMNS}"
-        )
-    attributes = header.attributes
+    _, length, _, magic, _, attributes, last_offset_delta, base_ms, max_ms, _, _, _, count = header
+    if magic != MAGIC_COLUMNS:
+        raise UnsupportedFormat(what=f"record batch of magic {magic}; this version reads {MAGIC_COLUMNS}")
     if attributes & ~_KNOWN_BITS:
         raise UnsupportedFormat(
             what=f"record batch with unknown attribute bits {attributes & ~_KNOWN_BITS:#06x}"
@@ -126,18 +124,16 @@ def check_header(header: BatchHeader) -> None:
         raise CorruptBatch(reason="the attributes contradict the magic")
     if attributes & CODEC_MASK not in _CODECS:
         raise UnsupportedFormat(what=f"record batch with unknown compression {attributes & CODEC_MASK}")
-    if header.batch_length < HEADER_BYTES - LENGTH_END:
-        raise CorruptBatch(reason=f"length {header.batch_length} is shorter than a header")
-    if header.record_count < 0 or header.last_offset_delta < 0:
-        counts = f"{header.record_count} records, last offset delta {header.last_offset_delta}"
+    if length < HEADER_BYTES - LENGTH_END:
+        raise CorruptBatch(reason=f"length {length} is shorter than a header")
+    if count < 0 or last_offset_delta < 0:
+        counts = f"{count} records, last offset delta {last_offset_delta}"
         raise CorruptBatch(reason=f"{counts}: one is negative")
-    if header.record_count > RECORDS_MAX:
-        raise CorruptBatch(reason=f"{header.record_count} records; {RECORDS_MAX} are allowed")
-    if header.record_count > header.last_offset_delta + 1:
-        raise CorruptBatch(reason=f"{header.record_count} records in {header.last_offset_delta + 1} offsets")
-    if not attributes & Attributes.OFFSET_DELTAS and header.record_count != header.last_offset_delta + 1:
-        raise CorruptBatch(
-            reason=f"{header.record_count} records, last offset delta {header.last_offset_delta}"
-        )
-    if header.max_timestamp < header.base_timestamp and not attributes & Attributes.TIMESTAMP_DELTAS:
+    if count > RECORDS_MAX:
+        raise CorruptBatch(reason=f"{count} records; {RECORDS_MAX} are allowed")
+    if count > last_offset_delta + 1:
+        raise CorruptBatch(reason=f"{count} records in {last_offset_delta + 1} offsets")
+    if not attributes & Attributes.OFFSET_DELTAS and count != last_offset_delta + 1:
+        raise CorruptBatch(reason=f"{count} records, last offset delta {last_offset_delta}")
+    if max_ms < base_ms and not attributes & Attributes.TIMESTAMP_DELTAS:
         raise CorruptBatch(reason="the greatest timestamp lies before the first")

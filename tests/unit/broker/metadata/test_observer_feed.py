@@ -24,7 +24,7 @@ def said(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     send = End.send
 
     def noting(end: End, message: Any) -> None:
-        messages.append(message)
+        messages.extend(map(message.single._make, message.rows) if hasattr(message, "rows") else [message])
         send(end, message)
 
     monkeypatch.setattr(End, "send", noting)
@@ -43,9 +43,8 @@ async def written_to(cluster: Brokers, said: list[Any], records: int) -> None:
 async def test_a_partition_that_is_written_to_tells_its_high_watermark_with_the_next_batch(
     said: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Rule 7: a follower's only lags. Rule 38: credit travels with what is said anyway."""
+    """Rule 7: a follower's only lags. Rule 38: a little credit is not worth a message."""
     monkeypatch.setattr(leader_stream, "ANNOUNCE_SECONDS", 60.0)
-    monkeypatch.setattr(follower_stream, "CREDIT_SECONDS_MAX", 60.0)
     async with brokers() as cluster:
         await written_to(cluster, said, 10)
         leader = cluster.leader()
@@ -54,7 +53,7 @@ async def test_a_partition_that_is_written_to_tells_its_high_watermark_with_the_
         sent = Counter(type(message) for message in said)
         assert all(message.data for message in said if isinstance(message, Pushed))
         assert sent[Pushed] == 2 * 10
-        assert sent[CreditReturned] <= sent[Acknowledged] <= 2 * 10
+        assert (sent[CreditReturned], sent[Acknowledged]) == (0, 2 * 10)
 
 
 async def test_followers_of_a_partition_at_rest_are_told_its_high_watermark_once(said: list[Any]) -> None:
@@ -74,7 +73,7 @@ async def test_credit_returns_for_dropped_pushes_too(said: list[Any]) -> None:
         node = cluster.nodes[3]
         node.files.capacity_bytes = node.used_bytes()
         said.clear()
-        task = asyncio.ensure_future(cluster.send(b"x" * 10_000))
+        task = asyncio.ensure_future(cluster.send(b"x" * follower_stream.CREDIT_BYTES))
         await until(lambda: any(isinstance(message, CreditReturned) for message in said))
         node.files.capacity_bytes = None
         await task

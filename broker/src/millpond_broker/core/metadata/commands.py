@@ -65,7 +65,7 @@ next one. What each level adds:
 - 21: the owners of jobs keep their output.
 - 22: a cluster has a role, and can be the standby of another.
 - 23: the owners of jobs keep values that are as large as their topic's records allow; there are issuers.
-- 24: data directories record the level, so that older versions refuse them.
+- 24: data directories record the level, so that older versions refuse them; replication messages have rows.
 """
 HOLD_VARIABLE: Final = "MILLPOND_HOLD_FEATURE_LEVEL"
 """The environment variable that keeps the level from rising (rule 74). It is not in the configuration file,
@@ -194,6 +194,8 @@ SAVED_WAITS_LEVEL: Final = 19
 """
 DEBEZIUM_LEVEL: Final = 20
 """The feature level from which the names of Debezium's heartbeat topics are not reserved (rule H1)."""
+ROWS_LEVEL: Final = 24
+"""The feature level from which one replication message carries many partitions (rule 38)."""
 GROUP_NAMES_LEVEL: Final = 9
 """The feature level from which any text can name a consumer group, in rules too: older brokers would refuse
 its members.

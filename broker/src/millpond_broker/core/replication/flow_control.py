@@ -11,7 +11,7 @@ Each stream in `replication/leader_stream.py` has one `Credit`.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import OrderedDict
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -27,14 +27,6 @@ class NextPush(NamedTuple, Generic[K]):
 
 
 @dataclass(slots=True)
-class _PartitionCredit:
-    """The state of one partition. `is_ready` means that it may have data."""
-
-    outstanding_bytes: int = 0
-    is_ready: bool = False
-
-
-@dataclass(slots=True)
 class Credit(Generic[K]):
     """The window of one stream, shared round robin, so that a busy partition does not delay the others."""
 
@@ -44,34 +36,27 @@ class Credit(Generic[K]):
     """The limit for one partition, which leaves room for the others."""
     outstanding_bytes: int = 0
     """The bytes that were pushed, and whose credit the follower has not returned yet."""
-    # Partitions that are ready or have outstanding bytes; at most those of the stream.
-    _partitions: defaultdict[K, _PartitionCredit] = field(
-        default_factory=lambda: defaultdict(_PartitionCredit)
-    )
-    # Partitions that are ready, each once, in round-robin order.
-    turns: deque[K] = field(default_factory=deque)
+    # The outstanding bytes of the partitions that have any.
+    _outstanding: dict[K, int] = field(default_factory=dict)
+    # Partitions that are ready, in round-robin order.
+    turns: OrderedDict[K, None] = field(default_factory=OrderedDict)
 
     def __post_init__(self) -> None:
         assert 0 < self.partition_bytes_max <= self.window_bytes, "a partition has a part of the window"
 
     def ready(self, key: K) -> None:
         """Note that the partition may have data to push."""
-        partition = self._partitions[key]
-        if not partition.is_ready:
-            partition.is_ready = True
-            self.turns.append(key)
+        self.turns[key] = None
 
     def unclaimed(self, key: K) -> int:
         """Return how many bytes the partition may push without waiting for a turn: 0 if others wait."""
         if self.turns:
             return 0
         window_bytes = self.window_bytes - self.outstanding_bytes
-        left_bytes = self.partition_bytes_max
-        if key in self._partitions:
-            left_bytes -= self._partitions[key].outstanding_bytes
+        left_bytes = self.partition_bytes_max - self._outstanding.get(key, 0)
         if left_bytes <= 0 or window_bytes <= 0:
             return 0
-        return min(left_bytes, window_bytes)
+        return left_bytes if left_bytes < window_bytes else window_bytes
 
     def take(self) -> NextPush[K] | None:
         """Return the partition whose turn it is, which is then no longer ready. Partitions that have used up
@@ -81,34 +66,29 @@ class Credit(Generic[K]):
         if window_bytes <= 0:
             return None
         for _ in range(len(self.turns)):
-            key = self.turns.popleft()
-            partition = self._partitions[key]
-            left_bytes = self.partition_bytes_max - partition.outstanding_bytes
+            key, _ = self.turns.popitem(last=False)
+            left_bytes = self.partition_bytes_max - self._outstanding.get(key, 0)
             if left_bytes > 0:
-                partition.is_ready = False
-                self._forget_if_idle(key, partition)
                 return NextPush(key, min(window_bytes, left_bytes))
-            self.turns.append(key)
+            self.turns[key] = None
         return None
 
     def pushed(self, key: K, size_bytes: int) -> None:
         """Charge the bytes of a push to the credit of the partition and of the stream."""
         if size_bytes:
-            self._partitions[key].outstanding_bytes += size_bytes
+            self._outstanding[key] = self._outstanding.get(key, 0) + size_bytes
             self.outstanding_bytes += size_bytes
 
     def returned(self, key: K, size_bytes: int) -> bool:
         """Take back the credit for bytes that the follower has received. Return False if fewer bytes were
         outstanding, which is a protocol error.
         """
-        partition = self._partitions.get(key)
-        if partition is None or not 0 <= size_bytes <= partition.outstanding_bytes:
+        outstanding = self._outstanding.get(key)
+        if outstanding is None or not 0 <= size_bytes <= outstanding:
             return False
-        partition.outstanding_bytes -= size_bytes
+        if size_bytes == outstanding:
+            del self._outstanding[key]
+        else:
+            self._outstanding[key] -= size_bytes
         self.outstanding_bytes -= size_bytes
-        self._forget_if_idle(key, partition)
         return True
-
-    def _forget_if_idle(self, key: K, partition: _PartitionCredit) -> None:
-        if not partition.is_ready and not partition.outstanding_bytes:
-            del self._partitions[key]

@@ -34,6 +34,7 @@ from millpond_broker.core.replication.messages import (
     Push,
     Serving,
     UnknownLeaderEpoch,
+    new_acknowledgement,
 )
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
@@ -116,6 +117,10 @@ class FollowerEffects:
     fault: FollowerFault | None = None
 
 
+NO_EFFECTS: Final = FollowerEffects()
+_APPEND: Final = FollowerEffects(append=True)
+
+
 class Follower:
     """The state machine of one follower in one leader epoch.
 
@@ -165,7 +170,7 @@ class Follower:
         # In the state LEAVING: the offset at which the log will start when it is emptied, after this replica
         # has left the ISR and the ELR. None stands for the current log start.
         self._empties_at: int | None = None
-        self._check_invariants()
+        assert position.log_start <= high_watermark <= self._counted_end <= position.log_end, position
 
     # --- the stream -----------------------------------------------------------------------------------
 
@@ -175,14 +180,14 @@ class Follower:
         Has no effect unless the state is IDLE.
         """
         if self.state is not FollowerState.IDLE:
-            return FollowerEffects()
+            return NO_EFFECTS
         return self._report_position()
 
     def interrupted(self) -> FollowerEffects:
         """Note that the stream was closed, or that the log cannot be written for now. `begin` resumes."""
         if self.state in (FollowerState.REPORTING, FollowerState.FOLLOWING):
             self._enter(FollowerState.IDLE)
-        return FollowerEffects()
+        return NO_EFFECTS
 
     def withdraw(self) -> FollowerEffects:
         """Leave the ISR because the disk hangs, so that no leader waits for this replica (rule 40).
@@ -190,7 +195,7 @@ class Follower:
         `begin` resumes, and the replica rejoins by rule 10.
         """
         if self.state not in (FollowerState.REPORTING, FollowerState.FOLLOWING):
-            return FollowerEffects()
+            return NO_EFFECTS
         self._enter(FollowerState.IDLE)
         log_start, log_end, durable_end, _ = self.position
         return FollowerEffects(
@@ -208,7 +213,7 @@ class Follower:
         """
         self._partition_epoch = partition_epoch
         if floor <= self._reported_in:
-            return FollowerEffects()
+            return NO_EFFECTS
         match self.state:
             case FollowerState.LEAVING if not is_member:
                 # The ISR and the ELR no longer rely on the damaged log, nor on earlier reports (rule 15).
@@ -217,7 +222,7 @@ class Follower:
             case FollowerState.REPORTING | FollowerState.FOLLOWING:
                 self._enter(FollowerState.IDLE)
                 return self._report_position()
-        return FollowerEffects()
+        return NO_EFFECTS
 
     def _report_position(self) -> FollowerEffects:
         self._enter(FollowerState.REPORTING)
@@ -248,12 +253,12 @@ class Follower:
         this log.
         """
         if not self._is_of_current_session(answer):
-            return FollowerEffects()
+            return NO_EFFECTS
         match answer:
             case OutOfRange() if self.state in (FollowerState.REPORTING, FollowerState.FOLLOWING):
                 return self._on_out_of_range(answer)
             case _ if self.state is not FollowerState.REPORTING:
-                return FollowerEffects()
+                return NO_EFFECTS
             case FencedLeaderEpoch():
                 self._enter(FollowerState.IDLE)
                 # If the leader is in a later epoch, the metadata will replace this machine. Otherwise a newer
@@ -320,7 +325,7 @@ class Follower:
         has none. The stream returns the credit for a push, whatever its effects.
         """
         if self.state is not FollowerState.FOLLOWING or not self._is_of_current_session(push):
-            return FollowerEffects()
+            return NO_EFFECTS
         self._roll_call = push.roll_call
         if batches is None:
             return self._on_leaders_offsets(push.high_watermark, push.log_start)
@@ -334,7 +339,7 @@ class Follower:
         if not are_epochs_in_order:
             return self._stop(FollowerFault.CONTRADICTION)
         self._note_leaders_offsets(push.high_watermark, push.log_start)
-        return FollowerEffects(append=True)
+        return _APPEND
 
     def _is_of_current_session(self, message: Answer | Push) -> bool:
         return message.leader_epoch == self.leader_epoch and message.session == self.session
@@ -352,7 +357,7 @@ class Follower:
         (rule 41).
         """
         if self.state is FollowerState.CUTTING:
-            return FollowerEffects()
+            return NO_EFFECTS
         assert position.durable_end >= self.position.durable_end, "what is durable stays so"
         return self._report_progress(position)
 
@@ -376,7 +381,7 @@ class Follower:
         self._move_to(position, self.high_watermark)
         if self.state is FollowerState.CUTTING:
             self._enter(FollowerState.IDLE)
-        return FollowerEffects()
+        return NO_EFFECTS
 
     def corrupt(self) -> FollowerEffects:
         """Note that the log is damaged, so nothing more is read from it or reported about it (rule 15). The
@@ -391,17 +396,20 @@ class Follower:
     def _move_to(self, position: Position, high_watermark: int) -> None:
         """Set the position and the high watermark, which stays between the log start and the counted end."""
         self.position = position
-        self._counted_end = position.durable_end if self._waits_for_sync else position.log_end
-        high_watermark = min(high_watermark, self._counted_end)
-        if high_watermark > position.log_start:
+        log_start, log_end, durable_end, _ = position
+        assert log_start <= durable_end <= log_end, "what is durable was appended, and not trimmed"
+        self._counted_end = durable_end if self._waits_for_sync else log_end
+        if high_watermark > self._counted_end:
+            self.high_watermark = self._counted_end
+        elif high_watermark > log_start:
             self.high_watermark = high_watermark
         else:
-            self.high_watermark = position.log_start
-        self._check_invariants()
+            self.high_watermark = log_start
 
     def _note_leaders_offsets(self, high_watermark: int, log_start: int) -> None:
         self._leaders_high_watermark = high_watermark
-        self._leaders_log_start = max(self._leaders_log_start, log_start)
+        if self._leaders_log_start < log_start:
+            self._leaders_log_start = log_start
 
     def _on_leaders_offsets(self, high_watermark: int, log_start: int) -> FollowerEffects:
         self._note_leaders_offsets(high_watermark, log_start)
@@ -414,12 +422,13 @@ class Follower:
             high_watermark = self.high_watermark
         self._move_to(position, high_watermark)
         if self.state is not FollowerState.FOLLOWING:
-            return FollowerEffects()
-        effects = FollowerEffects(acknowledge=self._next_acknowledgement())
+            return NO_EFFECTS
+        acknowledgement = self._next_acknowledgement()
         if position.log_start < self._leaders_log_start and position.log_start < position.durable_end:
             # Only durable records can be trimmed; the rest has to wait for the sync.
-            effects.trim_to = min(self._leaders_log_start, position.durable_end)
-        return effects
+            trim_to = min(self._leaders_log_start, position.durable_end)
+            return FollowerEffects(acknowledge=acknowledgement, trim_to=trim_to)
+        return NO_EFFECTS if acknowledgement is None else FollowerEffects(acknowledge=acknowledgement)
 
     def _next_acknowledgement(self) -> Acknowledgement | None:
         """Return an acknowledgement if there is progress to report, or a roll call to answer."""
@@ -431,8 +440,8 @@ class Follower:
             return None
         self._acknowledged = self._counted_end
         self._acknowledged_start = log_start
-        return Acknowledgement(
-            self.leader_epoch, self.session, log_end, durable_end, log_start, False, roll_call
+        return new_acknowledgement(
+            (self.leader_epoch, self.session, log_end, durable_end, log_start, False, roll_call)
         )
 
     def _truncate_to(self, offset: int) -> FollowerEffects:
@@ -454,8 +463,3 @@ class Follower:
     def _enter(self, state: FollowerState) -> None:
         assert state in _NEXT[self.state], f"a follower went from {self.state} to {state}: {self.position}"
         self.state = state
-
-    def _check_invariants(self) -> None:
-        start, end, durable, _ = self.position
-        assert start <= durable <= end, "what is durable was appended, and not trimmed"
-        assert start <= self.high_watermark <= self._counted_end, "the high watermark is of what counts"

@@ -25,6 +25,7 @@ from millpond_broker.core.replication.messages import (
     Push,
     Serving,
     UnknownLeaderEpoch,
+    new_push,
 )
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
@@ -132,13 +133,6 @@ class Ends:
     high_watermark: int
     # Below this offset, compaction may have removed tombstones and joined batches (rule 43).
     settled_below: int = 0
-
-    def check(self) -> None:
-        """Assert the order of the offsets."""
-        assert self.first_offset <= self.log_start, "what can be read is there"
-        assert self.log_start <= self.high_watermark, "what is trimmed was committed"
-        assert self.high_watermark <= self.own_end, "what is committed is here, as far as it counts"
-        assert self.own_end <= self.log_end, "what counts was appended"
 
 
 class Followers:
@@ -286,23 +280,26 @@ class Followers:
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement, now_ms: int) -> None:
         """Record the progress that a follower has acknowledged."""
-        follower = self._follower_of_session(sender, acknowledgement.leader_epoch, acknowledgement.session)
+        leader_epoch, session, log_end, durable_end, log_start, leaves, roll_call = acknowledgement
+        follower = self._follower_of_session(sender, leader_epoch, session)
         if follower is None:
             return
         sent = follower.next_offset
-        if acknowledgement.durable_end > sent or acknowledgement.log_end > sent:
+        if durable_end > sent or log_end > sent:
             follower.close()  # it acknowledges more than was sent, so it must report its position again
             return
-        end = acknowledgement.durable_end if self._waits_for_sync else acknowledgement.log_end
-        follower.end = max(follower.end, end)
-        follower.log_start = max(follower.log_start, acknowledgement.log_start)
-        if follower.answered_roll_call < acknowledgement.roll_call <= follower.told_roll_call:
-            follower.answered_roll_call = acknowledgement.roll_call
-            if acknowledgement.roll_call == self.roll_call:
+        end = durable_end if self._waits_for_sync else log_end
+        if follower.end < end:
+            follower.end = end
+        if follower.log_start < log_start:
+            follower.log_start = log_start
+        if follower.answered_roll_call < roll_call <= follower.told_roll_call:
+            follower.answered_roll_call = roll_call
+            if roll_call == self.roll_call:
                 follower.silent_since_ms = None
             else:  # a later roll call is unanswered, and its time counts from now
                 follower.silent_since_ms = now_ms
-        if acknowledgement.leaves:
+        if leaves:
             follower.close()
             follower.is_leaving = True
 
@@ -332,8 +329,8 @@ class Followers:
     def newly_due(self) -> list[int]:
         """Return the ids of the followers that now need a push and did not before.
 
-        A follower is returned again only after `due` has found nothing for it. A new high watermark alone
-        does not count until `owe` is called.
+        A follower is returned again only after it has been sent everything. A new high watermark alone does
+        not count until `owe` is called.
         """
         due_ids: list[int] = []
         for follower in self.all:
@@ -343,15 +340,19 @@ class Followers:
         return due_ids
 
     def owe(self, high_watermark: int) -> list[int]:
-        """Make a push due for each follower that was not sent this high watermark yet. Return `newly_due`."""
+        """Make a push due for the followers that still lack this high watermark, because no batches have
+        carried it to them for a while (rule 7). Return `newly_due`.
+        """
         for follower in self.all:
             if follower.has_session and follower.told_high_watermark < high_watermark:
                 follower.is_owed = True
         return self.newly_due()
 
     def due(self, broker_id: int) -> Push | OutOfRange | None:
-        """Return the next push to a follower, or None if it is up to date. OutOfRange ends its session,
-        because the log now starts after the offset that it needs.
+        """Return the next push to a follower, or None if it is up to date. The caller adds the batches
+        from `from_offset` on, if the log has any.
+
+        OutOfRange must be sent as an answer: the log now starts later, and the session has ended.
         """
         follower = self._by_id.get(broker_id)
         if follower is None:
@@ -364,29 +365,24 @@ class Followers:
             follower.close()
             return self._out_of_range(self._leader_epoch, follower.session)
         new_roll_call = self.roll_call if follower.told_roll_call < self.roll_call else 0
-        return Push(
-            self._leader_epoch,
-            follower.session,
-            follower.next_offset,
-            ends.high_watermark,
-            ends.log_start,
-            ends.settled_below,
-            new_roll_call,
-        )
+        position = (self._leader_epoch, follower.session, follower.next_offset)
+        offsets = (ends.high_watermark, ends.log_start, ends.settled_below)
+        return new_push(position + offsets + (new_roll_call, 0, 0))
 
-    def pushed(self, broker_id: int, push: Push, next_offset: int) -> None:
-        """Note that the push was sent with batches up to `next_offset`."""
-        follower = self._by_id.get(broker_id)
-        if follower is None or not follower.has_session:
-            return
-        if follower.session != push.session:
-            return
+    def pushed(self, broker_id: int, push: Push, next_offset: int) -> bool:
+        """Note that the result of `due` was just sent, with batches up to `next_offset`. Return whether
+        another push is due.
+        """
+        follower = self._by_id[broker_id]
+        assert follower.has_session, "no event comes between `due` and this call"
         assert follower.next_offset == push.from_offset <= next_offset <= self._ends.log_end, "in order"
         follower.next_offset = next_offset
         follower.told_high_watermark = push.high_watermark
         follower.told_log_start = push.log_start
         follower.told_roll_call = push.roll_call or follower.told_roll_call
         follower.is_owed = False
+        follower.is_due = next_offset < self._ends.log_end
+        return follower.is_due
 
     def _needs_push(self, follower: FollowerProgress) -> bool:
         if not follower.has_session:

@@ -153,11 +153,15 @@ class _PendingIsrChange:
 class InSync:
     """The ISR during one leadership, and the change of it that is being requested from the controller."""
 
+    __slots__ = ("_joining_from_ms", "_pending", "committed", "has_enough", "leader_epoch", "maximal", "me")
+
     def __init__(self, me: Member, leader_epoch: int, committed: Committed) -> None:
         assert me.broker_id in committed.isr, "a leader is in sync with itself"
         self.me: Final = me
         self.leader_epoch: Final = leader_epoch
         self.committed = committed
+        # Whether the committed ISR reaches the effective minimum (rules 6 and 8).
+        self.has_enough = len(committed.isr) >= committed.min_insync
         self._pending: _PendingIsrChange | None = None
         # All members of the controller's ISR, now or as soon as a request is applied: the committed ISR and
         # the requested new members. It shrinks only when the metadata show that it may (rules 6 and 10).
@@ -170,11 +174,6 @@ class InSync:
     def is_asking(self) -> bool:
         """Whether a request to change the ISR is in progress. Further ones have to wait."""
         return self._pending is not None
-
-    @property
-    def has_enough(self) -> bool:
-        """Whether the committed ISR reaches the effective minimum (rules 6 and 8)."""
-        return len(self.committed.isr) >= self.committed.min_insync
 
     def is_eligible(self, broker_id: int, broker_epoch: int) -> bool:
         """Whether a replica may join according to the metadata (rule 10)."""
@@ -194,6 +193,7 @@ class InSync:
         assert committed.partition_epoch >= before.partition_epoch, "metadata does not go back"
         assert self.me.broker_id in committed.isr, "a leader is in sync with itself"
         self.committed = committed
+        self.has_enough = len(committed.isr) >= committed.min_insync
         self._joining_from_ms = None
         if committed.partition_epoch > before.partition_epoch:
             # The request was based on an older partition epoch, so it was applied, or never will be.

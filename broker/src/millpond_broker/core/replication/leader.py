@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from millpond.wire.errors import NotEnoughReplicas, NotEnoughReplicasAfterAppend
 from millpond_broker.core.metadata.commands import InSyncMember
@@ -31,9 +31,7 @@ from millpond_broker.core.replication.isr import AlterOutcome, Committed, InSync
 from millpond_broker.core.replication.messages import (
     Acknowledgement,
     Answer,
-    OutOfRange,
     PositionReport,
-    Push,
 )
 from millpond_broker.core.replication.pending_acks import Waiters
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
@@ -89,7 +87,11 @@ class LeaderEffects(Generic[W]):
     wanted: WantedIsr | None
     """The ISR to request from the controller; pass the result to `Leader.altered`."""
     push_to: list[int]
-    """Followers for which `Leader.due` has something new."""
+    """Followers for which `Followers.due` has something new."""
+
+
+NO_EFFECTS: Final[LeaderEffects[Any]] = LeaderEffects(False, [], [], [], None, [])
+"""Returned whenever there is nothing to do, so that callers can skip it."""
 
 
 class Leader(Generic[W]):
@@ -120,7 +122,10 @@ class Leader(Generic[W]):
         first_offset = log_start if first_offset is None else first_offset
         own_end = self._own_end(log_end, durable_end)
         self._ends = Ends(first_offset, log_start, log_end, own_end, high_watermark, settled_below)
-        self._followers = Followers(term.leader_epoch, waits_for_sync=term.waits_for_sync, ends=self._ends)
+        # Streams get their pushes from here. All other events go through the leader.
+        self.followers: Final = Followers(
+            term.leader_epoch, waits_for_sync=term.waits_for_sync, ends=self._ends
+        )
         self._append_times = AppendTimes(term.replica_lag_ms_max, now_ms)
         # The callers that wait: batches with acks=leader, batches with acks=all, and roll calls by number.
         self._for_own_end: Waiters[W] = Waiters()
@@ -128,7 +133,6 @@ class Leader(Generic[W]):
         self._for_roll_call: Waiters[W] = Waiters()
         # The log start that all in-sync replicas must reach, for each caller that waits for its trim.
         self._for_log_start: dict[W, int] = {}
-        self._ends.check()
         self._set_replicas()
         self._step(now_ms)
 
@@ -149,17 +153,17 @@ class Leader(Generic[W]):
     @property
     def replicated_end(self) -> int:
         """Every replica has everything below this offset, also those that are not in sync or do not run."""
-        return min(self.high_watermark, self._followers.replicated_end())
+        return min(self.high_watermark, self.followers.replicated_end())
 
     def replica_ends(self) -> dict[int, int]:
         """Return the end offset of each replica, by broker id."""
-        ends = {follower.broker_id: follower.end for follower in self._followers.all}
+        ends = {follower.broker_id: follower.end for follower in self.followers.all}
         return {self.term.broker_id: self._ends.own_end, **ends}
 
     def settle(self, settled_below: int) -> None:
         """Note that compaction is about to remove the leader's tombstones below this offset (rule 43)."""
         assert settled_below <= self.replicated_end, "a replica would never learn of them"
-        self._followers.settle(settled_below)
+        self.followers.settle(settled_below)
 
     @property
     def is_quiet(self) -> bool:
@@ -173,7 +177,7 @@ class Leader(Generic[W]):
         isr = self.in_sync.committed.isr
         log_end = self._ends.log_end
         # A plain loop: this runs for each partition at each tick, and `any` would cost twice as much.
-        for follower in self._followers.all:
+        for follower in self.followers.all:
             if follower.is_joining or follower.is_awaited:
                 return False
             if follower.broker_id in isr:
@@ -194,8 +198,8 @@ class Leader(Generic[W]):
         """
         committed = self.in_sync.committed
         in_sync = len(committed.isr)
-        for follower in self._followers.all:
-            is_stuck = follower.write_error and self._followers.is_stuck(follower)  # rarely makes the call
+        for follower in self.followers.all:
+            is_stuck = follower.write_error and self.followers.is_stuck(follower)  # rarely makes the call
             is_cut_off = not has_lease and not follower.has_session
             cannot_acknowledge = is_stuck or is_cut_off
             if cannot_acknowledge and follower.broker_id in committed.isr:
@@ -206,7 +210,7 @@ class Leader(Generic[W]):
                 partition=self.term.partition,
                 in_sync=in_sync,
                 needed=committed.min_insync,
-                reason=self._followers.write_errors(),
+                reason=self.followers.write_errors(),
             )
 
     def wait(self, next_offset: int, acks: Acks, token: W) -> bool:
@@ -231,13 +235,13 @@ class Leader(Generic[W]):
         """Have the maximal ISR confirm that it still follows in this epoch (rule 49). This or a later event
         returns the token, as for a batch with acks=all.
         """
-        self._for_roll_call.add(self._followers.call_roll(now_ms), token)
-        return self._step(now_ms)
+        self._for_roll_call.add(self.followers.call_roll(now_ms), token)
+        return self._step(now_ms, may_push=True)
 
     def _answered_roll_call(self) -> int:
         """Return the latest roll call that the whole maximal ISR has answered."""
         maximal = self.in_sync.maximal
-        followers = self._followers
+        followers = self.followers
         answered = [
             follower.answered_roll_call for follower in followers.all if follower.broker_id in maximal
         ]
@@ -260,7 +264,7 @@ class Leader(Generic[W]):
     def _least_log_start(self) -> int:
         maximal = self.in_sync.maximal
         least = self._ends.log_start
-        for follower in self._followers.all:
+        for follower in self.followers.all:
             # Replicas that are about to join count, as for the high watermark (rule 6).
             if follower.is_joining or follower.broker_id in maximal:
                 least = min(least, follower.log_start)
@@ -311,13 +315,14 @@ class Leader(Generic[W]):
         assert log_start >= ends.log_start, "a log start does not go back"
         assert log_end >= ends.log_end, "a leader loses no bytes within its epoch (rule 12)"
         assert own_end >= ends.own_end, "nor what it counted"
+        has_news = log_end > ends.log_end or log_start > ends.log_start
         if log_end > ends.log_end:
             self._append_times.appended(ends.log_end, now_ms)
         ends.first_offset = log_start if first_offset is None else first_offset
         ends.log_start = log_start
         ends.log_end = log_end
         ends.own_end = own_end
-        return self._step(now_ms)
+        return self._step(now_ms, may_push=has_news)
 
     def begin_at(self, offset: int) -> None:
         """Note that the empty log begins at this offset, as in a restore. The caller then calls `advance`.
@@ -355,7 +360,7 @@ class Leader(Generic[W]):
         return durable_end if self.term.waits_for_sync else log_end
 
     def _set_replicas(self) -> None:
-        self._followers.set_replicas(self.in_sync.committed.replicas - {self.term.broker_id})
+        self.followers.set_replicas(self.in_sync.committed.replicas - {self.term.broker_id})
 
     # --- followers ------------------------------------------------------------------------------------
 
@@ -367,44 +372,26 @@ class Leader(Generic[W]):
         """
         eligibility = self.in_sync.committed.brokers.get(report.follower)
         registered_epoch = -1 if eligibility is None else eligibility.broker_epoch
-        answer = self._followers.position_reported(report, epochs, registered_epoch)
-        return answer, self._step(now_ms)
+        answer = self.followers.position_reported(report, epochs, registered_epoch)
+        return answer, self._step(now_ms, may_push=True)
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement, now_ms: int) -> LeaderEffects[W]:
         """Handle the acknowledgement of a follower. Those of other sessions are ignored (rule 37)."""
-        self._followers.acknowledged(sender, acknowledgement, now_ms)
+        self.followers.acknowledged(sender, acknowledgement, now_ms)
         return self._step(now_ms)
 
     def lost(self, sender: Member, session: int, now_ms: int) -> LeaderEffects[W]:
         """Note that the stream of a session was closed."""
-        self._followers.lost(sender, session)
+        self.followers.lost(sender, session)
         return self._step(now_ms)
-
-    def due(self, broker_id: int) -> Push | OutOfRange | None:
-        """Return the next push to a follower, or None if it needs none. The caller adds the batches from
-        `from_offset` on, if the log has any.
-
-        OutOfRange must be sent as an answer: the log now starts later, and the session has ended.
-        """
-        return self._followers.due(broker_id)
-
-    def owe(self, high_watermark: int) -> list[int]:
-        """Make a push due for the followers that still lack this high watermark, because no batches have
-        carried it to them for a while (rule 7). Handle the result like `LeaderEffects.push_to`.
-        """
-        return self._followers.owe(high_watermark)
-
-    def pushed(self, broker_id: int, push: Push, next_offset: int) -> None:
-        """Note that the push was sent with batches up to `next_offset`. Call `due` again for more."""
-        self._followers.pushed(broker_id, push, next_offset)
 
     # --- effects --------------------------------------------------------------------------------------
 
     def _step(
-        self, now_ms: int, asked: WantedIsr | None = None, *, is_tick: bool = False
+        self, now_ms: int, asked: WantedIsr | None = None, *, is_tick: bool = False, may_push: bool = False
     ) -> LeaderEffects[W]:
         """Determine the effects of an event. `asked` is a request to the controller that is sent in any
-        case.
+        case. `may_push` is for the events that can give a follower something new to receive.
 
         This runs several times for each batch, so it is one function that skips all that is rare.
         """
@@ -414,7 +401,7 @@ class Leader(Generic[W]):
 
         # First the ISR, since a joining replica counts for the high watermark at once (rule 10).
         may_change_isr = is_tick  # lagging members are only looked for in a tick
-        for follower in self._followers.all:
+        for follower in self.followers.all:
             is_coming = follower.is_joining or follower.is_awaited
             is_going = follower.went_back or follower.is_leaving
             is_steady_member = follower.broker_id in isr and not (is_coming or is_going)
@@ -441,7 +428,8 @@ class Leader(Generic[W]):
             if committed_end > before:
                 ends.high_watermark = committed_end
                 has_moved = True
-        ends.check()
+        assert ends.first_offset <= ends.log_start <= ends.high_watermark, "what is trimmed was committed"
+        assert ends.high_watermark <= ends.own_end <= ends.log_end, "what is committed is here"
 
         # Then the callers whose waits have ended.
         committed = self._for_high_watermark.reached(ends.high_watermark) if has_moved else []
@@ -451,7 +439,10 @@ class Leader(Generic[W]):
             committed += self._for_roll_call.reached(self._answered_roll_call())
         written = self._for_own_end.reached(ends.own_end) if self._for_own_end.heap else []
         too_few = [] if has_enough else self._pop_waiters_if_isr_too_small()
-        return LeaderEffects(has_moved, written, committed, too_few, wanted, self._followers.newly_due())
+        push_to = self.followers.newly_due() if may_push else []
+        if has_moved or push_to or written or committed or too_few or wanted:
+            return LeaderEffects(has_moved, written, committed, too_few, wanted, push_to)
+        return NO_EFFECTS
 
     def _review_isr_candidate(self, follower: FollowerProgress, now_ms: int) -> None:
         """Determine whether a replica is joining the ISR (rule 10), or is awaited (rule 54).
@@ -501,7 +492,7 @@ class Leader(Generic[W]):
         joining = []
         leaving = set()
         unseated = set()
-        for follower in self._followers.all:
+        for follower in self.followers.all:
             broker_id = follower.broker_id
             if follower.is_joining:
                 joining.append(InSyncMember(broker_id, follower.broker_epoch, follower.reported_in))
@@ -523,7 +514,7 @@ class Leader(Generic[W]):
         """
         committed = self.in_sync.committed
         me = {self.term.broker_id}
-        connected = me | {follower.broker_id for follower in self._followers.all if follower.has_session}
+        connected = me | {follower.broker_id for follower in self.followers.all if follower.has_session}
         staying = committed.isr - leaving
         if not committed.is_enough(staying & connected):
             return []
@@ -535,7 +526,7 @@ class Leader(Generic[W]):
         """
         end = self._ends.own_end
         maximal = self.in_sync.maximal
-        for follower in self._followers.all:
+        for follower in self.followers.all:
             if follower.end < end:
                 is_coming = follower.is_joining or follower.is_awaited
                 if is_coming or follower.broker_id in maximal:

@@ -12,7 +12,9 @@ each, and `rpc/peers/replication_codec.py` encodes them.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+from millpond.wire.tuples import constructor
 
 
 class Position(NamedTuple):
@@ -133,8 +135,7 @@ class UnknownLeaderEpoch:
 Answer = Serving | Diverging | OutOfRange | FencedLeaderEpoch | UnknownLeaderEpoch
 
 
-@dataclass(slots=True)  # every send makes four, and a frozen one takes five times as long
-class Push:
+class Push(NamedTuple):
     """The leader's log from an offset on, together with its high watermark and log start. May contain no
     batches.
     """
@@ -167,8 +168,7 @@ class Batches(NamedTuple):
 # --- messages of the follower -----------------------------------------------------------------------------
 
 
-@dataclass(slots=True)  # every send makes four, and a frozen one takes five times as long
-class Acknowledgement:
+class Acknowledgement(NamedTuple):
     """Reports the progress of a follower within its session."""
 
     leader_epoch: int
@@ -181,3 +181,9 @@ class Acknowledgement:
     """The disk of the follower hangs: it asks to leave the ISR, and the session ends (rule 40)."""
     roll_call: int = 0
     """The roll call that this answers, or 0 (rule 49)."""
+
+
+new_position: Final = constructor(Position)
+new_push: Final = constructor(Push)
+new_batches: Final = constructor(Batches)
+new_acknowledgement: Final = constructor(Acknowledgement)

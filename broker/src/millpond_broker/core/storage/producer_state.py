@@ -258,13 +258,13 @@ class Producers:
         elif header.base_offset > self._end:
             self._gap_end = header.base_offset
             self.note_gap(self._end, header.base_offset)
-        self._end = header.next_offset
+        self._end = header.base_offset + header.last_offset_delta + 1
         if self.keys.lacks_below:  # noqa: SIM102 - one thought to a line
             # The window of keys begins with the first batch that was seen. If keys are owed, the clock says
             # when.
             if self.keys.begins_ms is None and not self.keys.is_owed:
                 self.keys.begins_ms = header.max_timestamp
-        if header.max_timestamp > self._latest:  # noqa: PLR1730 - `max` takes longer
+        if header.max_timestamp > self._latest:
             self._latest = header.max_timestamp
         if header.producer_id == NO_PRODUCER_ID:
             if not header.record_count:
@@ -284,7 +284,7 @@ class Producers:
                 header.producer_id, KeyedBatch(epoch, header.base_sequence, last, header.base_offset, at_ms)
             )
             return
-        seen = SeenBatch(header.base_sequence, last, header.base_offset, self._latest)
+        seen = tuple.__new__(SeenBatch, (header.base_sequence, last, header.base_offset, self._latest))
         before = self._states.pop(header.producer_id, None)
         if before is None or before.epoch != epoch:
             state = ProducerState(epoch, (seen,))

@@ -94,7 +94,7 @@ class DirectStream:
         return "" if self._end is None else f"{self._end.reason}: {self._end.detail}"
 
     def send(self, message: Any) -> None:
-        """Send a message, unless the stream has ended. Raises ValueError if it cannot be encoded."""
+        """Send a message, unless the stream has ended. Raises if it cannot be encoded."""
         if self._end is not None:
             return
         envelope = self._kind.encode(message)

@@ -1,7 +1,7 @@
-"""Converts replication messages to the envelopes of a peer stream and back. Each kind has one row with both
-directions.
+"""Converts replication messages to the envelopes of a peer stream and back. `KINDS` has both directions
+for each kind of message.
 
-The batches of a push are sent as the body of the envelope and not in the message, which saves copying them.
+The batches of a push are sent as the body of the envelope and not in the message, which saves a copy.
 `stream.py` chooses this codec for replication streams.
 """
 
@@ -27,27 +27,31 @@ from millpond_broker.core.replication.messages import (
 )
 from millpond_broker.peers.replication_messages import (
     Acknowledged,
+    Acknowledgements,
     Answered,
     CreditReturned,
+    Credits,
     FromFollower,
     FromLeader,
     Hello,
     PositionReported,
     Pushed,
+    Pushes,
 )
+from millpond_broker.rpc.peers import replication_rows as packed
 from millpond_broker.rpc.peers.frames import PeerEnvelope
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.v1 import replication_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class Kind:
     """The encoding of one kind of message: its field in the oneof, and both conversions."""
 
     field: str
-    encode: Callable[[Any, Any], None]
-    """Takes the message and that field of the protobuf message, and fills the field."""
-    decode: Callable[[Any], FromFollower | FromLeader]
+    encode: Callable[[Any, Any], bytes | None]
+    """Fills that field of the protobuf message from the message. Returns the body, if the kind has one."""
+    decode: Callable[..., FromFollower | FromLeader]
 
 
 def _copied(build: Callable[[Any], Message]) -> Callable[[Any, Message], None]:
@@ -127,7 +131,7 @@ def _wrap_answer(s: pb.ReplicaSession, answer: Answer) -> Answered:
     return Answered(_checked_topic_id(s.topic_id), s.partition, answer)
 
 
-def _encode_pushed(m: Pushed, into: pb.ReplicaPush) -> None:
+def _encode_pushed(m: Pushed, into: pb.ReplicaPush) -> bytes:
     p = m.push
     s = into.session
     s.topic_id = m.topic_id
@@ -143,6 +147,20 @@ def _encode_pushed(m: Pushed, into: pb.ReplicaPush) -> None:
         into.cleaned_to = p.cleaned_to
     if p.compacted_to is not None:
         into.compacted_to = p.compacted_to
+    return m.data
+
+
+def _encode_pushes(m: Pushes, into: pb.ReplicaRows) -> bytes:
+    into.rows, body = packed.pack_pushes(m)
+    return body
+
+
+def _encode_acknowledgements(m: Acknowledgements, into: pb.ReplicaRows) -> None:
+    into.rows = packed.pack_acknowledgements(m)
+
+
+def _encode_credits(m: Credits, into: pb.ReplicaRows) -> None:
+    into.rows = packed.pack_credits(m)
 
 
 def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
@@ -161,26 +179,31 @@ def _decode_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
     return Pushed(_checked_topic_id(s.topic_id), s.partition, push, data)
 
 
-ROWS: Final[dict[type, Row]] = {
-    Hello: Row(
+KINDS: Final[dict[type, Kind]] = {
+    Hello: Kind(
         "hello",
         _copied(
             lambda m: pb.ReplicaHello(broker_id=m.broker_id, broker_epoch=m.broker_epoch, number=m.number)
         ),
         lambda m: Hello(m.broker_id, m.broker_epoch, m.number),
     ),
-    PositionReported: Row("stated", _copied(_encode_position_report), _decode_position_report),
-    Acknowledged: Row("acknowledged", _encode_acknowledged, _decode_acknowledged),
-    CreditReturned: Row(
+    PositionReported: Kind("stated", _copied(_encode_position_report), _decode_position_report),
+    Acknowledged: Kind("acknowledged", _encode_acknowledged, _decode_acknowledged),
+    CreditReturned: Kind(
         "taken",
         _copied(
             lambda m: pb.ReplicaTaken(topic_id=m.topic_id, partition=m.partition, size_bytes=m.size_bytes)
         ),
         lambda m: CreditReturned(_checked_topic_id(m.topic_id), m.partition, m.size_bytes),
     ),
-    Pushed: Row("pushed", _encode_pushed, _decode_pushed),
+    Pushed: Kind("pushed", _encode_pushed, _decode_pushed),
+    Pushes: Kind("pushes", _encode_pushes, lambda m, body=b"": packed.unpack_pushes(m.rows, body)),
+    Acknowledgements: Kind(
+        "acknowledgements", _encode_acknowledgements, lambda m: packed.unpack_acknowledgements(m.rows)
+    ),
+    Credits: Kind("credits", _encode_credits, lambda m: packed.unpack_credits(m.rows)),
     # An `Answered` is encoded by the type of its answer.
-    Serving: Row(
+    Serving: Kind(
         "serving",
         _copied(
             lambda m: pb.ReplicaServing(
@@ -205,7 +228,7 @@ ROWS: Final[dict[type, Row]] = {
             ),
         ),
     ),
-    Diverging: Row(
+    Diverging: Kind(
         "diverging",
         _copied(
             lambda m: pb.ReplicaDiverging(
@@ -218,7 +241,7 @@ ROWS: Final[dict[type, Row]] = {
             m.session, Diverging(m.session.leader_epoch, m.session.session, m.epoch, m.end)
         ),
     ),
-    OutOfRange: Row(
+    OutOfRange: Kind(
         "out_of_range",
         _copied(
             lambda m: pb.ReplicaOutOfRange(
@@ -233,7 +256,7 @@ ROWS: Final[dict[type, Row]] = {
             OutOfRange(m.session.leader_epoch, m.session.session, m.log_start, m.log_end, m.starts_at),
         ),
     ),
-    FencedLeaderEpoch: Row(
+    FencedLeaderEpoch: Kind(
         "fenced",
         _copied(
             lambda m: pb.ReplicaFenced(
@@ -245,7 +268,7 @@ ROWS: Final[dict[type, Row]] = {
             m.session, FencedLeaderEpoch(m.session.leader_epoch, m.session.session, m.current_epoch)
         ),
     ),
-    UnknownLeaderEpoch: Row(
+    UnknownLeaderEpoch: Kind(
         "unknown_epoch",
         _copied(
             lambda m: pb.ReplicaUnknownEpoch(
@@ -260,15 +283,15 @@ ROWS: Final[dict[type, Row]] = {
 }
 """All kinds of messages. A test compares them with the unions and the protobuf fields."""
 
-_BY_FIELD: Final = {row.field: row for row in ROWS.values()}
+_BY_FIELD: Final = {kind.field: kind for kind in KINDS.values()}
 
 
 def encode(message: FromFollower | FromLeader) -> PeerEnvelope:
-    """Encode a message. Raises ValueError if a number does not fit its field, which is a bug."""
-    row = ROWS[type(message.answer) if type(message) is Answered else type(message)]
+    """Encode a message. Raises if a number does not fit its field, which is a bug."""
+    kind = KINDS[type(message.answer) if type(message) is Answered else type(message)]
     head = pb.ReplicationMessage()
-    row.encode(message, getattr(head, row.field))
-    return head.SerializeToString(), message.data if type(message) is Pushed else b""
+    body = kind.encode(message, getattr(head, kind.field))
+    return head.SerializeToString(), body or b""
 
 
 def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
@@ -280,8 +303,8 @@ def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
     field = message.WhichOneof("kind")
     if field is None:
         raise LinkRefused(Reason.MALFORMED, "a replication message of an unknown kind")
-    if field == "pushed":
-        return _decode_pushed(message.pushed, body)
+    if field in ("pushes", "pushed"):
+        return _BY_FIELD[field].decode(getattr(message, field), body)
     if body:
         raise LinkRefused(Reason.MALFORMED, f"{len(body)} bytes after a message without a body")
     return _BY_FIELD[field].decode(getattr(message, field))

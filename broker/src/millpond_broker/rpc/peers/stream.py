@@ -132,7 +132,7 @@ class GrpcPeerStream:
         return self._peer
 
     def send(self, message: Any) -> None:
-        """Queue a message, unless the stream has ended. Raises ValueError if it cannot be encoded."""
+        """Queue a message, unless the stream has ended. Raises if it cannot be encoded."""
         if self._end is not None:
             return
         envelope = self._kind.encode(message)

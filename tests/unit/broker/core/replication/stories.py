@@ -199,9 +199,9 @@ class LeaderStory(_Story):
         self.step(self.leader.lost(Member(int(who), 10 + int(who)), int(session), self.now_ms))
 
     def do_push(self, who: str) -> None:
-        due = self.leader.due(int(who))
+        due = self.leader.followers.due(int(who))
         if isinstance(due, Push):
-            self.leader.pushed(int(who), due, self.log_end)
+            self.leader.followers.pushed(int(who), due, self.log_end)
             self.say(f"push from {due.from_offset} to {self.log_end}, high watermark {due.high_watermark}")
         elif due is not None:
             self.answer(due)
@@ -239,7 +239,7 @@ class LeaderStory(_Story):
             isr = ",".join(str(member.broker_id) for member in step.wanted.isr)
             unseated = f", without a seat {step.wanted.unseated}" if step.wanted.unseated else ""
             self.say(f"asks for ISR {isr} on {step.wanted.partition_epoch}{unseated}")
-        if push_to := sorted(step.push_to + self.leader.owe(self.leader.high_watermark)):
+        if push_to := sorted(step.push_to + self.leader.followers.owe(self.leader.high_watermark)):
             self.say(f"something for {','.join(map(str, push_to))}")
 
 

@@ -66,7 +66,7 @@ def test_credit_comes_back_for_what_was_sent_and_for_no_more() -> None:
     assert not credit.returned("a", -1)
     assert credit.returned("a", 10)
     assert credit.outstanding_bytes == 0
-    assert not credit._partitions, "nothing is kept of who has nothing"
+    assert not credit._outstanding, "nothing is kept of who has nothing"
 
 
 def test_a_partition_that_is_ready_twice_has_one_turn() -> None:

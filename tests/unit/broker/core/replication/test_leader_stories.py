@@ -28,6 +28,7 @@ def test_a_record_is_committed_once_every_member_of_the_isr_has_it_durable() -> 
         > ack 2 5
         > ack 3 5 durable=3
             high watermark 3
+            something for 2,3
         > ack 3 5
             high watermark 5
             committed up to 5
@@ -60,6 +61,7 @@ def test_a_follower_that_asked_to_leave_rejoins_after_a_new_position_report() ->
         > commit isr=1,2
             high watermark 5
             committed up to 5
+            something for 2
         > tick 100
         > report 3 0 last=- session=2
             serving from 0, high watermark 5, log start 0
@@ -86,6 +88,7 @@ def test_with_flush_interval_what_was_appended_counts() -> None:
         > ack 2 5 durable=0
             high watermark 5
             committed up to 5
+            something for 2
         """
     )
 
@@ -204,6 +207,7 @@ def test_messages_of_other_sessions_are_ignored() -> None:
         > lose 2 session=1
         > ack 2 18 session=2
             high watermark 18
+            something for 2
         > lose 2 session=2
         > ack 2 20 session=2
         > push 2
@@ -250,6 +254,7 @@ def test_a_member_that_went_back_counts_at_its_new_end_and_is_asked_out_at_once(
         > commit isr=1,3
             high watermark 25
             committed up to 25
+            something for 3
         > push 2
             push from 10 to 25, high watermark 25
         > ack 2 25 session=2
@@ -276,6 +281,7 @@ def test_a_follower_that_caught_up_is_proposed_for_the_isr_and_counts_at_once() 
         > ack 3 20
             asks for ISR 1,2,3 on 0
         > append 25
+            something for 3
         > sync
         > push 2
             push from 20 to 25, high watermark 20
@@ -287,6 +293,7 @@ def test_a_follower_that_caught_up_is_proposed_for_the_isr_and_counts_at_once() 
         > ack 3 25
             high watermark 25
             committed up to 25
+            something for 2,3
         """
     )
 
@@ -336,6 +343,7 @@ def test_isr_changes_are_requested_one_at_a_time_and_waiting_replicas_keep_up() 
         > ack 3 25
             high watermark 25
             committed up to 25
+            something for 2,3
         """
     )
 
@@ -365,6 +373,7 @@ def test_a_shrink_counts_only_when_it_is_committed() -> None:
         > commit isr=1,2
             high watermark 25
             committed up to 25
+            something for 2
         > push 3
             push from 20 to 25, high watermark 25
         > ack 3 25
@@ -455,6 +464,7 @@ def test_ineligible_ends_a_change_that_was_asked_for_once() -> None:
         > altered ineligible
             high watermark 21
             committed up to 21
+            something for 2
         > report 3 21 session=2 durable=21
             serving from 21, high watermark 21, log start 0
         > tick 999
@@ -489,6 +499,7 @@ def test_an_ineligible_answer_does_not_end_an_earlier_isr_request() -> None:
         > commit isr=1,2
             high watermark 21
             committed up to 21
+            something for 2
         """
     )
 
@@ -514,6 +525,7 @@ def test_below_min_insync_nothing_is_committed_and_waiting_calls_fail() -> None:
         > ack 2 25
         > commit isr=1,2
             high watermark 25
+            something for 2
         """
     )
 

@@ -51,6 +51,7 @@ def test_a_log_start_is_told_once_all_in_sync_have_it() -> None:
         > await 5
             they do
         > trim 6
+            something for 2
         > await 6
         > commit isr=1 b2=fenced
             committed a log start of 6

@@ -17,8 +17,8 @@ def story():
 
 
 def push(leader, follower):
-    due = leader.due(follower)
-    leader.pushed(follower, due, due.from_offset)
+    due = leader.followers.due(follower)
+    leader.followers.pushed(follower, due, due.from_offset)
     return due.roll_call
 
 

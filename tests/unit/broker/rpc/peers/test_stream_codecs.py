@@ -51,15 +51,20 @@ reports = st.builds(
     lacks_keys_below=u64,
     lacks_producers=st.booleans(),
 )
+
+
+def rows(*fields):
+    return st.lists(st.tuples(ids, u32, *fields), max_size=3)
+
+
+acknowledgements = st.builds(core.Acknowledgement, u32, u64, u64, u64, u64, st.booleans(), u64)
 replications = st.one_of(
+    st.builds(replication.Pushes, rows(st.builds(core.Push, u32, *[u64] * 8), st.binary(max_size=20))),
+    st.builds(replication.Acknowledgements, rows(acknowledgements)),
+    st.builds(replication.Credits, rows(u64)),
     st.builds(replication.Hello, u32, u64, u64),
     st.builds(replication.PositionReported, ids, u32, reports),
-    st.builds(
-        replication.Acknowledged,
-        ids,
-        u32,
-        st.builds(core.Acknowledgement, u32, u64, u64, u64, u64, st.booleans(), u64),
-    ),
+    st.builds(replication.Acknowledged, ids, u32, acknowledgements),
     st.builds(replication.CreditReturned, ids, u32, u64),
     st.builds(replication.Answered, ids, u32, answers),
     st.builds(
@@ -181,9 +186,9 @@ def test_bytes_of_batches_are_not_copied_by_the_codec() -> None:
 
 def test_every_kind_of_message_has_a_row_and_every_field_of_the_wire_one_too() -> None:
     said = {*get_args(replication.FromFollower), *get_args(replication.FromLeader), *get_args(core.Answer)}
-    assert set(replication_codec.ROWS) == said - {replication.Answered}
+    assert set(replication_codec.KINDS) == said - {replication.Answered}
     fields = replication_pb2.ReplicationMessage.DESCRIPTOR.oneofs_by_name["kind"].fields
-    assert {row.field for row in replication_codec.ROWS.values()} == {field.name for field in fields}
+    assert {row.field for row in replication_codec.KINDS.values()} == {field.name for field in fields}
 
     assert set(control_codec.FIELDS) == {*get_args(control.Question), *get_args(control.Reply)}
     fields = control_pb2.ControlMessage.DESCRIPTOR.oneofs_by_name["kind"].fields
@@ -263,6 +268,15 @@ def test_a_control_message_that_says_nothing_of_use_is_refused(head: bytes, body
     with pytest.raises(LinkRefused) as caught:
         control_codec.decode(head, body)
     assert caught.value.reason is Reason.MALFORMED
+
+
+def test_rows_that_do_not_match_their_sizes_are_rejected() -> None:
+    pushes = replication.Pushes([(bytes(16), 0, core.Push(1, 1, 0, 0, 0), b"batch")])
+    head, body = replication_codec.encode(pushes)
+    partial_row = replication_pb2.ReplicationMessage(acknowledgements={"rows": b"short"}).SerializeToString()
+    for envelope in ((head, body[:-1]), (head, body + b"?"), (partial_row, b"")):
+        with pytest.raises(LinkRefused):
+            replication_codec.decode(*envelope)
 
 
 def test_a_replication_message_about_no_topic_is_refused() -> None:
