@@ -62,6 +62,21 @@ func (b *backpressure) holdsFor(now time.Time) time.Duration {
 	return 0
 }
 
+// holdsBatchFor limits holdsFor to a tenth of the delivery timeout, and to a few response times of the
+// batch's own partition, so that a slow partition does not set the pace. Those count from the latest
+// request, so that batches do not leave one by one.
+func (b *backpressure) holdsBatchFor(batch *outBatch, timeout time.Duration, now time.Time) time.Duration {
+	left := min(b.holdsFor(now), batch.deadline.Sub(now)-timeout+timeout/10)
+	if took := batch.partition.responseTime; left > 0 && took > 0 {
+		latest := len(b.pending) - 1
+		for latest > 0 && b.pending[latest].sentAt.Equal(now) { // skip the requests of this step
+			latest--
+		}
+		left = min(left, max(holdFactor*took, holdMin)-now.Sub(b.pending[latest].sentAt))
+	}
+	return max(left, 0)
+}
+
 func (b *backpressure) holdTime() time.Duration {
 	return min(max(holdFactor*b.typical, holdMin), holdMax)
 }

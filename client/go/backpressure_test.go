@@ -32,3 +32,20 @@ func TestOnlyABrokerThatIsBehindHoldsBatchesBack(t *testing.T) {
 		}
 	}
 }
+
+func TestABatchIsHeldWithinItsOwnLimits(t *testing.T) {
+	const ms = time.Millisecond
+	for name, c := range map[string]struct{ responseTime, timeout, want time.Duration }{
+		"slow partition":    {200 * ms, time.Minute, 249 * ms},
+		"healthy partition": {ms, time.Minute, 9 * ms},
+		"short timeout":     {200 * ms, time.Second, 100 * ms},
+	} {
+		b, now := backpressure{fastest: ms, typical: 200 * ms}, time.Now()
+		b.sent(pendingRequest{1, now.Add(-ms)})
+		b.sent(pendingRequest{2, now})
+		batch := &outBatch{deadline: now.Add(c.timeout), partition: &outPartition{responseTime: c.responseTime}}
+		if left := b.holdsBatchFor(batch, c.timeout, now); left != c.want {
+			t.Errorf("%s: the batch waits for %v", name, left)
+		}
+	}
+}

@@ -35,6 +35,7 @@ type outBatch struct {
 	sequence   int32
 	link       *produceLink // where an attempt is under way
 	attempt    uint64
+	sentAt     time.Time
 	unknown    bool // an attempt may have been written
 	isDone     bool
 
@@ -61,6 +62,8 @@ type outPartition struct {
 	hasGap     bool // a numbered batch was given up
 	lastError  error
 	retrying
+
+	responseTime time.Duration // of the latest acknowledged batch
 }
 
 func (o *outPartition) openBatch() *outBatch {
@@ -189,6 +192,7 @@ func (p *Producer) transmit(partition *outPartition, v *view, now time.Time) {
 			partition.number(b, p.compression)
 			p.attempts++
 			b.link, b.attempt, l.sent[p.attempts] = l, p.attempts, b
+			b.sentAt = now
 			partition.inFlight++
 			l.add(&pb.ProduceBatch{
 				Id:        b.attempt,
@@ -209,7 +213,7 @@ func (p *Producer) transmit(partition *outPartition, v *view, now time.Time) {
 
 // isHeld reports whether an open batch waits for the broker to catch up, and notes when to look again.
 func (p *Producer) isHeld(b *outBatch, l *produceLink, now time.Time) bool {
-	left := l.backpressure.holdsFor(now)
+	left := l.backpressure.holdsBatchFor(b, p.deliveryTimeout, now)
 	if left == 0 || b.firstRecord <= p.flushedUpTo {
 		return false
 	}
@@ -284,6 +288,9 @@ func (p *Producer) linkTo(v *view, broker uint32) *produceLink {
 		for _, result := range response.Results {
 			if b := l.sent[result.Id]; b != nil {
 				l.backpressure.responded(result.Id, l.waitsSince, result.Error == nil)
+				if result.Error == nil {
+					b.partition.responseTime = l.waitsSince.Sub(b.sentAt)
+				}
 				p.answered(b, result)
 			}
 		}

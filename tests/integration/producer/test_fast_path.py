@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from contextlib import suppress
+from itertools import product
 
 import pytest
 
 import millpond
-from millpond._runtime import process
 from millpond._transport.producer.pipeline import YIELD_SECONDS
 from millpond.errors import ClientClosed, ForkedClient, InvalidRequest
 from tests.integration.producer.reading import records_of
@@ -69,13 +70,27 @@ async def test_a_closed_producer_takes_nothing(client, topic) -> None:
         await producer.enqueue(topic, b"late")
 
 
-async def test_a_forked_process_takes_nothing(client, topic, monkeypatch) -> None:
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_a_forked_process_takes_nothing(client, topic) -> None:
     async with client.producer() as producer:
         await heat(producer, topic)
-        with monkeypatch.context() as patches:
-            patches.setattr(process, "forks", process.forks + 1)
-            with pytest.raises(ForkedClient):
-                await producer.enqueue(topic, b"of the child")
+        bound = producer.topic(topic)
+        for key in None, None, b"k", b"k":
+            bound.send_nowait(b"of the parent", key=key)
+        if (child := os.fork()) == 0:
+            status = 1
+            try:
+                for target, names in (bound, ()), (producer, (topic,)):
+                    for send, key in product((target.send_nowait, target.enqueue, target.send), (None, b"k")):
+                        with pytest.raises(ForkedClient):
+                            send(*names, b"of the child", key=key).send(None)  # without the parent's loop
+                    with pytest.raises(ForkedClient):
+                        target.send_many(*names, [b"of the child"]).send(None)
+                status = 0
+            finally:
+                os._exit(status)
+        assert await asyncio.to_thread(os.waitpid, child, 0) == (child, 0)
 
 
 @pytest.mark.parametrize("is_aborted", [False, True])

@@ -151,7 +151,7 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
         flat: list[Any] = list(chain.from_iterable(chain.from_iterable(pairs)))
         names = list(map(str.encode, flat[::2]))
         contents = flat[1::2]
-        head += map(_pack_lengths, (pairs, names, contents))
+        head += _pack_lengths(pairs), _pack_lengths(names), _pack_lengths(contents)
         blobs += names
         blobs += contents
         flags |= Attributes.HEADERS

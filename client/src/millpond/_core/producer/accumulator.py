@@ -497,7 +497,7 @@ class TopicIntake:
         self._is_checked = False
         """Whether records can skip `_check` until the batches are cooled."""
         self._checks_each_record = False
-        self._ready_type: type | None = bytes
+        self._ready_type: type[bytes] | None = bytes
         """The type of keys and values that `record` returns unchanged, if there is one."""
         self._partitioner = accumulator.options.partitioner
         self.record_bytes_max = 0

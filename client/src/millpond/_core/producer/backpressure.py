@@ -2,7 +2,7 @@
 
 Batches wait while one request, the *gate*, is pending. They then leave together, and their request is the
 next gate. An idle producer therefore sends immediately, and a broker that falls behind gets fewer and larger
-batches. Three rules limit the wait:
+batches. These rules limit the wait:
 
 - A request is pending only until the broker responds to any batch of it, or of a later request. A stalled
   partition therefore does not hold back the others.
@@ -10,6 +10,9 @@ batches. Three rules limit the wait:
   and waiting would not reduce it. Requests then overlap.
 - The gate holds for at most a few typical response times. After that, a batch waits only for its own
   partition, so that a broker that pauses does not find a backlog of tiny batches.
+- A partition with nothing in flight waits for at most a few of its own response times, so a slow partition
+  does not set the pace. They count from the latest request, so that such batches do not leave one by one.
+- A batch waits for at most a tenth of its delivery timeout.
 
 `sender` keeps one `Backpressure` per session. Times are seconds of its clock.
 """
@@ -33,6 +36,8 @@ HOLD_SECONDS_MIN: Final = 0.01
 HOLD_SECONDS_MAX: Final = 0.25
 PARTITION_SECONDS_MAX: Final = 1.0
 """How long a batch waits for the previous batch of its partition while the broker is behind."""
+TIMEOUT_SHARE: Final = 0.1
+"""The share of its delivery timeout for which a batch may wait."""
 BEHIND_FACTOR: Final = 1.125
 BEHIND_SECONDS: Final = 0.004
 """A broker is behind if responses take longer than BEHIND_FACTOR times the fastest one, plus this. The
@@ -56,6 +61,8 @@ class Backpressure:
         """The first attempt's id and the time of each request, oldest first. Bounded by batches in flight."""
         self._gate = 0, 0.0
         """The gate's entry in `_pending`."""
+        self.sent_at = 0.0
+        """The time of the latest request."""
         self._fastest_s = math.inf
         self._typical_s = 0.0
         self.is_behind = False
@@ -68,15 +75,18 @@ class Backpressure:
     def sent(self, first_attempt: int, exempt_up_to: int, now: float) -> None:
         """Record a request, after `update`. Batches up to the number `exempt_up_to` do not wait for it."""
         self._pending.append((first_attempt, now))
+        self.sent_at = now
         if self.holds_after == math.inf:
             self._gate = first_attempt, now
             self.holds_after = exempt_up_to
 
-    def responded(self, attempt: int, now: float, *, is_acknowledged: bool) -> None:
+    def responded(self, batch: PendingBatch, now: float, *, is_acknowledged: bool) -> None:
         """Record a response. Rejections are not timed, because they do not wait for replication."""
+        if is_acknowledged:
+            batch.queue.hold_s = max(HOLD_FACTOR * (now - batch.sent_at), HOLD_SECONDS_MIN)
         pending = self._pending
         sent_at = None
-        while pending and pending[0][0] <= attempt:
+        while pending and pending[0][0] <= batch.attempt:
             _, sent_at = pending.popleft()
         if sent_at is not None and is_acknowledged:
             took_s = now - sent_at
@@ -104,11 +114,16 @@ class Backpressure:
 
     def due_at(self, batch: PendingBatch) -> float:
         """When to send or reconsider an open batch if no response arrives, as of the last `update`."""
+        queue = batch.queue
         if self._gate_holds(batch):
-            return self._holds_until
-        if self.is_behind and batch.queue.in_flight:
-            return batch.created_at + PARTITION_SECONDS_MAX
-        return -math.inf
+            due_at = self._holds_until
+            if not queue.in_flight:
+                due_at = min(due_at, self.sent_at + queue.hold_s)
+        elif self.is_behind and queue.in_flight:
+            due_at = batch.created_at + PARTITION_SECONDS_MAX
+        else:
+            return -math.inf
+        return min(due_at, batch.created_at + TIMEOUT_SHARE * (batch.deadline - batch.created_at))
 
     def _gate_holds(self, batch: PendingBatch) -> bool:
         if batch.number <= self.holds_after:

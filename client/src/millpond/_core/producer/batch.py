@@ -114,6 +114,7 @@ class PendingBatch:
         "refusal",
         "reported",
         "root",
+        "sent_at",
         "separations",
         "settled",
         "state",
@@ -130,6 +131,8 @@ class PendingBatch:
         self.created_at = created_at
         self.deadline = deadline
         """When the delivery timeout of its first record ends."""
+        self.sent_at = created_at
+        """The time of the latest attempt."""
         self.state = BatchState.OPEN
         self.patience_s = math.inf
         """How long the batch waits for an avoided broker before it may move to another partition even behind

@@ -29,6 +29,7 @@ With acks="none" there is no identity, and there are no answers, sequence number
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
@@ -105,6 +106,8 @@ class PartitionQueue:
         """The partition epoch in the latest metadata."""
         self.not_before = 0.0
         """The earliest time of the next attempt."""
+        self.hold_s = math.inf
+        """The longest wait for other partitions' responses; see `backpressure`."""
         self.failures = 0
         """The number of consecutive pauses after refusals. It lengthens the next pause."""
         self.last_error: MillpondError | None = None

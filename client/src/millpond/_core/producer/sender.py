@@ -116,7 +116,7 @@ class SenderSession:
         """Unanswered attempts by id."""
         self.backpressure = Backpressure()
         self.held_after: float = math.inf
-        """Open batches with a higher number are known to wait until a response arrives or `wake_at`."""
+        """Open batches with a higher number wait for a response, `wake_at`, or their queue's `hold_s`."""
         self.heard_at = 0.0
         """The time of the last answer, or of the first unanswered attempt if that is later."""
         self.wake_at = math.inf
@@ -410,7 +410,11 @@ class Sender:
             if queue.broker is None or (session := self.peers[queue.broker].session) is None:
                 continue
             number = None if queue.open is None else queue.open.number
-            may_close = number is not None and (number <= session.held_after or number <= self.flush_up_to)
+            may_close = number is not None and (
+                number <= session.held_after
+                or number <= self.flush_up_to
+                or (not queue.in_flight and session.backpressure.sent_at + queue.hold_s < session.wake_at)
+            )
             if may_close or queue.ready:
                 sessions.add(session)
         return sessions
@@ -435,6 +439,7 @@ class Sender:
                 if not session.outstanding:
                     session.heard_at = now
                 session.outstanding[attempt.id] = batch
+                batch.sent_at = now
                 attempts.append(attempt)
                 size += len(attempt.data)
                 served = True
@@ -496,7 +501,7 @@ class Sender:
         else:
             backpressure = session.backpressure
             due_at = backpressure.due_at(batch)
-            if backpressure.is_behind and batch.number > backpressure.holds_after:
+            if now < due_at and backpressure.is_behind and batch.number > backpressure.holds_after:
                 session.held_after = backpressure.holds_after
         if now >= due_at:
             return True
@@ -572,7 +577,7 @@ class Sender:
             batch = session.outstanding.pop(attempt, None)
             if batch is None:
                 continue
-            session.backpressure.responded(attempt, now, is_acknowledged=error is None)
+            session.backpressure.responded(batch, now, is_acknowledged=error is None)
             queue = batch.queue
             if error is None:
                 if peer is not None:

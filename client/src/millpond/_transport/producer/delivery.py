@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Generator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from millpond._core.producer.accumulator import Receipt
 from millpond._core.producer.batch import RECORD_FIELDS, Ack, PendingBatch
@@ -61,7 +61,12 @@ class BlankDelivery(Delivery):
     """A Delivery for `TopicIntake._append` to fill in. Creating it runs no Python code."""
 
     __slots__ = ()
-    __init__ = object.__init__
+    if TYPE_CHECKING:
+
+        def __init__(self) -> None: ...
+
+    else:
+        __init__ = object.__init__
 
 
 def claim(delivery: Delivery) -> PendingBatch:

@@ -10,8 +10,8 @@ from tests.unit.sdk.core.producer.produce_world import World
 class Link:
     """A producer's session with the leader of the even partitions, after responses that took these times."""
 
-    def __init__(self, *response_times_s, linger=None):
-        self.world = World(1, faults=0.0, partitions=64, batch_bytes=1000)
+    def __init__(self, *response_times_s, linger=None, **options):
+        self.world = World(1, faults=0.0, partitions=64, batch_bytes=1000, **options)
         for seconds in response_times_s:
             self.respond(self.send(*range(0, 64, 2)), after_s=seconds)
         self.world.sender.options = replace(self.world.sender.options, linger=linger)
@@ -167,3 +167,26 @@ def test_a_slow_disk_or_network_delays_no_batch_by_more_than_5_ms(latency_ms):
             link.respond(requests[ms - latency_ms])
         requests.append(link.send(ms * 2 % 64, after_s=0.001))
         assert sum(map(len, requests)) >= len(requests) - 5
+
+
+def test_a_slow_partition_delays_healthy_ones_briefly_and_they_leave_together():
+    link = Link(*FAST)
+    for _ in range(10):
+        link.respond(link.send(0), after_s=0.2)
+    link.send(0)
+    assert not link.send(0)
+    for first, second in (2, 4), (6, 8):
+        assert not link.send(first)
+        assert not link.send(second, after_s=0.002)
+        seconds, request = link.wait()
+        assert seconds == pytest.approx(0.008)
+        assert records(request) == {first: 1, second: 1}
+
+
+@pytest.mark.parametrize("partition", [0, 2])
+def test_a_batch_waits_for_at_most_a_tenth_of_its_delivery_timeout(partition):
+    link = Link(*OVERLOADED, delivery_timeout=1.0)
+    link.send(0)
+    for _ in range(3):
+        assert not link.send(partition)
+        assert records(link.send(after_s=0.101)) == {partition: 1}
