@@ -169,6 +169,8 @@ class PlainTests:
     def _class(self, kind: Any, fields: Iterable[Any]) -> str:
         if not isinstance(kind, type) or hasattr(kind, "__post_init__"):
             return _NEVER
+        if hasattr(kind, "__attrs_attrs__"):  # msgspec reports it as a dataclass, but runs its validators
+            return _NEVER
         if not all(_is_plain_attribute(kind, field.name) for field in fields):
             return _NEVER
         parts = {f"value.{field.name}": self.of_msgspec(field.type) for field in fields}

@@ -10,6 +10,7 @@ from datetime import UTC, date, datetime
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
+import attrs
 import msgspec
 import pydantic
 import pytest
@@ -148,3 +149,12 @@ def test_an_ordinary_value_is_not_read_back(value):
     converter = Json(type(value))
     converter._load = reject
     assert Json(type(value)).decode(converter.encode(value)) == value
+
+
+def test_the_validators_of_an_attrs_class_are_applied():
+    kind = attrs.make_class("Count", {"n": attrs.field(validator=attrs.validators.gt(0))})
+    kind.__annotations__ = {"n": int}
+    value = kind(1)
+    value.n = 0
+    with pytest.raises(InvalidRecord):
+        Json(kind).encode(value)
