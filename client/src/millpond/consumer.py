@@ -310,6 +310,7 @@ class Consumer(Openable, Generic[K, V]):
             return
         self._closed = True
         self._until = 0
+        self._record_reader.catch_up()  # counts and traces the last batches
         self._ready.set()
         if self._timer is not None:
             self._timer.cancel()
@@ -594,7 +595,9 @@ class Consumer(Openable, Generic[K, V]):
         if reader.at < len(reader.records):
             await self._yield()  # another task may seek or pause meanwhile
         has_records = reader.at < len(reader.records)
-        if not has_records and not await self._wait_for_result(reader.load_ready, None, wait=True):
+        # Appended batches are reported late, which would give their spans the wrong time.
+        load = reader.load_ready if self._connection.telemetry.tracer is None else reader.load
+        if not has_records and not await self._wait_for_result(load, None, wait=True):
             return False
         self._until = min(len(reader.records), reader.at + YIELD_RECORDS)
         self._since_yield += self._until - reader.at
@@ -627,6 +630,7 @@ class Consumer(Openable, Generic[K, V]):
             assert self._fetching is not None, "checked"
             if wait:  # without `wait`, the caller has records, which a cancellation here would lose
                 await self._yield()
+            self._until = 0  # another task may have set it for records that `attempt` replaces
             try:
                 result = attempt(loop.time())
             except MillpondError:

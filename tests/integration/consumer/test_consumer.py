@@ -270,3 +270,14 @@ async def test_a_consumer_only_cancels_its_timers(
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(consumer.poll(timeout=30), 0.05)
         assert not await consumer.poll(timeout=0.01)
+
+
+async def test_two_tasks_can_wait_for_records(client: Client, millpond_topic: str) -> None:
+    await client.admin.create_topic(millpond_topic, partitions=1)
+    async with client.consumer(millpond_topic) as consumer, asyncio.TaskGroup() as tasks:
+        reads = [tasks.create_task(anext(consumer)) for _ in range(2)]
+        await write(client, millpond_topic, [b"a"])
+        await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
+        reads.append(tasks.create_task(anext(consumer)))
+        await write(client, millpond_topic, [b"b", b"c"])
+    assert {read.result().value for read in reads} == {b"a", b"b", b"c"}

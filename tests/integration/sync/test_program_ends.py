@@ -184,7 +184,7 @@ client.admin.brokers()""",
 client = millpond.sync.connect()
 producer = client.producer()
 producer.send(topic, b"v")
-client.consumer(topic, value_deserializer=lambda value: producer.send(topic, value)).poll(timeout=None)""",
+next(client.consumer(topic, value_deserializer=lambda value: producer.send(topic, value)))""",
     ),
     "gevent without its threads": (
         "patch both",

@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass
 from types import FrameType
 
 import pytest
@@ -110,7 +111,7 @@ def test_a_deserializer_that_waits_for_its_client_is_refused_and_writes_nothing(
             sync_topic, value_deserializer=lambda value: producer.send(sync_topic, value)
         )
         with sends, pytest.raises(DeserializationError, match="cannot wait for the client"):
-            sends.poll(timeout=None)
+            next(sends)
     assert list(records_of(sync_client, sync_topic).values()) == [b"v"]
 
 
@@ -121,29 +122,42 @@ def test_a_deserializer_that_waits_for_its_client_is_refused_and_writes_nothing(
 def test_a_signal_inside_a_deserializer_skips_no_record(sync_client, sync_topic, raised, on_bad_record):
     signals = [signal.SIGUSR1]
 
-    def handler(*_):
+    def handler(*arguments):
+        del arguments  # nothing marks this frame as a handler's
         raise raised
 
-    def decode(data):
-        if data == b"1" and signals:
-            signal.raise_signal(signals.pop())
-        return int(data)
+    @dataclass
+    class Count:
+        n: int
+
+        def __post_init__(self):
+            if self.n == 1 and signals:
+                signal.raise_signal(signals.pop())
 
     with sync_client.producer() as producer:
-        for value in (b"0", b"1", b"2"):
-            producer.send(sync_topic, value, partition=0)
-    options = {"group": sync_topic, "value_deserializer": decode, "on_bad_record": on_bad_record}
+        for n in range(3):
+            producer.send(sync_topic, b'{"n": %d}' % n, partition=0)
+    options = {"group": sync_topic, "value_deserializer": Count, "on_bad_record": on_bad_record}
     before = signal.signal(signal.SIGUSR1, handler)
     try:
         with sync_client.consumer(sync_topic, **options) as consumer:
-            assert next(consumer).value == 0
+            assert next(consumer).value.n == 0
             with pytest.raises(raised):
                 next(consumer)
     finally:
         signal.signal(signal.SIGUSR1, before)
     with sync_client.consumer(sync_topic, **options) as consumer:
+        assert next(consumer).value.n == 1
+        assert [record.value.n for record in consumer.poll(timeout=None)] == [2]
+
+
+def test_iteration_continues_after_a_value_that_does_not_fit_its_type(sync_client, sync_topic):
+    with sync_client.producer() as producer:
+        producer.send_many(sync_topic, [b"bad", b"1"], partition=0)
+    with sync_client.consumer(sync_topic, value_deserializer=millpond.Json(int)) as consumer:
+        with pytest.raises(DeserializationError):
+            next(consumer)
         assert next(consumer).value == 1
-        assert [record.value for record in consumer.poll(timeout=None)] == [2]
 
 
 def test_an_open_client_cannot_be_pickled(sync_client: millpond.sync.Client, sync_topic: str) -> None:

@@ -92,6 +92,11 @@ def decode_with(deserializer: Deserializer[Any], what: str) -> Decode:
     return _function_of(deserializer, "decode", what)
 
 
+def is_typed_json(decode: Decode) -> bool:
+    """Whether a result of `decode_with` is the SDK's own decoder, which keeps no state between records."""
+    return type(getattr(decode, "__self__", None)) is Json
+
+
 def _function_of(given: object, name: str, what: str) -> Callable[[Any, SerdeContext], Any]:
     method: Callable[[Any, SerdeContext], Any] | None = _serde_method(given, name)
     if method is not None:

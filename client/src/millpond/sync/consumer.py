@@ -7,8 +7,6 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
-from itertools import pairwise
-from traceback import walk_tb
 from typing import Any, Generic, Literal, Self, TypeVar
 
 from millpond import consumer as asyncio_consumer
@@ -37,6 +35,7 @@ class Consumer(Closing, Generic[K, V]):
         self._inner: asyncio_consumer.Consumer[K, V] = inner
         self._thread = thread
         self._owner = threading.get_ident()
+        inner._record_reader.share_with_thread()  # noqa: SLF001 - `__next__` takes its records
         if isinstance(inner, GroupConsumer):
             inner._reading_task.stay_with_thread()  # noqa: SLF001 - its asyncio counterpart
             inner._callbacks.stay_with_thread()  # noqa: SLF001 - likewise
@@ -104,10 +103,14 @@ class Consumer(Closing, Generic[K, V]):
                 record: Any = reader.records[at]
                 has_failed = False
                 if reader.is_raw:
-                    record = reader.deserialize(record)
+                    record = reader.deserialize(raw := record)
                     if type(record) is not Record:
                         has_failed = isinstance(record, DeserializationError)
-                        _raise_if_from_signal((record if has_failed else record.error).__cause__)
+                        # The error may be a signal handler's. No handler runs in the loop's thread, so the
+                        # record is bad only if it fails there too.
+                        if type(self._thread.call(partial(reader.deserialize, raw))) is Record:
+                            error: Any = record if has_failed else record.error
+                            raise error.__cause__
                 # The loop's thread may have revoked the partition meanwhile. No call comes between this check
                 # of `_until` and the return, so neither that thread nor a signal handler runs in between.
                 if not (inner._has_group and inner._is_fenced()) and at < inner._until:  # noqa: SLF001 - likewise
@@ -226,17 +229,6 @@ class Consumer(Closing, Generic[K, V]):
         nothing.
         """
         self._end(lambda: self._inner.close(timeout))
-
-
-def _raise_if_from_signal(error: BaseException) -> None:
-    """Re-raise an exception that a signal handler raised inside a deserializer, so that it does not count
-    against the record. A handler is recognized by its argument: the frame that it interrupted.
-    """
-    for (interrupted, _), (frame, _) in pairwise(walk_tb(error.__traceback__)):
-        for variable in frame.f_locals.values():
-            arguments = variable if type(variable) is tuple else (variable,)
-            if any(argument is interrupted for argument in arguments):
-                raise error
 
 
 def _first_offsets(taken: list[Record[Any, Any]] | RecordBatch[Any, Any]) -> dict[tuple[str, int], int]:

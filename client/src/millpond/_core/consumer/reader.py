@@ -28,6 +28,7 @@ from millpond._core.consumer.record_batch import (
     deserialize_record,
     open_batch,
 )
+from millpond._core.serdes import is_typed_json
 from millpond.wire.batch import declared_body_bytes
 from millpond.wire.errors import DeserializationError, MillpondError
 from millpond.wire.record import BadRecord, Record
@@ -77,10 +78,11 @@ class RecordReader(Generic[K, V]):
         self._reading = reading
         self._raw_reading = Reading(deliver_bad=reading.deliver_bad)
         self._has_deserializers = reading != self._raw_reading
+        self._iterates_raw = True
         self._on_gap = on_gap
         self._on_divergence = on_divergence
         self.on_batch: Callable[[RecordBatch[K, V]], None] | None = None
-        """Called with each batch before its records are handed out."""
+        """Called once with each batch that is reached. For appended batches, `catch_up` calls it."""
         self.passes_over: Callable[[FetchedBatch], bool] | None = None
         """If set, a batch for which this returns True is skipped (rule 61)."""
         self._batch: RecordBatch[K, V] | None = None
@@ -104,6 +106,13 @@ class RecordReader(Generic[K, V]):
         """An error to raise at the next `take` (see `defer`). `_deferred_cursor` is its partition's
         cursor.
         """
+
+    def share_with_thread(self) -> None:
+        """Prepare for iteration in another thread, which may have to repeat `deserialize` after a signal or a
+        revocation. The user's own deserializers may keep state, so they run when a batch is loaded instead.
+        """
+        decoders = filter(None, (self._reading.decode_key, self._reading.decode_value))
+        self._iterates_raw = all(map(is_typed_json, decoders))
 
     @property
     def finished(self) -> bool:
@@ -163,7 +172,7 @@ class RecordReader(Generic[K, V]):
 
     def load_ready(self, now: float) -> bool:
         """As `load`, and append the batches that follow, up to anything else, such as an error or a gap."""
-        if not self.load(now, keeps_raw=True):
+        if not self.load(now, keeps_raw=self._iterates_raw):
             return False
         size_bytes = 0
         while len(self.records) < READY_RECORDS and size_bytes < READY_BYTES:
@@ -225,6 +234,7 @@ class RecordReader(Generic[K, V]):
                 self._parts.popleft()
             elif is_raw and not keeps_raw:
                 assert isinstance(content, RecordBatch), "only batches are raw"
+                self._reach(source, content)
                 pieces = deserialize_batch(content, self._reading)
                 self._parts.popleft()
                 self._parts.extendleft(_Part(source, piece, is_raw=False) for piece in reversed(pieces))
@@ -249,10 +259,10 @@ class RecordReader(Generic[K, V]):
         """Finish the current batch, and move to a part. Raises the error of a bad record."""
         self._finish_batch()
         source, content, self.is_raw = part
-        self._source = source
         cursor = self._cursor = source.cursor
         cursor.read_epoch = source.leader_epoch
         if isinstance(content, RecordBatch):
+            self._reach(source, content)
             self._batch = content
             cursor.loaded_to = content.offsets[-1] + 1
         elif content is None:
@@ -262,6 +272,13 @@ class RecordReader(Generic[K, V]):
             self._position_before_error = cursor.next_offset
             cursor.next_offset = cursor.loaded_to = content.next_offset
             raise content.error
+
+    def _reach(self, source: FetchedBatch, batch: RecordBatch[K, V]) -> None:
+        """Report a batch to `on_batch`, unless it is a piece of the one that was reported last."""
+        if source is not self._source:
+            self._source = source
+            if self.on_batch is not None:
+                self.on_batch(batch)
 
     def defer(self, error: MillpondError) -> None:
         """Keep the error that was just raised for the next `take`, so that the caller can first return the
@@ -342,8 +359,6 @@ class RecordReader(Generic[K, V]):
         content = contents[0] if contents else None  # only deserializers divide a batch
         is_raw = self._has_deserializers and isinstance(content, RecordBatch) and not content.errors
         self._parts.append(tuple.__new__(_Part, (item, content, is_raw)))
-        if self.on_batch is not None and isinstance(content, RecordBatch):
-            self.on_batch(content)
 
 
 def _widen_time_range(times: range, parts: Iterable[RecordBatch[Any, Any] | Refused]) -> range:

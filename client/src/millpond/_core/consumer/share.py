@@ -138,7 +138,7 @@ class Share:
                 self.has_forfeited |= self.is_pending(partition)
                 if is_fenced:
                     self._dropped[partition] = _Dropped(cursor, self._finished[partition])
-                    if cursor in self._touched or partition in self._uncommitted:
+                    if self._was_reached(cursor) or partition in self._uncommitted:
                         self._missed.add(partition)
                 self._stop_fetching(cursor)
                 lost.append(cursor.key)
@@ -149,6 +149,12 @@ class Share:
         self.free = [partition for partition in self.free if partition in self.reading]
         self._discard_rest_of_batch()
         return lost
+
+    def _was_reached(self, cursor: Cursor) -> bool:
+        """Whether a cursor is touched, other than by batches that iteration has only loaded or passed."""
+        if self._in_hand is InHand.RECORD and cursor is not self._record_reader.cursor:
+            return cursor.loaded_to > self._finished[_partition_of(cursor)]
+        return cursor in self._touched
 
     @property
     def has_dropped(self) -> bool:

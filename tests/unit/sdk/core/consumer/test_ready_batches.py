@@ -122,3 +122,28 @@ def test_large_batches_are_not_all_decoded_at_once():
         table.deal(0, offset, [bytes(READY_BYTES)])
     table.hand.load_ready(0.0)
     assert table.fetcher.buffer
+
+
+@pytest.mark.parametrize("taken", [1, 2, 3])
+def test_a_fenced_member_misses_only_partitions_whose_records_it_received(taken):
+    program = Program()
+    for partition, offset in (0, 0), (1, 0), (0, 1):
+        program.table.deal(partition, offset, [b"0"])
+    for _ in range(taken):
+        program.iterate()
+    program.share.lose([(TOPIC_ID, 1)], is_fenced=True)
+    assert program.share.take_missed() == (taken > 1)
+
+
+def test_a_batch_is_reported_once_and_only_if_it_is_reached():
+    program = Program()
+    reported = []
+    program.reader.on_batch = lambda batch: reported.append((batch.partition, *batch.offsets))
+    for partition, offset in (0, 0), (0, 2), (1, 0):
+        program.table.deal(partition, offset, [b"0", b"1"])
+    for _ in range(3):
+        program.iterate()
+    program.reader.pause(program.table.cursors[1])
+    assert program.take_batch()
+    assert not program.take_batch()
+    assert reported == [(0, 0, 1), (0, 2, 3)]
